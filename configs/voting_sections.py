@@ -283,6 +283,11 @@ class VotingSection(Section):
                     f"the name {term.key!r} of the term {term.function} is already in use. Remove the term, or give it "
                     "another `name`."
                 )
+        if terms and not any(term.weight for term in terms):
+            raise ValueError(
+                "every term has the weight 0, so no completion would earn a reward. To train on the vote and only log "
+                f"these terms, add the term {VOTE}."
+            )
         return terms
 
     @property

@@ -42,7 +42,7 @@ def encode_columns(row: Row, names: Sequence[str]) -> str | None:
     A column that the row lacks has the value null. A value that JSON cannot represent, such as a date, becomes text.
 
     Raises:
-        DataError: A value is a record that contains a field such as `answer`.
+        DataError: A value contains a record with a field such as `answer`.
     """
     values = {name: None if (value := lookup(row.values, name)) is MISSING else value for name in names}
     for name, value in values.items():
@@ -56,6 +56,8 @@ def encode_columns(row: Row, names: Sequence[str]) -> str | None:
 
 
 def _find_answer_field(value: Any) -> str | None:
+    if isinstance(value, (list, tuple)):
+        return next(filter(None, map(_find_answer_field, value)), None)
     if not isinstance(value, Mapping):
         return None
     found = (key if fold(key) in _ANSWER_FIELDS else _find_answer_field(inner) for key, inner in value.items())

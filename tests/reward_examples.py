@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import subprocess
 import threading
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 
@@ -28,6 +30,10 @@ def hash_of_arguments(solution, log_extra, log_metric, completions, **kwargs):
     return [zlib.crc32(repr((one, solution, sorted(kwargs.items()))).encode()) % 1000 for one in completions]
 
 
+def is_three(solution_str, ground_truth):
+    return ground_truth == "3"
+
+
 def spin(completions):
     while True:
         pass
@@ -35,6 +41,11 @@ def spin(completions):
 
 def crash(completions):
     os._exit(3)
+
+
+def wait_for_child(completions, pid_file):
+    with subprocess.Popen(["sleep", "30"]) as child:
+        Path(pid_file).write_text(str(child.pid))
 
 
 def ask_server(completions, prompts, url):

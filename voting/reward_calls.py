@@ -14,7 +14,7 @@ import reprlib
 import threading
 import traceback
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from numbers import Real
 from typing import Any, TypedDict
 
@@ -52,11 +52,34 @@ class ScoringRequest(TypedDict):
 
 
 def parameters_of(function: Function) -> Mapping[str, inspect.Parameter]:
-    """Return the parameters of a function, or an empty mapping if Python cannot determine them."""
+    """Return the parameters of a function, except those to which `functools.partial` has given a value.
+
+    The mapping is empty if Python cannot determine the parameters.
+    """
     try:
-        return inspect.signature(function).parameters
+        parameters = inspect.signature(function).parameters
     except (TypeError, ValueError):
         return {}
+    return {name: parameter for name, parameter in parameters.items() if name not in _bound_names(function)}
+
+
+def _bound_names(function: Function) -> Collection[str]:
+    return function.keywords if isinstance(function, partial) else ()
+
+
+def _takes_any_keyword(function: Function) -> bool:
+    return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters_of(function).values())
+
+
+def label_read_from_kwargs(function: Function) -> str | None:
+    """Return the name under which a function seems to look up the label in its `**kwargs`, or None.
+
+    The evidence is a string such as "solution" among the constants of the function's own code.
+    """
+    inner = inspect.unwrap(function.func if isinstance(function, partial) else function)
+    code = getattr(inner if inspect.isroutine(inner) else type(inner).__call__, "__code__", None)
+    constants = code.co_consts if code and _takes_any_keyword(function) else ()
+    return next((name for name in LABEL_PARAMETERS if name in constants and name not in _bound_names(function)), None)
 
 
 def _is_trl_style(function: Function) -> bool:
@@ -82,12 +105,18 @@ def signature_problem(function: Function, columns: Collection[str], options: Col
         )
     for name, parameter in parameters.items():
         is_required = parameter.default is parameter.empty and not str(parameter).startswith("*")
+        if is_required and name == "trainer_state" and name not in options:
+            return (
+                "requires TRL's argument 'trainer_state', which is not available because groups can be scored before "
+                "their training step is known. Remove the parameter, or give it a default value."
+            )
         if is_required and (name not in (*given, *options) or parameter.kind is parameter.POSITIONAL_ONLY):
             return (
                 f"requires the argument {name!r}, but receives only these keyword arguments: {', '.join(given)}. Add "
                 "the name to voting.columns if it is a data column, or give it a value in the term's `options`."
             )
-    if unknown := sorted(set(options) - _accepted(function, dict.fromkeys(options)).keys()):
+    unknown = sorted(set(options) - {*parameters, *_bound_names(function)})
+    if unknown and not _takes_any_keyword(function):
         return f"has no parameter {unknown[0]!r}. Remove that name from the term's `options`."
     return None
 
@@ -106,7 +135,9 @@ def checked_values(result: Any, count: int, who: str) -> Values:
     numbers = list(map(_without_arrays, values))
     for index, value in enumerate(numbers):
         if value is not None and not (isinstance(value, Real) and abs(float(value)) <= _LARGEST_REWARD):
-            raise VotingError(f"{who} returned {reprlib.repr(value)} for completion {index}. Return a finite number.")
+            wanted = 'a finite number. A verl function may put it under the key "score"'
+            wanted = wanted if isinstance(value, Mapping) else "a finite number"
+            raise VotingError(f"{who} returned {reprlib.repr(value)} for completion {index}. Return {wanted}.")
     return [None if value is None else float(value) for value in numbers]
 
 
@@ -127,11 +158,16 @@ def score(function: Function | str, request: ScoringRequest, who: str) -> Values
         return checked_values(call(target, request), len(request["texts"]), who)
     except VotingError as error:
         return str(error)
-    except Exception as error:  # noqa: BLE001 - a user's function can raise anything
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - a user's function can raise anything
         frames = traceback.extract_tb(error.__traceback__)
         source = getattr(inspect.getmodule(target), "__file__", None)
         place = ([frame for frame in frames if frame.filename == source] or frames)[-1]
-        return f"{who} raised {type(error).__name__}: {one_line(error)} ({place.filename}, line {place.lineno})."
+        message = f"{who} raised {type(error).__name__}: {one_line(error)} ({place.filename}, line {place.lineno})."
+        if isinstance(error, (TypeError, AttributeError)) and "completions" in parameters_of(target):
+            is_text = isinstance(request["prompt"], str)
+            given, other = ("strings", "chat") if is_text else ("lists of chat messages", "text")
+            message += f" It received the completions as {given}. For the other form, set its `format` to {other}."
+        return message
 
 
 def _call_trl(function: Function, request: ScoringRequest) -> Any:
@@ -150,7 +186,7 @@ def _call_trl(function: Function, request: ScoringRequest) -> Any:
         "log_extra": _ignore,
         "log_metric": _ignore,
     }
-    [result] = _awaited([function(**_accepted(function, arguments | request["options"]))], request["seconds"])
+    [result] = _awaited([function(**_accepted(function, arguments) | request["options"])], request["seconds"])
     return result
 
 
@@ -160,7 +196,7 @@ def _call_verl(function: Function, request: ScoringRequest) -> Any:
     results = []
     for text, label in zip(request["texts"], request["labels"], strict=True):
         arguments = dict(zip(VERL_PARAMETERS, (request["data_source"], text, label, columns | fields), strict=True))
-        results.append(function(**_accepted(function, arguments | request["options"])))
+        results.append(function(**_accepted(function, arguments) | request["options"]))
     awaited = _awaited(results, request["seconds"])
     return [result.get("score", result) if isinstance(result, Mapping) else result for result in awaited]
 
@@ -170,10 +206,9 @@ def _ignore(*arguments: Any, **keywords: Any) -> None:
 
 
 def _accepted(function: Function, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the keyword arguments for which `function` has a parameter, or all of them if it takes `**kwargs`."""
-    parameters = parameters_of(function)
-    takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
-    return {name: value for name, value in arguments.items() if takes_all or name in parameters}
+    """Return the keyword arguments that `function` accepts, except those that `functools.partial` has already set."""
+    names = arguments.keys() - _bound_names(function) if _takes_any_keyword(function) else parameters_of(function)
+    return {name: value for name, value in arguments.items() if name in names}
 
 
 def _nested(columns: Mapping[str, Any]) -> dict[str, Any]:

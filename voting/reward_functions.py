@@ -27,6 +27,7 @@ from .reward_calls import (
     Function,
     ScoringRequest,
     Values,
+    label_read_from_kwargs,
     parameters_of,
     score,
     signature_problem,
@@ -91,8 +92,15 @@ def load_functions(section: VotingSection, callables: Mapping[str, Function] | N
         if problem := signature_problem(target, section.columns, settings.options):
             problems.append(f"{setting}: the function {settings.function} {problem}")
         loaded.append(LoadedFunction(name, settings, target))
+        is_label_withheld = name != VERIFIER and settings.needs_label is None and not loaded[-1].needs_label
+        if is_label_withheld and (key := label_read_from_kwargs(target)) and key not in settings.options:
+            problems.append(
+                f"{setting}: the function {settings.function} seems to read {key!r} from its **kwargs, but only a "
+                "named parameter receives the pseudo-label automatically. Set the term's `needs_label` to true if the "
+                "function needs the pseudo-label, and to false otherwise."
+            )
     if problems:
-        raise ConfigError(problems)
+        raise ConfigError([problem.replace(f"function {_OBJECT}", "function ") for problem in problems])
     return loaded
 
 

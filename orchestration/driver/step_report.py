@@ -22,7 +22,7 @@ from ..cluster.diagnostics import ACCELERATOR
 from ..cluster.resources import ResourcePlan
 from ..cluster.scaling import StepWait
 from ..monitoring.metrics import GAP, MAX_GAP_LIMIT, Alarms, GapLimit, alarm_limits, vote_metrics
-from ..monitoring.reward_metrics import with_reward_terms
+from ..monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
 from ..monitoring.trace import Span, StepSpan, Tracer
 from ..monitoring.trackers.fan_out import MetricsWriter
 from ..monitoring.trackers.sink import StepFacts
@@ -107,6 +107,7 @@ class StepReporter:
         """The completions and completion tokens of all steps reported so far."""
         self._has_warned = False
         self._split_numbers = SplitNumberWarning()
+        self._constant_terms = ConstantTermWarning()
         self._peak_seconds_per_token = peak_seconds_per_token(run.config, find_rank_accelerators(run.actors))
         self.alarms = Alarms({**alarm_limits(run.config.voting.alarms), GAP: MAX_GAP_LIMIT}, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
@@ -169,6 +170,7 @@ class StepReporter:
         for sentence in sentences:
             _LOG.info(f"alarm: {sentence}")
         self._warn_of_many_answers(step, vote)
+        self._constant_terms.check(vote.tallies)
         self._split_numbers.check(vote.tallies, self._config.voting.equivalence.name)
         values["guard/score"] = self._guard.see(step, values)
         self.write(step, values)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import compress
@@ -9,6 +10,10 @@ from statistics import fmean
 
 from quorum.configs.reward_sections import TOTAL
 from quorum.types import ScoreReceipt, Tally
+
+_LOG = logging.getLogger(__name__)
+MIN_VALUES = 16
+"""The number of values that a reward function must return in one step before equal values cause a warning."""
 
 
 def with_reward_terms(
@@ -33,3 +38,30 @@ def with_reward_terms(
             samples[f"reward/{TOTAL}_mean"] += compress(receipt.rewards, receipt.trained)
     others = {name: value for name, value in values.items() if name not in samples}
     return others | {name: fmean(numbers) for name, numbers in samples.items() if numbers}
+
+
+class ConstantTermWarning:
+    """Warns about a reward function that gives all completions of a step the same value.
+
+    A function that treats chat messages as strings, for example by calling `len`, does so without raising an error.
+    """
+
+    def __init__(self) -> None:
+        self._checked: set[str] = set()
+
+    def check(self, tallies: Sequence[Tally]) -> None:
+        """Check the functions' values in one step. Each function is checked only once, when it has enough values."""
+        samples: defaultdict[str, list[float | None]] = defaultdict(list)
+        for term in (term for tally in tallies for term in tally.terms if term.name not in self._checked):
+            samples[term.name] += term.values
+        for name, values in samples.items():
+            if len(values) < MIN_VALUES:
+                continue
+            self._checked.add(name)
+            if len(set(values)) == 1:
+                _LOG.warning(
+                    f"The function behind reward/{name}_mean returned {values[0]} for all {len(values)} completions of "
+                    "a step, so it did not distinguish between them. If that is unexpected, check its arguments. In a "
+                    "run with a chat template, a TRL function receives each completion as a list of messages, unless "
+                    "you set its `format` to text."
+                )

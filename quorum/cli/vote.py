@@ -80,7 +80,8 @@ def vote(
     quotes is part of the value.
 
     All other settings come from the run, or from the defaults if the input is not a run. Add preset=NAME to take them
-    from a preset or configuration file instead.
+    from a preset or configuration file instead. The settings voting.rewards and voting.verifier apply only if they come
+    from such a file.
 
     \b
     Examples:
@@ -153,6 +154,11 @@ def _vote(
             name = stored.config.voting.labels.name
             print_escaped(
                 f"Note: the run's label source ({name}) is not available offline, so each group uses its own vote."
+            )
+        if stored.config is not None and (stored.config.voting.rewards or stored.config.voting.verifier):
+            print_escaped(
+                "Note: the run's voting.rewards and voting.verifier are not applied by default, so labels and rewards "
+                "can differ from those in training. To call the functions again, add preset=CONFIG_FILE to a --rule."
             )
         if out is not None:
             votes.write(out)

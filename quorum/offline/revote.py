@@ -416,7 +416,7 @@ def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
     """Return whether any vote rule may need token IDs or log-probabilities.
 
     A rule is assumed to need them if it has its own function for weighting votes (`weigh`) or adjusting rewards
-    (`refine`).
+    (`refine`). So are reward functions and verifiers.
     """
 
     def may_read_them(rule: VoteRule, options: Any) -> bool:
@@ -424,7 +424,7 @@ def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
         is_refined = options.unit == "tokens" if isinstance(options, NoveltyOptions) else rule.refine is not None
         return is_weighed or is_refined
 
-    return any(may_read_them(*make_rule(choice.section.rule)) for choice in choices)
+    return any(choice.section.functions or may_read_them(*make_rule(choice.section.rule)) for choice in choices)
 
 
 # ---- Voting and measuring
@@ -487,7 +487,7 @@ class Votes:
         }
         by_reading: dict[str, list[RuleChoice]] = {}
         for choice in choices:
-            reading = choice.section.model_dump_json(include=set(READING))
+            reading = choice.section.model_dump_json(include={*READING, "rewards", "verifier"})
             by_reading.setdefault(f"{choice.has_extractor} {reading}", []).append(choice)
         self._alike = [(self._open.enter_context(_make_voting(alike, plugins)), alike) for alike in by_reading.values()]
 
@@ -592,7 +592,7 @@ class Votes:
 
 
 def _make_voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Voting:
-    """Create one `Voting` for rules that share the same extraction and equivalence settings."""
+    """Create one `Voting` for rules that share the extraction and equivalence settings and all functions."""
     host = next((choice for choice in choices if make_rule(choice.section.rule)[0].preload), choices[0])
     workers = default_section().service.num_workers
     service = host.section.service.model_copy(update={"num_workers": workers})

@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow.parquet as pq
 import pytest
 import typer
+import yaml
 
 from quorum.cli.main import run
 from quorum.types import Role
@@ -141,3 +142,18 @@ def test_output_never_overwrites_an_input(tmp_path: Path, out: str) -> None:
     before = (rows.read_text(), answers.read_text())
     assert called(rows, "--answers", answers, "--out", tmp_path / out) == 2
     assert (rows.read_text(), answers.read_text()) == before
+
+
+def test_verifier_applies_only_from_a_preset(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    folder = tmp_path / "run"
+    config = make_run(folder, references=["3"])
+    close_step(folder, config, 0, {0: ["7", "7", "7", "3"]}, Role.TRAIN)
+    settings = yaml.safe_load((folder / "config.yaml").read_text())
+    settings.setdefault("voting", {})["verifier"] = "tests.reward_examples:is_three"
+    for path in (folder / "config.yaml", tmp_path / "mine.yaml"):
+        path.write_text(yaml.safe_dump(settings))
+    verified = f"majority,preset={tmp_path / 'mine.yaml'}"
+    assert called(folder, "--rule", "majority", "--rule", verified) == 0
+    output = capsys.readouterr().out
+    assert "voting.verifier are not applied by default" in output
+    assert [result(output)["rules"][rule]["label_accuracy"] for rule in ("majority", verified)] == [0, 1]

@@ -66,3 +66,8 @@ def test_vote_gives_each_group_its_value_of_a_column():
         with_columns([["1"], ["2"]], {"db": "xy"})
     with pytest.raises(ValueError, match="reserved"):
         with_columns([["1"]], {"solution": ["1"]})
+
+
+def test_answer_in_a_list_of_records_is_refused(tmp_path):
+    with pytest.raises(DataError, match="whose field 'answer'"):
+        load(tmp_path, ["steps"], [row | {"steps": [{"hint": "add"}, {"answer": "7"}]} for row in ROWS])

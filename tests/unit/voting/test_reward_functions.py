@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 import threading
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,6 +17,7 @@ from quorum.configs import trust
 from quorum.configs.identity import identity_differences
 from quorum.errors import ConfigError, DataError, VotingError
 from quorum.orchestration.jobs.upload_checks import _input_paths
+from quorum.orchestration.monitoring.reward_metrics import ConstantTermWarning
 from quorum.types import EndState
 from quorum.voting import VOTE_RULES, Entry, VoteRule, Voting, VotingSection, reward_functions
 from quorum.voting.rules import pay_members
@@ -136,12 +139,46 @@ def test_trl_function_receives_prompts_columns_and_the_label():
         ("no_such_module:f", "voting.rewards: module 'no_such_module' cannot be imported"),
         ("rewards.py", "not of the form module:function"),
         ({"function": length, "name": "vote"}, "'vote' of the term python:length is already in use"),
+        (lambda completions, trainer_state: 0, "function lambda requires TRL's argument 'trainer_state'"),
+        (lambda completions, **kwargs: kwargs.get("solution"), "seems to read 'solution'.*needs_label"),
+        (lambda solution_str, **kwargs: kwargs.get("ground_truth"), "seems to read 'ground_truth'"),
+        ({"function": length, "weight": 0}, "every term has the weight 0"),
         ("self_certainty", "available only during training"),
     ],
 )
 def test_unusable_term_is_refused(term, message):
     with pytest.raises(ConfigError, match=message):
         vote([MAJORITY], rewards=[term])
+
+
+@pytest.mark.parametrize(("needs_label", "expected"), [(True, [1, 1, 0, 0]), (False, [0, 0, 0, 0])])
+def test_needs_label_decides_whether_kwargs_hold_the_label(needs_label, expected):
+    def score(solution_str, **kwargs):
+        return str(kwargs.get("ground_truth")) in solution_str
+
+    assert vote([MAJORITY], rewards=[{"function": score, "needs_label": needs_label}])[0].rewards.tolist() == expected
+
+
+def test_label_does_not_replace_an_argument_of_a_partial_function():
+    def contains(completions, answer, **kwargs):
+        return [answer in text for text in completions]
+
+    function = partial(contains, answer="3")
+    majority, tied = vote([MAJORITY, TIED], rewards=[function])
+    assert (majority.rewards.tolist(), tied.rewards.tolist()) == ([0, 0, 1, 0], [0, 1])
+    [changed] = vote([MAJORITY], rewards=[{"function": function, "options": {"answer": "idea"}}])
+    assert changed.rewards.tolist() == [0, 0, 0, 1]
+
+
+def test_function_that_mistakes_messages_for_strings_gets_one_warning(caplog):
+    chats = [[{"role": "user", "content": "?"}]] * 4
+    terms = [length, {"function": length, "format": "text", "name": "characters"}]
+    tallies = [group.tally for group in vote([MAJORITY] * 4, rewards=terms, prompts=chats)]
+    warning = ConstantTermWarning()
+    for step in (tallies[:1], tallies, tallies):
+        warning.check(step)
+    [message] = caplog.messages
+    assert "reward/length_mean returned 1.0 for all 16 completions" in message
 
 
 # ---- Combining terms
@@ -209,6 +246,13 @@ def test_verifier_overturns_a_wrong_majority():
         vote([MAJORITY], verifier=lambda solution_str: -1)
 
 
+@pytest.mark.parametrize("rule", ["fields", "consensus"])
+def test_only_accepted_answer_earns_the_most_partial_credit(rule):
+    records = ['{"a": 1, "b": 2}', '{"a": 1, "b": 2}', '{"a": 3, "b": 2}']
+    [voted] = vote([records], rule=rule, extractor="json", verifier=lambda solution_str: "3" in solution_str)
+    assert 0 < voted.rewards[0] == voted.rewards[1] < voted.rewards[2] == 1
+
+
 # ---- Invalid results and failures
 
 INVALID = [
@@ -258,6 +302,26 @@ def test_function_that_hangs_or_crashes_leaves_no_process(name, message):
             voting.vote([MAJORITY])
         pids = voting.pids
     assert pids and left_after(pids) == []
+
+
+def test_timeout_kills_the_processes_that_a_function_started(tmp_path):
+    term = {"function": f"{EXAMPLES}:wait_for_child", "options": {"pid_file": str(tmp_path / "pid")}}
+    with pytest.raises(VotingError, match="did not return within"):
+        vote([MAJORITY], limits(reward_seconds=2), rewards=[term])
+    assert left_after([int((tmp_path / "pid").read_text())]) == []
+
+
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        (lambda completions: sys.exit(2), "raised SystemExit: 2"),
+        (lambda completions: completions[0][0]["content"], "as strings.*`format` to chat"),
+        (lambda solution_str: {"reward": 1}, 'under the key "score"'),
+    ],
+)
+def test_common_mistake_is_explained(function, message):
+    with pytest.raises(VotingError, match=message):
+        vote([MAJORITY], limits(reward_seconds=5), rewards=[function])
 
 
 def test_callable_that_blocks_times_out():
