@@ -8,6 +8,7 @@ completions.
 from __future__ import annotations
 
 import re
+import unicodedata
 from decimal import Context, Decimal
 from functools import lru_cache
 
@@ -33,6 +34,8 @@ _DECIMAL_COMMA = re.compile(
     r"[-+]?(?:[0-9]+,[0-9]+(?:[eE][-+]?[0-9]+)?|[0-9]{1,3}(?:[. ][0-9]{3})+,[0-9]+|[0-9]{1,3}(?:\.[0-9]{3}){2,}) ?%?"
 )
 """Matches a number in continental European notation, such as "3,5", "1.234,50" or "1.250.000"."""
+_FRACTION = re.compile(r"(-?)\\[dt]?frac\{([0-9]+)\}\{([0-9]+)\}")
+_FRACTION_CHARACTER = re.compile("-?[¼-¾⅐-⅞]")
 LEADING_ZERO = re.compile(r"[-+]?0[0-9]")
 """Matches the start of a digit string such as "007". It may be a code, so it must not be treated as the number 7."""
 _FLOAT_DIGITS = 15
@@ -56,6 +59,17 @@ def matches_ground_truth(reference: str, answer: str) -> bool:
     return expected == given != "" and (currency == given_currency or not currency or not given_currency)
 
 
+def _plain_spelling(text: str) -> str:
+    """Write a fraction as "1/2", a truth value in lower case, and a code such as "'007" without spreadsheet quotes."""
+    if (quoted := _SPREADSHEET_TEXT.fullmatch(text)) and LEADING_ZERO.match(code := "".join(quoted.groups(""))):
+        return code
+    if _FRACTION_CHARACTER.fullmatch(text):
+        return unicodedata.normalize("NFKC", text).replace("\u2044", "/")
+    if fraction := _FRACTION.fullmatch(text):
+        return fraction.expand(r"\1\2/\3")
+    return text.lower() if text.lower() in ("true", "false") else text
+
+
 @lru_cache(maxsize=4096)
 def _read(text: str, *, is_reference: bool) -> tuple[str | tuple[Decimal, bool], str]:
     """Return the value of a text and its currency, which is "" if it has none.
@@ -73,7 +87,7 @@ def _read(text: str, *, is_reference: bool) -> tuple[str | tuple[Decimal, bool],
     if number is None and is_reference and _DECIMAL_COMMA.fullmatch(bare):
         number = numeric_value(bare.replace(".", "").replace(",", "."), percent="number")
     if not isinstance(number, Decimal) or LEADING_ZERO.match(bare):
-        return text, ""
+        return _plain_spelling(text), ""
     if _FLOAT_DIGITS < len(number.as_tuple().digits) <= _FLOAT_DIGITS + 2 and number.adjusted() < _FLOAT_DIGITS - 3:
         number = Context(prec=_FLOAT_DIGITS).plus(number)  # 0.30000000000000004 becomes 0.3.
     sign = currency[0].replace("\\", "") if currency else ""

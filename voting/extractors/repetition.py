@@ -38,8 +38,9 @@ def without_loop(text: str) -> str | None:
     if earlier < 0:
         return None
     unit = text[earlier:start]
-    is_numeric = _NUMERIC.fullmatch(unit) is not None
-    if is_numeric and "\n" in unit and len(unit) >= _MIN_GRID_ROW_CHARACTERS:
+    cells = unit.replace("&", " ").replace("\\", "\n") if "&" in unit else unit  # A LaTeX matrix is a grid too.
+    is_numeric = _NUMERIC.fullmatch(cells) is not None
+    if is_numeric and "\n" in cells and len(unit) >= _MIN_GRID_ROW_CHARACTERS:
         return None
     while text.endswith(unit, 0, start):
         start -= len(unit)

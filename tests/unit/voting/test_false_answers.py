@@ -178,6 +178,7 @@ def test_loops_do_not_outvote_answers() -> None:
 
 
 GRID = "\n".join(["1 0 0 0 0 0 0 0"] + ["0 0 0 0 0 0 0 0"] * 29)
+MATRIX = "\\begin{pmatrix}" + "\\\\".join(["&".join("0" * 20)] * 20) + "\\end{pmatrix}"
 
 
 @pytest.mark.parametrize(
@@ -188,6 +189,7 @@ GRID = "\n".join(["1 0 0 0 0 0 0 0"] + ["0 0 0 0 0 0 0 0"] * 29)
         ("Let me think. " * 100 + "\\boxed{5}", "5"),
         (f"\\boxed{{{10**100}}}", str(10**100)),
         (f"<answer>{GRID}</answer>", GRID),
+        (f"\\boxed{{{MATRIX}}}", MATRIX),
     ],
 )
 def test_real_answer_with_or_beside_repetition_votes(text: str, answer: str) -> None:
