@@ -28,11 +28,16 @@ _COMMAND = re.compile(
     rf"){_END})"
 )
 """Matches the backslash of an invalid JSON escape, or of a LaTeX command that cannot be an escape before a word."""
-_SHORT_COMMAND = re.compile(rf"{_BACKSLASH}(?=(?:ne[gq]?|nu|ni|not|nexists|nless|tan|tau|top?){_END})")
+_SHORT_COMMAND = re.compile(rf"{_BACKSLASH}(?=(?:ne[gq]|ne(?![)^_.])|nu|not|nexists|nless|tan|tau|top?){_END})")
 """Matches the backslash of a command that could also be a line break or tab before a word, such as `\\ne`."""
 _INLINE_MATH = re.compile(r"\$\$[^$\"]*+\$\$|(\$(?! )[^$\"]{1,200}+(?<! )(?<!\\n)\$(?![0-9])|\\\([^\"]{1,200}?\\\))")
 """Matches delimited math, and captures it if it is inline. Display math often contains real line breaks."""
-_WINDOWS_PATH = re.compile(r"[ \"][A-Z]:\\[A-Za-z]")
+_ESCAPED_COMMAND = re.compile(r"(?<!\\)\\\\(?:[A-Za-z]{2}|[(\[])")
+"""Matches LaTeX with a correctly doubled backslash."""
+_ENVIRONMENT = re.compile(rf'{_BACKSLASH}begin\{{([a-zA-Z*]++)\}}[^"]{{0,4000}}?(?:(?<!\\)|(?<=\\\\))\\end\{{\1\}}')
+"""Matches an environment with single backslashes, such as a matrix. Two backslashes in it are a LaTeX row break."""
+_WINDOWS_PATH = re.compile(r"[ \"'`(](?:[A-Z]:|\.\.?|%\w++%)\\[A-Za-z]|\w\\[A-Za-z]\w++\\\w++\.[a-z]{2,4}\b")
+"""Matches a path with single backslashes that starts at a drive, a dot or a variable, or that ends in a file name."""
 
 
 @contextmanager
@@ -50,6 +55,11 @@ def repairs_latex() -> bool:
     return not _DISABLED.get(False)
 
 
+def _double_row_breaks(environment: re.Match[str]) -> str:
+    r"""Escape each row break `\\`, and the backslash of a command that directly follows one, as in `\\\hline`."""
+    return re.sub(r"\\{2,}", lambda run: run[0] * 2, environment[0])
+
+
 def escape_latex(text: str) -> str:
     r"""Double the single backslashes of LaTeX commands in JSON text.
 
@@ -61,7 +71,8 @@ def escape_latex(text: str) -> str:
     """
     if "\\" not in text or not repairs_latex():
         return text
-    repaired = _COMMAND.sub(r"\\\\", text)
-    if _SHORT_COMMAND.search(repaired):
+    repaired = _COMMAND.sub(r"\\\\", _ENVIRONMENT.sub(_double_row_breaks, text))
+    # If all other LaTeX is escaped correctly, a short command such as `\nu` is a real line break before a letter.
+    if _SHORT_COMMAND.search(repaired) and (repaired != text or not _ESCAPED_COMMAND.search(text)):
         repaired = _INLINE_MATH.sub(lambda math: _SHORT_COMMAND.sub(r"\\\\", math[0]) if math[1] else math[0], repaired)
     return text if len(repaired) == len(text) or _WINDOWS_PATH.search(text) else repaired
