@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -33,8 +33,10 @@ REVEAL = "reveal"
 _LOG = logging.getLogger(__name__)
 _ROUNDED = re.compile(r"-?[0-9][.,][0-9]{5}E\+[1-9][0-9]")
 """Matches a long number that a spreadsheet has rounded to six digits, such as "1.23457E+11"."""
-_ACCOUNTING = re.compile(r"\([$€£]?[0-9]+(?:\.[0-9]+)?\)|[0-9][0-9.,]*-")
-"""Matches a negative number as accountants write it: "(7)" or "7-"."""
+_DATE = re.compile(r"[0-9]{1,2}-(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)")
+"""Matches a fraction or range that a spreadsheet has turned into a date, such as "4-Mar" for "3/4"."""
+_ACCOUNTING = re.compile(r"[$€£]? *\((?:[0-9]+|[$€£][0-9,.]+|[0-9,]+\.[0-9]{2})\)|[0-9][0-9.,]*-|[$€£] *-")
+"""Matches a negative number or zero as accountants write it: "(7)", "7-" or "$ -"."""
 _DOT_GROUP = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
 _EUROPEAN = re.compile(r"-?(?:[0-9.]+,[0-9]{1,2}|[0-9]{1,3}(?:\.[0-9]{3}){2,})")
 
@@ -154,57 +156,64 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
         configured = source.columns.answer
         names = (configured,) if configured else ANSWER_COLUMNS
         rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
-        first, placeholders = next(rows), []
+        first = next(rows)
         kind = AnswerKind.SHORT if voting is None else answer_kind(voting, given.extractor)
         parse = partial(whole_answers, kind=kind, has_fixed_fields=source_format(source) != "jsonl")
         read = accepted_answers if kind is AnswerKind.SHORT else parse
         found: dict[str, tuple[str, ...]] = {}
+        located: list[tuple[str, str]] = []
+        skipped: list[str] = []
         for row in chain([first], rows):
             if (value := first_answer(row.values, names)) is not None:
-                found |= dict.fromkeys(row_ids(row, source, identity), read(value))
-            else:
-                cells = (lookup(row.values, name) for name in names)
-                placeholders += [cell for cell in cells if isinstance(cell, str) and cell.strip()][:1]
-        if len(found) > 1 and all(accepted[0].lower() == "none" for accepted in found.values()):
-            placeholders, found = [*placeholders, *(accepted[0] for accepted in found.values())], {}
+                accepted = read(value)
+                found |= dict.fromkeys(row_ids(row, source, identity), accepted)
+                located.append((row.where, accepted[0]))
+            elif any(isinstance(cell := lookup(row.values, name), str) and cell.strip() for name in names):
+                skipped.append(row.where)
+        if len(located) > 1 and all(answer.lower() == "none" for _, answer in located):
+            skipped, located, found = [*skipped, *(where for where, _ in located)], [], {}
         if configured and not found:
             require(first, configured, "answer")
-        short = [accepted[0] for accepted in found.values()] if kind is AnswerKind.SHORT else []
-        _warn_of_doubtful_answers(source.path, short, placeholders)
+        _warn_of_doubtful_answers(located if kind is AnswerKind.SHORT else [], skipped)
         answers |= found
     return References(answers)
 
 
-def _warn_of_doubtful_answers(path: str, answers: Sequence[str], placeholders: Sequence[str]) -> None:
+def _warn_of_doubtful_answers(answers: Sequence[tuple[str, str]], skipped: Sequence[str]) -> None:
     """Log one warning for each kind of ground truth that may not mean what its author intended.
 
-    `answers` holds the answers that were read from the file `path`. `placeholders` holds the cells that were skipped.
+    A warning names a row and never quotes its answer, because the audit passes these warnings to the training driver.
+
+    Args:
+        answers: The location and the answer of each row of one source, such as ("train.csv line 3", "43").
+        skipped: The locations of the rows whose answer is a placeholder, such as "N/A".
     """
-    is_numeric = all(answer.lower() == "none" or not any(map(str.isalpha, answer)) for answer in answers)
-    is_european = any(map(_EUROPEAN.fullmatch, answers))
+
+    def rows(is_doubtful: Callable[[str], object]) -> list[str]:
+        return [where for where, answer in answers if is_doubtful(answer)]
+
+    is_numeric = all(answer.lower() == "none" or not any(map(str.isalpha, answer)) for _, answer in answers)
     doubts = {
-        'count as missing, so their prompts are not scored. Write a real answer of this kind as a list: ["N/A"]': (
-            placeholders
+        "is a placeholder such as N/A, so the prompt is not scored. If it is a real answer, write it as a list: "
+        '["N/A"]': skipped,
+        "is a word for a missing value but counts as a real answer. Leave the cell empty if the answer is unknown": (
+            rows(lambda answer: answer.lower() == "none") if is_numeric else []
         ),
-        "count as real answers, although all others are numbers. Leave the cell empty if the answer is unknown": [
-            answer for answer in answers if is_numeric and answer.lower() == "none"
-        ],
-        "look rounded by a spreadsheet. Format the column as text and export it again": [
-            *filter(_ROUNDED.fullmatch, answers)
-        ],
-        "are not read as negative numbers. If they are negative, start them with a minus sign": [
-            *filter(_ACCOUNTING.fullmatch, answers)
-        ],
-        "are read as decimals, although others use European notation. Remove dots that separate thousands": [
-            *filter(_DOT_GROUP.fullmatch, answers if is_european else ())
-        ],
-        "are worked solutions without a clear final answer. End each with a line such as `#### 72`": [
-            *filter(is_unread_solution, answers)
-        ],
+        "looks like a number that a spreadsheet has rounded or turned into a date. Format the column as text, enter "
+        "the value again and export the file": rows(lambda one: _ROUNDED.fullmatch(one) or _DATE.fullmatch(one)),
+        "looks like accounting notation, which is not read as a number. Write a negative number as -7 and zero as 0": (
+            rows(_ACCOUNTING.fullmatch)
+        ),
+        "is read as a decimal, although other rows use European notation. Remove dots that separate thousands": (
+            rows(_DOT_GROUP.fullmatch) if rows(_EUROPEAN.fullmatch) else []
+        ),
+        "is a worked solution without a clear final answer. End it with a line such as `#### 72`": (
+            rows(is_unread_solution)
+        ),
     }
-    for problem, cells in doubts.items():
-        if cells:
-            _LOG.warning("%s: ground-truth answers such as %.80r (%d in all) %s.", path, cells[0], len(cells), problem)
+    for problem, places in doubts.items():
+        if places:
+            _LOG.warning("%s: the ground truth %s. Rows affected: %d.", places[0], problem, len(places))
 
 
 def _answer_source(source: DataSource) -> DataSource:

@@ -302,6 +302,8 @@ def open_attempts(
 
 
 def _end_audit(audit: AuditProcess, seconds: float) -> None:
-    if not audit.stop(seconds):
+    has_finished = audit.stop(seconds)
+    audit.show_warnings()
+    if not has_finished:
         why = (audit.failure or "The audit ended before it had scored all groups").rstrip(".")
         _LOG.info(f"{why}. Run {audit.command} to compare the remaining groups with the ground truth.")

@@ -10,11 +10,13 @@ A failed audit never stops a run. Its results are missing, and `AuditProcess.fai
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +39,11 @@ PROMPTS_FILE = "prompts.jsonl"
 THRESHOLDS_FILE = "thresholds.jsonl"
 FINISH = b"finish\n"
 POLL_SECONDS = 0.2
+_LOG = logging.getLogger(__name__)
+_WARNING_PREFIX = "ground-truth warning: "
+"""Starts each line of `audit.log` that the driver shows to the user."""
+_SHOWN_LOGGERS = ("quorum.data.references", "quorum.orchestration.monitoring.audit.grader")
+"""The loggers that warn about ground truth without quoting it. The driver may show only their messages."""
 
 
 class AuditProcess:
@@ -45,8 +52,10 @@ class AuditProcess:
     The subprocess exits when the driver closes the subprocess's stdin, or when the driver dies.
     """
 
-    def __init__(self, run_dir: Path, process: subprocess.Popen[bytes]) -> None:
-        self._run_dir, self._process = run_dir, process
+    def __init__(self, run_dir: Path, process: subprocess.Popen[bytes], log_start: int = 0) -> None:
+        """Wrap a running audit. `log_start` is the size in bytes that `audit.log` had when the audit started."""
+        self._run_dir, self._process, self._log_position = run_dir, process, log_start
+        self._shown: set[str] = set()
         self._tails = {role: RowTail(run_dir / "audit" / name) for role, name in FILES.items()}
         self._rows: dict[Role, dict[tuple[int, ...], dict[str, Any]]] = {role: {} for role in FILES}
         """Ground-truth results that were read from the subprocess's files and that a caller may still ask for.
@@ -66,6 +75,7 @@ class AuditProcess:
         with storage_errors(log):
             log.parent.mkdir(exist_ok=True)
             with open(log, "ab") as output:
+                log_start = output.tell()
                 process = subprocess.Popen(
                     [
                         sys.executable,
@@ -81,7 +91,7 @@ class AuditProcess:
                     env={"OMP_NUM_THREADS": "1", **os.environ, "PYTHONPATH": os.pathsep.join(paths)},
                     start_new_session=True,
                 )
-        return cls(run_dir, process)
+        return cls(run_dir, process, log_start)
 
     @property
     def pid(self) -> int:
@@ -105,12 +115,23 @@ class AuditProcess:
         lines = log.read_text(encoding="utf-8", errors="replace").strip().splitlines() if log.is_file() else []
         return f"The audit process exited with code {code}: {lines[-1] if lines else 'no message'} (see {log})"
 
+    def show_warnings(self) -> None:
+        """Log the audit's new warnings about doubtful ground truth in this process, each only once."""
+        with suppress(OSError), open(self._run_dir / "audit" / "audit.log", "rb") as log:
+            log.seek(self._log_position)
+            while (line := log.readline()).endswith(b"\n"):
+                self._log_position += len(line)
+                text = line.decode(errors="replace").rstrip()
+                if text.startswith(_WARNING_PREFIX) and text not in self._shown:
+                    self._shown.add(text)
+                    _LOG.warning(text.removeprefix(_WARNING_PREFIX))
+
     def wait_for(
         self, step: int, role: Role, timeout: float, place: tuple[int, int] = (0, 0)
     ) -> dict[str, float] | None:
         """Wait until a step has been scored against ground truth, and return its metrics.
 
-        Callers must request steps in increasing order.
+        Callers must request steps in increasing order. New warnings about the ground truth are logged.
 
         Args:
             step: a step whose completions have all been written to `groups/`.
@@ -124,6 +145,7 @@ class AuditProcess:
             the wait timed out.
         """
         row = self.wait_for_row(step, role, timeout, place)
+        self.show_warnings()
         if row is None:
             return None
         return {name: float(row[name]) for name in row if split_source(name)[0] in METRICS and row[name] is not None}
@@ -180,6 +202,10 @@ def main(arguments: list[str]) -> int:
     from .auditor import run
 
     if flags:
+        handler = logging.StreamHandler()
+        handler.setFormatter(logging.Formatter(f"{_WARNING_PREFIX}%(message)s"))
+        for name in _SHOWN_LOGGERS:
+            logging.getLogger(name).addHandler(handler)
         # Stopping a job may send SIGTERM to all of its processes. The driver still needs the audit while it shuts down,
         # and stops it afterwards.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -19,6 +19,7 @@ from quorum.voting.similarity import chrf, field_overlap
 from quorum.voting.sql_execution import RESULT
 
 _LOG = logging.getLogger(__name__)
+"""The training driver shows these messages, so they must not quote ground truth."""
 _MAX_CACHED_PAIRS = 1 << 20
 """Each of the grader's caches is cleared when it exceeds this size."""
 _COMPARED_BY_EQUIVALENCE = (AnswerKind.SHORT, AnswerKind.TEXT)
@@ -114,9 +115,9 @@ class Grader:
         if references and not accepted and not self._has_warned:
             self._has_warned = True
             _LOG.warning(
-                f"Prompt {name} is left out of the accuracy, because its ground truth {references[0][:200]!r} would "
-                "cast no vote as an answer. Check that it is a valid record or class name, or a query that returns "
-                "rows. Further such prompts are left out without a message."
+                f"Prompt {name} is left out of the accuracy, because its ground truth would cast no vote as an answer. "
+                "Check that it is a valid record or class name, or a query that returns rows. Further such prompts "
+                "are left out without a message."
             )
         forms = [answer and self._forms.get((name, answer), answer) for answer in answers]
         return [form in accepted for form in forms] if accepted else None

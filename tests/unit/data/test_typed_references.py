@@ -62,13 +62,13 @@ def test_none_is_an_answer(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("cells", "answers", "warning"),
     [
-        (["None", "7"], ["None", "7"], "'None' (1 in all) count as real answers"),
-        (["None", "None"], [None, None], "'None' (2 in all) count as missing"),
-        (["N/A", "7"], [None, "7"], "'N/A' (1 in all) count as missing"),
-        (["#DIV/0!", "7"], [None, "7"], "count as missing"),
-        (["(7)", "7-"], None, "(2 in all) are not read as negative"),
-        (["1.23457E+11"], ["1.23457E+11"], "rounded by a spreadsheet"),
-        (["12.500", "3,5"], ["12.500", "3,5"], "'12.500' (1 in all) are read as decimals"),
+        (["7", "None"], None, "line 2: the ground truth is a word for a missing value"),
+        (["None", "None"], [None, None], "Rows affected: 2."),
+        (["N/A", "7"], [None, "7"], "line 1: the ground truth is a placeholder"),
+        (["#DIV/0!", "7"], [None, "7"], "is a placeholder"),
+        (["(7)", "7-", "$ -", "($1,200)", "(1,200)", "(1, 2)"], None, "zero as 0. Rows affected: 4."),
+        (["1.23457E+11", "3-Apr"], None, "export the file. Rows affected: 2."),
+        (["3,5", "12.500"], None, "line 2: the ground truth is read as a decimal"),
         (["We get 2 + 2 = 4. So there are 4 hens in 2 pens."], None, "without a clear final answer"),
     ],
 )
@@ -115,6 +115,7 @@ def parse(text):
             r"\{1\}",
             r"5\%",
         ),
+        *(r"\begin{pmatrix}1\\2\end{pmatrix}", r"\begin{array}{c}a \\ b\\\hline n\\\end{array}"),
         *(r"\pi", r"$\neg p$", r"\triangle ABC", r"a \rightarrow b", r"\binom{4}{2}", r"\forall x"),
     ],
 )
@@ -130,6 +131,7 @@ def test_single_backslashes_in_json_are_latex(latex):
     [
         *("a\nequal b", "Solve:\neq1: x = 2\neq2: y = 3", "see\neq. 3", "x = 1\nu = 2\ne = 3", "a\ne) 5", "a\nequação"),
         *("it is\nnot so", "a\r\nhow", "one\ttwo\tto\tan apple", "$$\nu = 5\n$$", "$5 or\ne) $6", "$a$,\ne.g. $b$"),
+        *("$z = 1 +\ni$", "$y =\ne^x$", "\\(w = 2 +\nu\\)", "$\\pi +\nu$", "d) 5$\ne) 6$"),
         *("id\ttext\ttime", "page\fracing", "a \\\\\nb", "C:\\new", "é\u2212/", 'a "b"', "x\neq = 5", "a\neqé"),
     ],
 )
@@ -144,6 +146,7 @@ def test_older_run_keeps_its_unrepaired_prompts():
     assert parse(line) == [{"prompt": r"x \neq 0"}]
 
 
-def test_unescaped_windows_path_is_refused():
+@pytest.mark.parametrize("path", [r"C:\data\new", r".\src\new", r"src\data\new.txt", r"%HOME%\data\temp"])
+def test_unescaped_windows_path_is_refused(path):
     with pytest.raises(DataError, match="write each backslash twice"):
-        parse(r'{"prompt": "Open C:\data\new"}')
+        parse(f'{{"prompt": "Open {path}"}}')

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -92,6 +93,26 @@ def test_audit_process_scores_finished_files_and_exits_on_request(process: tuple
     labels = started.wait_for(0, Role.TRAIN, timeout=0)
     assert labels is not None and labels["audit/label_accuracy"] == 0.5
     assert started.failure is None
+
+
+def test_warning_about_ground_truth_reaches_the_driver_once_and_without_the_answer(run: Path, caplog) -> None:
+    config = make_run(run)
+    close_step(run, config, 0, TRAIN, Role.TRAIN)
+    close_step(run, config, 0, TRAIN, Role.EVAL)
+    data = run.parent / "sums.jsonl"
+    rows = [json.loads(line) for line in data.read_text().splitlines()]
+    rows[1]["answer"] = "9.87654E+11"
+    data.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (run / "audit").mkdir(exist_ok=True)
+    (run / "audit/audit.log").write_text("ground-truth warning: from before the resume\n")
+    started = AuditProcess.start(run)
+    assert started.stop(timeout=60)
+    assert started.wait_for(0, Role.TRAIN, timeout=0)
+    [message] = caplog.messages
+    started.show_warnings()
+    assert caplog.messages == [message]
+    assert "sums.jsonl line 2" in message and "spreadsheet" in message
+    assert "87654" not in message
 
 
 def test_audit_with_unreadable_data_reports_the_failure_and_ends_waits(run: Path) -> None:

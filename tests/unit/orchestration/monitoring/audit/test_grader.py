@@ -93,7 +93,7 @@ def test_classes_are_matched_by_name_and_unknown_ones_are_left_out(tmp_path: Pat
     rows = [{"answer": answer} for answer in ("Card lost", "none", ["none", "card_lost"], 1)]
     accuracies, metrics = evaluate(tmp_path, voting, rows, ["card_lost", "Label: Card Lost", "None", "?"])
     assert accuracies == [0.5, 0.25, 0.75] and "eval/reference_similarity" not in metrics
-    assert "ground truth '1' would cast no vote" in caplog.text
+    assert "its ground truth would cast no vote" in caplog.text
 
 
 def test_free_text_is_scored_by_similarity_to_the_whole_reference(tmp_path: Path) -> None:
