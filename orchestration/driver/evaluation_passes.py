@@ -20,7 +20,7 @@ from ..records.run_dir import readers_of
 from .sampling import evaluation_sampling, train_sampling
 
 MIN_COMPLETIONS = 4
-"""The fewest completions per prompt from which `eval/health` is computed."""
+"""The fewest completions per prompt for an `eval/health` on which the run acts. Two suffice to log the metric."""
 EXTRA_COMPLETIONS = 8
 """The number of completions per prompt in the extra pass for `eval/health`."""
 NEARLY_GREEDY = 0.3
@@ -54,23 +54,24 @@ def main_sampling(config: RunConfig) -> SamplingSettings:
 
 def evaluation_passes(config: RunConfig) -> EvaluationPasses:
     """Return the passes of each evaluation in a training run."""
-    passes, training = {Role.EVAL: main_sampling(config)}, train_sampling(config)
+    passes = {Role.EVAL: main_sampling(config)}
     limit, second = config.evaluation_completion_tokens, config.evaluation.second_temperature
     if second is not None:
         section = config.evaluation.model_copy(update={"temperature": second})
         passes[Role.PROBE] = evaluation_sampling(section, limit, config.rollout.stop)
-    role = next((role for role, sampling in passes.items() if _why_unsuitable(sampling, training) is None), None)
+    role = next((role for role, sampling in passes.items() if _why_unsuitable(sampling, config) is None), None)
     if role is None and _settings_that_need_health(config):
         role = Role.HEALTH
-        passes[role] = replace(training, num_completions=EXTRA_COMPLETIONS, max_completion_tokens=limit)
+        passes[role] = replace(train_sampling(config), num_completions=EXTRA_COMPLETIONS, max_completion_tokens=limit)
     return EvaluationPasses(passes, role)
 
 
-def _why_unsuitable(sampling: SamplingSettings, training: SamplingSettings) -> str | None:
+def _why_unsuitable(sampling: SamplingSettings, config: RunConfig) -> str | None:
     """Return the setting that makes an evaluation's answers too uniform for `eval/health`, or None if there is none."""
+    training = train_sampling(config)
     if sampling.temperature < min(NEARLY_GREEDY, training.temperature):
         return f"evaluation.temperature={sampling.temperature:g}"
-    if sampling.num_completions < MIN_COMPLETIONS:
+    if sampling.num_completions < (MIN_COMPLETIONS if _settings_that_need_health(config) else 2):
         return f"evaluation.completions_per_prompt={sampling.num_completions}"
     if sampling.top_p < min(NEARLY_GREEDY, training.top_p):
         return f"evaluation.top_p={sampling.top_p:g}"
@@ -96,7 +97,7 @@ def health_notes(config: RunConfig) -> list[str]:
     passes = evaluation_passes(config)
     if passes.health_role is Role.EVAL or config.run.mode != "train" or not config.evaluation.data:
         return []
-    cause = _why_unsuitable(passes.sampling[Role.EVAL], train_sampling(config))
+    cause = _why_unsuitable(passes.sampling[Role.EVAL], config)
     problem = f"{cause} gives too few different answers per prompt to estimate accuracy without labels (eval/health)."
     if passes.health_role is Role.PROBE:
         return [f"{problem} The estimate uses the completions at evaluation.second_temperature instead."]

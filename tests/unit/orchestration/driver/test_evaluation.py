@@ -129,6 +129,12 @@ def test_extra_pass_is_made_only_if_no_other_pass_samples_enough(tmp_path: Path,
     assert (list(passes.sampling), passes.health_role) == (roles, health_role)
 
 
+def test_two_sampled_completions_still_log_health_if_nothing_depends_on_it(tmp_path: Path) -> None:
+    config = configured(tmp_path, "evaluation.completions_per_prompt=2")
+    assert list(evaluation_passes(config).sampling) == [Role.EVAL] and not health_notes(config)
+    assert evaluate(config, 0, Policy(60))["eval/health_completions"] == 2
+
+
 def test_greedy_preset_of_the_paper_generates_what_it_always_did() -> None:
     ((role, sampling),) = evaluation_passes(load_config("paper/llama-3.1-8b-big-math")).sampling.items()
     assert (role, sampling.temperature, sampling.num_completions) == (Role.EVAL, 0, 1)
