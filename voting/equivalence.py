@@ -32,7 +32,7 @@ from .answers.numeric import numbers_equal, numeric_value
 from .answers.reasoning_gym_scorers import check_task
 from .answers.spelling import to_halfwidth
 from .answers.wording import layout_free_key, normalize
-from .extractors.sql import trim_query
+from .extractors.sql import extract_sql, trim_query
 from .job_runner import Ask, JobResult, JobStatus, Steps
 from .sql_execution import RESULT, Database, find_database
 
@@ -332,7 +332,7 @@ class Sql(Equivalence):
         return Sql(self._options, tuple(map(find_database, self.database_paths(columns))))
 
     def key(self, answer: str) -> str | None:
-        return trim_query(answer)
+        return extract_sql(answer) if "```" in answer else trim_query(answer)  # Ground truth may be in a code block.
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         """Run each query once and pair those with equal results. A stored result summary stands for its query."""

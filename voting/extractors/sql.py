@@ -10,21 +10,29 @@ from .boxed import after_thinking
 
 _QUERY_START = r"(?:select\b|with\s[^;()]{1,200}(?:\([^;()]{0,500}\)\s{0,20}as[^;()]{0,40}|\bas\b[^;()]{0,40})\()"
 """Matches "SELECT", or "WITH name AS (" with an optional list of columns after the name."""
-_CODE_BLOCK = re.compile(r"```(?:(?:sqlite3?|\w{0,10}sql)\b)?(.*?)```", re.IGNORECASE | re.DOTALL)
+_CODE_BLOCK = re.compile(r"```(?:(?:sqlite3?|\w{0,10}sql)\b)?(.*?)(```|\Z)", re.IGNORECASE | re.DOTALL)
+"""Captures the content of a code block and its closing fence, which is empty if the model left it out."""
 _STARTS_WITH_QUERY = re.compile(rf"(?:\s|--[^\n]*|/\*.*?\*/)*+{_QUERY_START}", re.IGNORECASE | re.DOTALL)
-_BARE_START = re.compile(rf"(?:^|:|<\w{{1,20}}>)[ \t]*+(?=SELECT|select|WITH|with)(?=(?i:{_QUERY_START}))", re.M)
-"""Matches the place before a query at the start of a line, after a colon or after a tag.
+_BARE_START = re.compile(
+    rf"(?:^|:(?:\*\*)?|<\w{{1,20}}>|\bis(?= [SW]))[ \t]*+(?=SELECT|select|WITH|with)(?=(?i:{_QUERY_START}))", re.M
+)
+"""Matches the place before a query at the start of a line, or after a colon, a tag or the word "is".
 
 "Select" and "With" do not match, because these spellings usually start an English sentence.
 """
 _INLINE_CODE = re.compile(r"`(select\s[^`]*)`", re.IGNORECASE)
+_PROSE_LINE = r"\n(?=(?:This|The|It|Here) [a-z]|\*{0,2}(?:Explanation|Note|Output|Result)\*{0,2}:)"
+"""Matches the line break before the usual openings of an explanation."""
 _TOKEN = re.compile(
-    r"""```|'[^']*'?|"[^"]*"?|`[^`]*`?|--[^\n]*|/\*.*?(?:\*/|\Z)|[();]|</\w|\n[ \t\r]*+\n\s*+""", re.DOTALL
+    rf"""```|'[^']*'?|"[^"]*"?|`[^`]*`?|--[^\n]*|/\*.*?(?:\*/|\Z)|[();]|</\w|{_PROSE_LINE}"""
+    r"|\n[ \t\r]*+\n(?:\s|--[^\n]*|/\*.*?(?:\*/|\Z))*+",
+    re.DOTALL,
 )
 """Matches the parts of a query that can end it, and the quotes and comments inside which nothing ends it."""
-_CLAUSES = "from where join inner left cross on and or group having order limit union intersect except"
+_CLAUSES = "from where join inner left right full cross on and or group having order limit offset union intersect except"
 _CLAUSE = re.compile(rf"(?:{'|'.join([*_CLAUSES.split(), *_CLAUSES.upper().split()])})\b")
 _BEFORE_SELECT = re.compile(r"(?:\b(?:union|all|intersect|except)|\))\s*select\b", re.IGNORECASE)
+_FROM = re.compile(r"\bfrom\b", re.IGNORECASE)
 _FULL_STOP = re.compile(r"(?<![0-9])\.\Z")
 
 
@@ -32,7 +40,8 @@ def extract_sql(text: str, options: Options | None = None) -> str | None:
     r"""Return the last SQL query in a completion, or None if it has none. A query starts with SELECT or WITH.
 
     A query in a fenced code block is preferred. Next comes a query at the start of a line or after a colon or a tag,
-    and then one in inline code.
+    and then one in inline code. A query without FROM is used only if there is no other, because explanations often
+    quote such fragments.
 
     Example:
         >>> extract_sql("Try this:\n```sql\nSELECT name FROM staff;\n```\nIt lists all names.")
@@ -41,19 +50,23 @@ def extract_sql(text: str, options: Options | None = None) -> str | None:
         'select count(*) from staff'
     """
     text = after_thinking(text)
-    queries = (
-        [block for block in _CODE_BLOCK.findall(text) if _STARTS_WITH_QUERY.match(block)]
-        or _bare_queries(text)
-        or _INLINE_CODE.findall(text)
-    )
-    if not queries and _STARTS_WITH_QUERY.match(text):
-        queries = [text[: _query_end(text, 0)]]
-    return trim_query(queries[-1]) if queries else None
+    queries = [*_fenced_queries(text)[::-1], *_bare_queries(text)[::-1], *_INLINE_CODE.findall(text)[::-1]]
+    if _STARTS_WITH_QUERY.match(text):
+        queries.append(text[: _query_end(text, 0)])
+    return trim_query(next(filter(_FROM.search, queries), queries[0])) if queries else None
 
 
 def trim_query(query: str) -> str | None:
     """Remove the whitespace around a query and the semicolons at its end. Return None if nothing is left."""
     return query.strip().rstrip("; \t\r\n").rstrip() or None
+
+
+def _fenced_queries(text: str) -> list[str]:
+    return [
+        block if fence else block[: _query_end(block, start.end() - 1)]
+        for block, fence in _CODE_BLOCK.findall(text)
+        if (start := _STARTS_WITH_QUERY.match(block))
+    ]
 
 
 def _bare_queries(text: str) -> list[str]:
@@ -67,8 +80,8 @@ def _bare_queries(text: str) -> list[str]:
 def _query_end(text: str, start: int) -> int:
     """Return the index at which the query that begins at `start` ends.
 
-    A query ends at a semicolon, a code fence, a closing tag or a blank line. A blank line does not end the query inside
-    parentheses or before another clause, such as WHERE.
+    A query ends at a semicolon, a code fence, a closing tag, a blank line or a line that opens an explanation. A blank
+    line does not end the query inside parentheses, after a comma or before another clause, such as WHERE.
     """
     depth = 0
     for token in _TOKEN.finditer(text, start):
@@ -76,7 +89,8 @@ def _query_end(text: str, start: int) -> int:
         if token[0] in (";", "```") or token[0].startswith("</"):
             return token.start()
         if token[0].startswith("\n") and depth <= 0:
-            around = text[max(start, token.start() - 12) : token.start()] + " " + text[token.end() : token.end() + 7]
-            if not (_CLAUSE.match(text, token.end()) or _BEFORE_SELECT.search(around)):
+            before = text[max(start, token.start() - 12) : token.start()].rstrip()
+            around = f"{before} {text[token.end() : token.end() + 7]}"
+            if not (before.endswith(",") or _CLAUSE.match(text, token.end()) or _BEFORE_SELECT.search(around)):
                 return token.start()
     return len(text)

@@ -23,6 +23,12 @@ from tests.sql_databases import STAFF, create_staff
 from tests.votes import section_of
 
 NAMES = "SELECT name FROM staff"
+WITH_BLANK_LINES = (
+    f"{NAMES}\n\n-- adults\nWHERE age > 17",
+    f"{NAMES}\n\n/* adults */\n\nWHERE age > 17",
+    f"{NAMES}\n\nRIGHT JOIN cities USING (city)",
+    f"WITH a AS ({NAMES}),\n\nb AS (SELECT * FROM a)\n\nSELECT * FROM b",
+)
 FOREVER = "WITH RECURSIVE n(i) AS (SELECT age FROM staff UNION ALL SELECT i + 1 FROM n) "
 
 
@@ -62,6 +68,14 @@ def tally(voting: Voting, databases, *texts: str) -> Tally:
         ("Select name From staff", "Select name From staff"),
         (f"{NAMES}\n\nWHERE city = 'a;\n\nb'\n\nDone.", f"{NAMES}\n\nWHERE city = 'a;\n\nb'"),
         (f"WITH a(n) AS (\n{NAMES}\n)\n\nSELECT `n` FROM a", f"WITH a(n) AS (\n{NAMES}\n)\n\nSELECT `n` FROM a"),
+        (f"{NAMES}\nThis returns the names.", NAMES),
+        (f"{NAMES}\n**Explanation:** it's short.", NAMES),
+        (f"The query is {NAMES};", NAMES),
+        (f"**SQL:** {NAMES}", NAMES),
+        (f"```sql\n{NAMES}\n```\nHere,\n```sql\nSELECT name\n```\npicks a column.", NAMES),
+        (f"Use `{NAMES}`. Here `SELECT name` picks a column.", NAMES),
+        (f"```sql\nSELECT age FROM staff\n```\nNo, wait.\n```sql\n{NAMES};\nDone.", NAMES),
+        *((query, query) for query in WITH_BLANK_LINES),
         (f"<think>\n{NAMES}\n</think>I do not know.", None),
         ("With some care (and luck) you can select it.", None),
         ("```sql\nDELETE FROM staff\n```", None),
@@ -76,6 +90,7 @@ def test_extractor_finds_the_query(text: str, query: str | None) -> None:
 def test_extractor_finishes_on_long_repetitive_text(piece: str) -> None:
     for start in ("", "select ", "```/*"):
         extract_sql(start + piece * 50_000)
+    extract_sql("select " + f"\n\n/*{piece}" * 50_000)
 
 
 @st.composite
