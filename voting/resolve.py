@@ -32,6 +32,7 @@ from .rewards import checked_rule_rewards, earns_without_label, sum_terms
 from .rules import VOTE_RULES, make_rule, mix_minority_rewards
 from .similarity import similarity_problems
 from .sources import LABEL_SOURCES, make_source
+from .sql_execution import RESULT
 
 # ---- Inputs besides the answers: the training step and the history of each prompt
 
@@ -106,8 +107,17 @@ def has_flipped(label: str, before: str | None, answers_of_winning_cluster: Coll
 
     A new spelling of the same answer, such as "0.5" after "1/2", is not a change. The label therefore counts as
     unchanged if `before` is among `answers_of_winning_cluster`, the answers that are equivalent to the new label.
+
+    The result is also None if `before` is a query's result, and the new label's result is unknown.
     """
-    return None if before is None else before != label and before not in answers_of_winning_cluster
+    if before is None or (not answers_of_winning_cluster and before != label and RESULT.fullmatch(before)):
+        return None
+    return before != label and before not in answers_of_winning_cluster
+
+
+def label_to_remember(label: str, answers_of_winning_cluster: Collection[str]) -> str:
+    """Return the label to pass to `has_flipped` as `before` next time. For a SQL query, that is its result summary."""
+    return min(filter(RESULT.fullmatch, answers_of_winning_cluster), default=label)
 
 
 def answer_key(answer: str) -> int:

@@ -22,6 +22,7 @@ from quorum.errors import ConfigError, VotingError
 from quorum.types import Role, RolloutGroup, Tally, TermValues
 
 from .job_runner import Budget, JobStatus, Lane
+from .resolve import uses_past_votes
 from .reward_calls import (
     LABEL_PARAMETERS,
     Function,
@@ -98,6 +99,12 @@ def load_functions(section: VotingSection, callables: Mapping[str, Function] | N
                 f"{setting}: the function {settings.function} seems to read {key!r} from its **kwargs, but only a "
                 "named parameter receives the pseudo-label automatically. Set the term's `needs_label` to true if the "
                 "function needs the pseudo-label, and to false otherwise."
+            )
+        has_old_results = section.equivalence.name == "sql" and uses_past_votes(section)
+        if has_old_results and name != VERIFIER and loaded[-1].needs_label:
+            problems.append(
+                f"{setting}: the function {settings.function} needs the winning SQL query, but voting.labels="
+                f"{section.labels.name} keeps only the results of earlier queries. Set voting.labels=vote."
             )
     if problems:
         raise ConfigError([problem.replace(f"function {_OBJECT}", "function ") for problem in problems])

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.schema import VotingSection
+from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.prompts import PromptSet
 from quorum.errors import ConfigError
 from quorum.voting.equivalence import Sql, make_equivalence
@@ -30,6 +30,19 @@ def database_paths(section: VotingSection, prompts: Iterable[Mapping[str, Any]])
         )
     rows = prompts if equivalence.columns else [{}]
     return sorted({path for columns in rows for path in equivalence.database_paths(columns)})
+
+
+def sql_notes(config: RunConfig) -> list[str]:
+    """Return a warning if the run extracts SQL queries but compares them with an equivalence for short answers."""
+    sources, name = (*config.data.train, *config.evaluation.data), config.voting.equivalence.name
+    extractors = {source.extractor or config.voting.extractor.name for source in sources}
+    if "sql" not in extractors or name not in ("exact", "math_verify", "numeric"):
+        return []
+    return [
+        f"The extractor is sql, but voting.equivalence={name} does not run queries. Two queries with the same result "
+        "then count as different answers, both in the vote and in the accuracy. Set voting.equivalence to "
+        "{name: sql, options: {databases: [FILE]}}."
+    ]
 
 
 def check_databases(section: VotingSection, sets: Iterable[PromptSet | None]) -> None:

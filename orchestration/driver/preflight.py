@@ -50,7 +50,7 @@ from ..planning.capacity import check_disk_space, check_gpu_dtypes, check_memory
 from ..planning.lora_checks import check_lora
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import already_exists_error, cannot_create_error, readers_of, suffix_reader
-from .database_checks import check_databases
+from .database_checks import check_databases, sql_notes
 from .engine_checks import check_sampling, early_stop_notes
 from .evaluation_passes import evaluation_sources, health_notes
 from .guard_actions import switched
@@ -234,6 +234,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts))
+    notes += sql_notes(config)
     notes += attempt(answer_notes, config.data.train, config.evaluation.data) or []
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     memory: list[str] = []

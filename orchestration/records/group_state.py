@@ -27,6 +27,7 @@ from quorum.voting.resolve import (
     PromptPast,
     answer_key,
     has_flipped,
+    label_to_remember,
     largest_cluster,
     update_vote_counts,
     winning_answers,
@@ -207,6 +208,7 @@ class LabelHistory:
         flipped = has_flipped(label, past.label, answers_of_winning_cluster)
         made = past.with_visit(flipped, agreement) if self._memory else past
         flips, agreements = made.flips[-self._memory :], made.agreements[-self._memory :]
+        label = label_to_remember(label, answers_of_winning_cluster)
         self._pasts[prompt_id] = replace(past, label=label, flips=flips, agreements=agreements)
         return flipped
 

@@ -25,11 +25,13 @@ _PROSE_LINE = r"\n(?=(?:This|The|It|Here) [a-z]|\*{0,2}(?:Explanation|Note|Outpu
 """Matches the line break before the usual openings of an explanation."""
 _TOKEN = re.compile(
     rf"""```|'[^']*'?|"[^"]*"?|`[^`]*`?|--[^\n]*|/\*.*?(?:\*/|\Z)|[();]|</\w|{_PROSE_LINE}"""
-    r"|\n[ \t\r]*+\n(?:\s|--[^\n]*|/\*.*?(?:\*/|\Z))*+",
+    r"|\n[ \t\r]*+\n\s*+(?:--[^\n]*+\s*+|/\*.{0,500}?\*/\s*+){0,10}+",
     re.DOTALL,
 )
 """Matches the parts of a query that can end it, and the quotes and comments inside which nothing ends it."""
-_CLAUSES = "from where join inner left right full cross on and or group having order limit offset union intersect except"
+_CLAUSES = (
+    "from where join inner left right full cross on and or group having order limit offset union intersect except"
+)
 _CLAUSE = re.compile(rf"(?:{'|'.join([*_CLAUSES.split(), *_CLAUSES.upper().split()])})\b")
 _BEFORE_SELECT = re.compile(r"(?:\b(?:union|all|intersect|except)|\))\s*select\b", re.IGNORECASE)
 _FROM = re.compile(r"\bfrom\b", re.IGNORECASE)

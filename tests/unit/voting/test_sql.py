@@ -14,10 +14,12 @@ from hypothesis import strategies as st
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.guard.probe_set import answered, probe_metrics
+from quorum.orchestration.records.group_state import LabelHistory
 from quorum.types import Outcome, Tally
 from quorum.voting.api import Voting, vote, with_columns
 from quorum.voting.extractors.sql import extract_sql
 from quorum.voting.resolve import PromptPast, add_past_votes, check, resolve, update_vote_counts
+from quorum.voting.reward_functions import load_functions
 from quorum.voting.sql_execution import MAX_HEAP_BYTES, find_database
 from tests.sql_databases import STAFF, create_staff
 from tests.votes import section_of
@@ -90,7 +92,12 @@ def test_extractor_finds_the_query(text: str, query: str | None) -> None:
 def test_extractor_finishes_on_long_repetitive_text(piece: str) -> None:
     for start in ("", "select ", "```/*"):
         extract_sql(start + piece * 50_000)
-    extract_sql("select " + f"\n\n/*{piece}" * 50_000)
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("piece", ["select\n\n/*\n", "select\n\n-- a: "])
+def test_extractor_finishes_on_many_comments_after_blank_lines(piece: str) -> None:
+    extract_sql(piece * 50_000)
 
 
 @st.composite
@@ -278,6 +285,31 @@ def test_earlier_votes_count_for_another_spelling(voting: Voting, staff: str) ->
     section = section_of(**{**voting.section.model_dump(), "labels": "remembered"})
     assert check(section) == []
     assert resolve([add_past_votes(now, past)], section)[0].pseudo_label == NAMES.lower()
+
+
+def test_a_label_flips_only_if_its_result_changes(voting: Voting, staff: str) -> None:
+    queries = (NAMES, NAMES.lower(), "SELECT age FROM staff", "SELECT age FROM staff ORDER BY 1")
+    tallies = [tally(voting, staff, query, query) for query in queries]
+    history = LabelHistory()
+    visits = history.visit_groups(["p"] * 4, tallies, resolve(tallies, voting.section))
+    assert [visit.has_flipped for visit in visits] == [None, False, True, False]
+    assert history.visit("p", set(), NAMES) is None, "a given label that no completion matches"
+
+
+def test_a_reward_function_never_gets_a_result_as_its_label(staff: str) -> None:
+    def same_text(completions, solution, **_):
+        return [float(text == query) for text, query in zip(completions, solution, strict=True)]
+
+    settings = {"extractor": "sql", "equivalence": {"name": "sql", "options": {"databases": staff}}}
+    [made] = vote([[NAMES, NAMES, NAMES.lower()]], rewards=[same_text], **settings)
+    assert made.rewards.tolist() == [1, 1, 0]
+    remembered = section_of(labels="remembered", rewards=["python:same_text"], **settings)
+    with pytest.raises(ConfigError, match="needs the winning SQL query"):
+        load_functions(remembered, {"python:same_text": same_text})
+
+
+def test_ground_truth_in_a_code_block_is_a_query(voting: Voting) -> None:
+    assert voting.key(f"```sql\n{NAMES};\n```") == NAMES
 
 
 def test_unusable_databases_are_errors(voting: Voting, tmp_path: Path) -> None:

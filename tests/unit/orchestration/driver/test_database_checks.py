@@ -10,7 +10,7 @@ import pytest
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.database_checks import database_paths
+from quorum.orchestration.driver.database_checks import database_paths, sql_notes
 from quorum.orchestration.jobs.upload_checks import check_needed_files
 from tests.sql_databases import create_staff
 
@@ -24,6 +24,13 @@ def config_with(options: str, columns: str = "[db]") -> RunConfig:
 def test_the_database_column_must_reach_voting() -> None:
     with pytest.raises(ConfigError, match=r"Set voting.columns=\[unit, db\]"):
         database_paths(config_with("{column: db}", "[unit]").voting, [])
+
+
+def test_queries_that_are_compared_as_text_get_a_warning() -> None:
+    [note] = sql_notes(load_run_config("demo", ["voting.extractor=sql"]))
+    assert "does not run queries" in note and sql_notes(load_run_config("demo", [])) == []
+    by_result = "voting.equivalence={name: sql, options: {databases: a.db}}"
+    assert sql_notes(load_run_config("demo", ["voting.extractor=sql", by_result])) == []
 
 
 @pytest.mark.parametrize("options", ["{column: db, directory: files}", "{databases: files/staff.db}"])
