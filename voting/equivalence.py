@@ -320,8 +320,10 @@ class Sql(Equivalence):
         """Return the paths of a prompt's databases, given its data columns. Raise `DataError` if it names none."""
         options: SqlOptions = self._options
         value = options.databases or columns.get(options.column or "")
-        paths = [value] if isinstance(value, str) else value
-        if not (isinstance(paths, list | tuple) and paths and all(isinstance(path, str) and path for path in paths)):
+        paths = [value] if isinstance(value, str | Path) else value
+        if not (
+            isinstance(paths, list | tuple) and paths and all(isinstance(one, str | Path) and one for one in paths)
+        ):
             raise DataError(
                 f"The data column {options.column!r} must hold the path of a SQLite file or a list of such paths, but "
                 f"a prompt has {value!r}. Fill in the column, or correct voting.equivalence.options.column."

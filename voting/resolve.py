@@ -283,6 +283,13 @@ def check(section: VotingSection) -> list[str]:
                 f"voting.verifier cannot be used with rule {name}, which reproduces an official implementation that "
                 "has no vote weights. Set voting.rule=majority."
             )
+    if not problems and section.equivalence.name == "sql":
+        rule = VOTE_RULES[name].target
+        if rule.judge is not None or rule.measure is not None:
+            problems.append(
+                f"voting.rule={name} compares answers in its own way, so it cannot reward the query results that "
+                "voting.equivalence=sql produces. Set voting.rule=majority."
+            )
     problems += check_plugin(section.labels, LABEL_SOURCES, "voting.labels")
     problems += check_plugin(section.extractor, EXTRACTORS, "voting.extractor")
     problems += check_plugin(section.equivalence, EQUIVALENCES, "voting.equivalence")

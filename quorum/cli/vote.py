@@ -128,6 +128,7 @@ def _vote(
     from quorum.configs.load import import_plugins
     from quorum.configs.schema import Plugin
     from quorum.data.answer_kinds import AnswerKind, answer_kind
+    from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
     from quorum.orchestration.monitoring.audit.grader import Grader
 
     from ..offline.revote import Votes, find_rollouts, needs_tokens, parse_rules
@@ -171,7 +172,7 @@ def _vote(
         )
         print_escaped(note + by)
         figures = votes.measure(references, judge)
-    print_escaped(_format_table(figures))
+    print_escaped("\n".join([_format_table(figures), *left_out_notes(len(judge.unusable_prompts))]))
     values = {
         "num_groups": votes.num_groups,
         "num_references": 0 if references is None else len(references),

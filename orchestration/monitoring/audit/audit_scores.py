@@ -268,7 +268,14 @@ def score_table(row: Mapping[str, Any]) -> str:
         lines.append(f"{name:{width}}  {figures['num_prompts']:7,}  " + "  ".join(f"{cell:18}" for cell in cells))
     if (similarity := row.get("eval/reference_similarity")) is not None:
         lines.append(f"Mean similarity to the ground truth, which gives partial credit: {similarity:.1%}")
-    return "\n".join(line.rstrip() for line in lines)
+    return "\n".join(line.rstrip() for line in [*lines, *left_out_notes(row.get("num_unusable_references", 0))])
+
+
+def left_out_notes(count: int) -> list[str]:
+    """Return a sentence saying that `count` prompts have unusable ground truth, or an empty list if `count` is 0."""
+    why = "such as a malformed record, an unknown class, or a query that fails or returns no rows"
+    prompts = f"{count:,} prompt{'s' * (count > 1)}"
+    return [f"The accuracy leaves out {prompts} with unusable ground truth, {why}."] if count else []
 
 
 # ---- Training steps, and accuracy as a function of agreement

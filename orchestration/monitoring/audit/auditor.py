@@ -113,6 +113,9 @@ class Auditor:
         scores = read_scored(file.path, self._references[file.role], self._grader)
         prompts = self._history.add(place, file.role, scores)
         result = summarize(scores, self._config.run.seed) if file.role is Role.EVAL else label_metrics(scores)
+        unusable = filter(self._references[file.role].accepted, self._grader.unusable_prompts)
+        if file.role is Role.EVAL and (count := len(list(unusable))):
+            result["num_unusable_references"] = count
         if prompts:
             append_rows(self._folder / PROMPTS_FILE, prompts)
             row = place | {"role": file.role.value} | threshold_row(scores)

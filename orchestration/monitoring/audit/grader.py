@@ -51,7 +51,8 @@ class Grader:
         self._cache: dict[tuple[str, str], bool] = {}
         self._forms: dict[tuple[str, str], str | None] = {}
         """Maps (prompt ID, text) to the text's canonical record, class or query result. None means unusable."""
-        self._has_warned = False
+        self.unusable_prompts: set[str] = set()
+        """The IDs of the prompts that could not be graded because their ground truth is invalid."""
 
     @cached_property
     def _extractors(self) -> Mapping[str, str]:
@@ -106,19 +107,21 @@ class Grader:
         plain = [(refs, answers) for name, refs, answers in prompts if self._kind(name) in _COMPARED_BY_EQUIVALENCE]
         self.compare_batch((reference, answers) for refs, answers in plain for reference in refs)
         self._convert_batch(prompts)
-        return [self._grade_prompt(*prompt) for prompt in prompts]
+        verdicts = [self._grade_prompt(*prompt) for prompt in prompts]
+        unusable = [name for (name, refs, _), one in zip(prompts, verdicts, strict=True) if refs and one is None]
+        if unusable and not self.unusable_prompts:
+            _LOG.warning(
+                f"The accuracy leaves out {len(unusable):,} of the {len(prompts):,} prompts just scored, such as "
+                f"{unusable[0]}, because their ground truth would cast no vote as an answer. Check that each is a "
+                "valid record or class name, or a query that returns rows. This warning is not repeated."
+            )
+        self.unusable_prompts.update(unusable)
+        return verdicts
 
     def _grade_prompt(self, name: str, references: Sequence[str], answers: Sequence[str | None]) -> list[bool] | None:
         if self._kind(name) in _COMPARED_BY_EQUIVALENCE:
             return [any(one) for one in zip(*(self.grade(one, answers) for one in references), strict=True)] or None
         accepted = {self._forms[name, reference] for reference in references} - {None}
-        if references and not accepted and not self._has_warned:
-            self._has_warned = True
-            _LOG.warning(
-                f"Prompt {name} is left out of the accuracy, because its ground truth would cast no vote as an answer. "
-                "Check that it is a valid record or class name, or a query that returns rows. Further such prompts "
-                "are left out without a message."
-            )
         forms = [answer and self._forms.get((name, answer), answer) for answer in answers]
         return [form in accepted for form in forms] if accepted else None
 
@@ -130,7 +133,7 @@ class Grader:
         for name, references, answers in prompts:
             if self._kind(name) is AnswerKind.QUERY:
                 queries = [*references, *(one for one in answers if one and not RESULT.fullmatch(one))]
-                extractors |= {(name, query): "sql" if "```" in query else "text" for query in queries}
+                extractors |= {(name, query): "text" for query in queries}
             elif self._kind(name) not in _COMPARED_BY_EQUIVALENCE:
                 extractors |= {(name, reference): self._extractors.get(name) for reference in references}
         new = [entry for entry in extractors if entry not in self._forms]

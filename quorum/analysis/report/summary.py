@@ -6,6 +6,7 @@ import re
 import textwrap
 from pathlib import Path
 
+from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 
@@ -128,11 +129,13 @@ def _describe_evaluations(view: RunView) -> list[str]:
         ]
     first, last = view.evaluations[0], view.evaluations[-1]
     n, prompts = last["macro"]["num_completions"], last["eval/num_prompts"]
+    left_out = left_out_notes(last.get("num_unusable_references", 0))
     if first is last:
         average, majority = share(first["eval/average_accuracy"]), share(first["eval/majority_accuracy"])
         scores = f"avg@{n} {average}, maj@{n} {majority}"
         return [
-            f"The model was evaluated once, after {first['step']} steps, on {prompts:,} held-out prompts: {scores}."
+            f"The model was evaluated once, after {first['step']} steps, on {prompts:,} held-out prompts: {scores}.",
+            *left_out,
         ]
     low, high = last["macro"]["average_accuracy"][1:]
     average, majority = (
@@ -143,6 +146,7 @@ def _describe_evaluations(view: RunView) -> list[str]:
         f"On {prompts:,} held-out prompts, the accuracy of one sampled answer (avg@{n}) {average}. "
         f"The 95% interval of the final value is {share(low)} to {share(high)}.",
         f"Majority-vote accuracy (maj@{n}) {majority}.",
+        *left_out,
     ]
 
 

@@ -254,6 +254,7 @@ def test_results_belong_to_the_database(voting: Voting, staff: str, tmp_path: Pa
     queries = (f"{NAMES} WHERE age > 40", f"{NAMES} WHERE age > 35")
     other = create_staff(tmp_path / "other.db", [("Ed", "Rome", 38)])
     assert [tally(voting, one, *queries).cluster for one in (staff, other, [staff, other])] == [(0, 0), (-1, 0), (0, 1)]
+    assert tally(voting, Path(other), *queries).cluster == (-1, 0)
     Path(other).unlink()
     create_staff(Path(other), STAFF * 200)
     assert tally(voting, other, *queries).cluster == (0, 0)
@@ -306,6 +307,12 @@ def test_a_reward_function_never_gets_a_result_as_its_label(staff: str) -> None:
     remembered = section_of(labels="remembered", rewards=["python:same_text"], **settings)
     with pytest.raises(ConfigError, match="needs the winning SQL query"):
         load_functions(remembered, {"python:same_text": same_text})
+
+
+@pytest.mark.parametrize("rule", ["srt_compat", "ttrl_compat", "consensus", "fields"])
+def test_rules_that_would_compare_result_summaries_are_refused(voting: Voting, rule: str) -> None:
+    [problem] = check(voting.section.model_copy(update={"rule": Plugin(name=rule)}))
+    assert "cannot reward the query results" in problem
 
 
 def test_ground_truth_in_a_code_block_is_a_query(voting: Voting) -> None:

@@ -93,7 +93,7 @@ def test_classes_are_matched_by_name_and_unknown_ones_are_left_out(tmp_path: Pat
     rows = [{"answer": answer} for answer in ("Card lost", "none", ["none", "card_lost"], 1)]
     accuracies, metrics = evaluate(tmp_path, voting, rows, ["card_lost", "Label: Card Lost", "None", "?"])
     assert accuracies == [0.5, 0.25, 0.75] and "eval/reference_similarity" not in metrics
-    assert "its ground truth would cast no vote" in caplog.text
+    assert "leaves out 1 of the 4 prompts" in caplog.text
 
 
 def test_free_text_is_scored_by_similarity_to_the_whole_reference(tmp_path: Path) -> None:
@@ -112,6 +112,8 @@ def test_a_reference_query_runs_on_the_prompts_own_database(tmp_path: Path) -> N
     texts = ["SELECT name FROM staff WHERE age > 36", *["SELECT name AS a_b FROM staff"] * 2, "SELECT 1"]
     accuracies, metrics = evaluate(tmp_path, voting, rows, texts)
     assert accuracies == [0.25, 0.75] and metrics["eval/majority_accuracy"] == 0.5
+    for text in (score_table(metrics), write_report(tmp_path / "run").read_text()):
+        assert "leaves out 1 prompt with unusable ground truth" in text
     index = RunIndex(tmp_path / "run").of(Role.EVAL)
     page, _ = group_part(index, 0, 1)
     assert escape("1 row: '<b>' #") in page and "<b>" not in page and "<math" not in page
