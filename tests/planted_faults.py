@@ -22,6 +22,13 @@ class Fault(NamedTuple):
 _UNIT, _STACK = "tests/unit", "tests/integration"
 FAULTS = (
     Fault(
+        "a combination of settings hides the answer from the vote",
+        "rollout/engines/vllm_completions.py",
+        "        if stop not in request.sampling.stop:\n",
+        "        if stop:\n",
+        f"{_STACK}/test_pairwise.py",
+    ),
+    Fault(
         "a finished group is lost",
         "orchestration/records/group_log.py",
         "            append(self._opened[file], batch.serialize())\n",

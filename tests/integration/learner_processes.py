@@ -24,6 +24,7 @@ SECONDS = 120
 PRELOAD = [
     *("torch", "transformers.models.qwen2.modeling_qwen2", "transformers.models.auto.modeling_auto"),
     *("deepspeed", "deepspeed.module_inject", "deepspeed.moe.sharded_moe", "deepspeed.runtime.zero.stage3"),
+    *("peft", "transformers.models.auto.tokenization_auto"),
     *(
         "quorum.learner.update",
         "quorum.learner.transfer",
