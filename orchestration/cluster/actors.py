@@ -38,15 +38,12 @@ from .running_cluster import nodes_at, total_resources
 _LOG = logging.getLogger(__name__)
 
 ABANDON_SECONDS = 20.0
-"""Timeout for aborting a failed startup.
-
-If one kind of actor fails to start, the other kinds get this many seconds to abort their own startup.
-"""
+"""Seconds to wait for the other actors to abort their startup after one actor has failed to start."""
 OWN_DEADLINE_MARGIN = 30.0
-"""Extra seconds for the overall timeout on starting the run's actors.
+"""Seconds added to the timeout for starting all of a run's actors.
 
-Samplers, ranks and voting workers each have their own start timeout, whose error names the cause. The margin lets such
-a timeout expire before the overall one.
+Samplers, learner ranks and voting workers also have separate start timeouts, with more specific error messages. The
+added time lets those timeouts expire first.
 """
 
 
@@ -59,12 +56,12 @@ class ActorsRequest:
     namespace: str
     """The Ray namespace for newly started actors."""
     initial_version: int | None = None
-    """The version number of the weights that the samplers start with. Version 0 is the base model.
+    """The number of the weight version that the samplers start with, where 0 is the base model.
 
-    None means that the samplers wait until the learner sends weights. In a run without a learner, None means version 0.
+    With None, the samplers wait until the learner sends weights. If the run has no learner, they use the base model.
     """
     teacher: Teacher | None = None
-    """The teacher model, if the plan has teacher samplers."""
+    """The second model whose answers provide the pseudo-labels, or None if the run uses no teacher."""
     checkpoint: Path | None = None
     """A checkpoint that the ranks load while the samplers start. None starts from the base model."""
     times: StartTimes = field(default_factory=StartTimes.over)
@@ -73,7 +70,11 @@ class ActorsRequest:
 
 @dataclass
 class RunActors:
-    """A run's actors. `learner` is None if nothing is trained, and `pool` is None if nothing is generated."""
+    """The running Ray actors of one run: its samplers, voting workers and learner ranks.
+
+    `pool` holds the policy's samplers, and is None if the run generates nothing. `learner` is None if the run trains
+    nothing.
+    """
 
     config: RunConfig
     plan: ResourcePlan
@@ -206,7 +207,10 @@ class RunActors:
         return [pool for pool in (self.pool, self.teachers) if pool is not None]
 
     def pool_of(self, role: Role) -> SamplerPool:
-        """Return the pool, the policy's or the teacher's, that generates completions for the given role."""
+        """Return the samplers that generate one kind of completions (`role`), such as those for training or evaluation.
+
+        The teacher's samplers handle `Role.TEACHER`, if the run has any. The policy's samplers handle everything else.
+        """
         pool = self.teachers if role is Role.TEACHER and self.teachers is not None else self.pool
         assert pool is not None, f"A {role.value} group was requested, but the run has no samplers."
         return pool
@@ -330,7 +334,7 @@ def with_absolute_model(config: RunConfig) -> RunConfig:
 
 
 def _abort_startup(parts: list[Future[Any]]) -> None:
-    """Abort a failed startup by killing the run's actors.
+    """Kill the run's actors after a failed startup.
 
     Each future in `parts` starts one kind of actor. Ray cannot be shut down until all these futures have finished, so
     new actors are killed as they appear. The function gives up after `ABANDON_SECONDS`.
@@ -351,9 +355,10 @@ def _record_seconds(seconds: dict[str, float], name: str, began: float, _: Futur
 
 
 def _steps(started: dict[str, Any], parts: Mapping[str, float]) -> dict[str, dict[str, float]]:
-    """Return the seconds that each startup phase took, by kind of actor and then by phase.
+    """Return how many seconds each startup phase took, as in {"samplers": {"process": 5.0, "engine": 30.0}}.
 
-    Each kind of actor is represented by its slowest member.
+    `started` holds the started components by name, and `parts` holds their total startup times. If a component has
+    several actors, the slowest one is reported.
     """
     steps = {}
     for name, part in started.items():
@@ -372,19 +377,26 @@ def _all_or_first_error(parts: dict[str, Future[Any]], deadline: float) -> dict[
     if pending:
         late = [name for name, future in parts.items() if future in pending]
         raise ResourceError(
-            f"{', '.join(late)} did not start within {deadline:.0f} s (deadlines.start_seconds). "
-            "Raise that setting if the model loads slowly."
+            f"Some of the run's actors ({', '.join(late)}) did not start within {deadline:.0f} s. "
+            "Raise deadlines.start_seconds if the model loads slowly."
         )
     return {name: future.result(timeout=0) for name, future in parts.items()}
 
 
 OpenActors = Callable[[ActorsRequest, StopSignals], AbstractContextManager[RunActors]]
-"""A function whose context manager provides a run's actors and releases them when the run ends."""
+"""The type of a function that supplies a run's actors, such as `open_run_actors`.
+
+The function returns a context manager, which yields the actors and releases them on exit.
+"""
 
 
 @contextmanager
 def open_run_actors(request: ActorsRequest, signals: StopSignals) -> Iterator[RunActors]:
-    """Start actors for one run and always stop them afterwards. A shutdown error never hides an earlier error."""
+    """Start a run's actors for the duration of a `with` block, and stop them when the block ends.
+
+    Stop signals, such as Ctrl-C, are ignored while the actors stop. If the block raises an error and stopping fails
+    too, the block's error is the one that propagates.
+    """
     actors = RunActors.start(request)
     try:
         yield actors

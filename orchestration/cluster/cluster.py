@@ -58,26 +58,23 @@ _STARTUP_TIMEOUT_TEXT = "timed out during startup"
 REQUEST_SECONDS = 5.0
 """Timeout for sending a request to Ray's autoscaler, and for asking Ray which nodes are about to shut down."""
 PREFERRED_NODE_ARGUMENT = "_soft_target_node_id"
-"""The private argument of `ray.util.placement_group` that names a preferred node."""
+"""The name of the private argument through which `ray.util.placement_group` accepts a preferred node."""
 DRAIN_POLL_SECONDS = 1.0
 """Minimum interval between two queries that ask Ray which nodes are draining (about to shut down)."""
 _NODE_ID_LABEL = "ray.io/node-id"
-"""The label in which Ray stores each node's ID."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Reserved:
-    """A placement group that this run has requested, with its name."""
-
     name: str
     group: Any
+    # ID of the preferred node, if there is one.
     target: str | None
-    """ID of the preferred node, if there is one."""
 
 
 @dataclass
 class Cluster:
-    """A connection to Ray, together with one run's placement groups and what the run knows about the nodes."""
+    """A run's connection to Ray. It reserves resources as placement groups, and tracks which nodes the run can use."""
 
     plan: ResourcePlan
     namespace: str
@@ -86,22 +83,22 @@ class Cluster:
     address: str = ""
     """The HOST:PORT address at which other clients can connect. A local Ray instance has one too."""
     mark: str = ""
-    """An environment variable, with its value, that all processes of a local Ray instance inherit.
+    """A unique environment variable and its value, which identify the processes of the local Ray instance.
 
-    Cleanup uses it to find and kill those processes.
+    All of those processes inherit the variable, so cleanup can find and kill them.
     """
     checked_nodes: set[str] = field(default_factory=set)
     """IDs of the nodes that were checked and have what their actors need, such as packages and the model."""
     rejected_nodes: dict[str, str] = field(default_factory=dict)
     """Maps the ID of each node that cannot host actors to the reason. New placement groups avoid these nodes."""
     downloaded: set[tuple[str, tuple[str, str | None]]] = field(default_factory=set)
-    """The (node ID, (model name, revision)) pairs whose download is complete."""
+    """The completed model downloads. Each entry has the form (node ID, (model name, revision))."""
     _draining: frozenset[str] = frozenset()
     _draining_polled_at: float = -math.inf
     _announced: frozenset[str] = frozenset()
     _watchdog: int | None = None
+    # The run's placement groups by ID.
     _groups: dict[Any, _Reserved] = field(default_factory=dict)
-    """The run's placement groups by ID."""
     _has_requested: bool = False
 
     @classmethod
@@ -152,7 +149,10 @@ class Cluster:
         return None if node is None else Path(node.get_logs_dir_path())
 
     def _start_local(self, common: dict[str, Any]) -> None:
-        """Start a local Ray instance, and a watchdog that kills its processes if the driver dies."""
+        """Start a local Ray instance, and a watchdog that kills its processes if the driver dies.
+
+        `common` holds keyword arguments for `ray.init`.
+        """
         self.mark = watchdog.new_mark("run")
         self._watchdog = watchdog.start(self.mark)
         start_ray(
@@ -212,7 +212,10 @@ class Cluster:
         return avoided | dict(self.plan.labels_for(kind))
 
     def eligible(self, kind: str, nodes: Sequence[NodeResources]) -> list[NodeResources]:
-        """Return the nodes that may receive a new placement group of this kind, such as "sampler" or "rank"."""
+        """Return the nodes on which a kind of actor, such as "sampler" or "rank", may be placed.
+
+        A node qualifies if it has the required Ray labels, has not failed its checks, and is not about to shut down.
+        """
         selector, draining = self._selector(kind), self.draining_nodes()
         return [node for node in nodes if matches(selector, node.labels) and node.node_id not in draining]
 
@@ -224,7 +227,7 @@ class Cluster:
         return str(seen["bundles_to_node_id"][0]) if seen.get("state") == "CREATED" else None
 
     def groups_of(self, kind: str) -> list[Any]:
-        """Return this run's placement groups of one kind, such as "rank"."""
+        """Return the placement groups that this run has requested for one kind of actor, such as "sampler"."""
         return [reserved.group for reserved in list(self._groups.values()) if _kind(reserved.name) == kind]
 
     def draining_nodes(self) -> frozenset[str]:
@@ -260,10 +263,9 @@ class Cluster:
         return bool(affected)
 
     def nodes_in_other_use(self, kind: str) -> set[str]:
-        """Return the IDs of the nodes that are needed for something other than this run's actors of `kind`.
+        """Return the IDs of the nodes that would stay in use without this run's actors of `kind`, such as "sampler".
 
-        Removing those actors would not let an autoscaler shut such a node down. The node also holds the driver, a
-        voting worker or some other placement group.
+        These nodes hold the driver, a voting worker or another placement group. An autoscaler cannot shut them down.
         """
         if self.is_local:
             return set()
@@ -279,7 +281,11 @@ class Cluster:
         return nodes | {actor["Address"]["NodeID"] for actor in alive if actor["Name"].startswith("voter-")}
 
     def count_groups_by_node(self, kind: str) -> Counter[str]:
-        """Count this run's placement groups of one kind by node ID. A pending group counts for its preferred node."""
+        """Count the placement groups that each node holds for one kind of actor, such as "sampler".
+
+        The result is keyed by node ID and covers only this run. A pending placement group is counted on its preferred
+        node.
+        """
         import ray
 
         table = ray.util.placement_group_table()
@@ -292,7 +298,10 @@ class Cluster:
         return used
 
     def taken(self) -> defaultdict[str, Counter[str]]:
-        """Return the resources that the placement groups of all runs hold, by node ID."""
+        """Return the resources that placement groups reserve on each node, as in {node ID: {"GPU": 2}}.
+
+        The placement groups of other runs on the cluster are included.
+        """
         import ray
 
         held: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -317,8 +326,8 @@ class Cluster:
             why = shortfall(bundle, nodes_of_cluster(), self._selector(_kind(name)))
             self.release(group)
             raise ResourceError(
-                f"{name} could not be placed within {self.start_seconds:.0f} s: {why}. Free resources, add a node, "
-                "or lower rollout.num_samplers, rollout.tensor_parallel_size, learner.num_ranks or "
+                f"The actor {name} could not be placed within {self.start_seconds:.0f} s: {why}. Free resources, "
+                "add a node, or lower rollout.num_samplers, rollout.tensor_parallel_size, learner.num_ranks or "
                 "cluster.cpus_per_sampler."
             )
 
@@ -352,7 +361,7 @@ class Cluster:
         return ""
 
     def sort_by_node(self, groups: Sequence[Any]) -> list[Any]:
-        """Sort placement groups that already have a node, so that the groups on the same node are consecutive."""
+        """Return the Ray placement groups reordered so that those on the same node are adjacent. All must be placed."""
         import ray
 
         table = ray.util.placement_group_table()
@@ -367,14 +376,17 @@ class Cluster:
         return {"num_cpus": cpus, "num_gpus": gpus, "scheduling_strategy": strategy}
 
     def inherit_request(self) -> None:
-        """Make `stop` withdraw the request for nodes that an earlier driver of this run sent to Ray's autoscaler.
+        """Make `stop` also cancel any request for nodes that this run sent to Ray's autoscaler before it was resumed.
 
-        A driver that was killed could not withdraw its own request.
+        This is needed because a killed process cannot cancel its own request.
         """
         self._has_requested = True
 
     def stop(self) -> None:
-        """Release the placement groups and disconnect. End a local Ray instance. A second call has no effect."""
+        """Release the run's placement groups and disconnect from Ray. If the run started Ray itself, shut Ray down.
+
+        Calling this method twice is safe.
+        """
         import ray
 
         if ray.is_initialized():
@@ -444,16 +456,15 @@ def _private_token() -> Iterator[None]:
 
 
 def _own_node() -> Any:
-    """Return the Ray node that this process started, or None."""
     import ray._private.worker
 
     return ray._private.worker._global_node  # Ray has no public API for this.
 
 
 def _kill_on_shutdown(mark: str) -> None:
-    """Make `ray.shutdown` kill Ray's processes outright.
+    """Make `ray.shutdown` kill the local Ray processes, which are identified by the environment variable `mark`.
 
-    By default it sends SIGTERM, which has no effect because Quorum starts these processes with that signal blocked.
+    By default, Ray sends them SIGTERM. That has no effect, because Quorum starts them with SIGTERM blocked.
     """
     if (node := _own_node()) is not None:
         kill = node.kill_all_processes
@@ -475,11 +486,11 @@ def silence_death_messages() -> None:
 
 @contextmanager
 def _preserve_signal_handlers() -> Iterator[None]:
-    """Keep Ray's startup from replacing Quorum's SIGTERM handler or losing a stop signal.
+    """Protect Quorum's signal handlers while Ray starts inside the `with` block.
 
-    Signals that arrive inside the block are handled after it, because Ray's startup code could swallow an exception
-    from a handler. Quorum's handlers are restored first. If Ray's handler catches a signal anyway and raises
-    `SystemExit`, `Interrupted` is raised instead.
+    Ray's startup replaces the SIGTERM handler and can swallow exceptions from handlers. Quorum's handlers are therefore
+    restored after the block, and signals are postponed until then. If Ray's handler catches a signal anyway, the
+    resulting `SystemExit` is converted to `Interrupted`.
     """
     try:
         with signals_postponed():

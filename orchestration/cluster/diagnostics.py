@@ -1,8 +1,8 @@
-"""Checks whether a machine can run Quorum, and gives a fix for each problem. `quorum doctor` prints the results.
+"""Checks whether a machine can run Quorum, and suggests a fix for each problem.
 
-`check_packages` and `check_host` define all requirements. `quorum install` and the checks before a run call the same
-two functions. Packages are checked through their metadata, without importing them. This is fast, and it works even if a
-package is broken.
+`quorum doctor` prints the results. `quorum install` and the checks before a run use the same requirements, which
+`check_packages` and `check_host` define. Packages are checked through their metadata, without being imported. This is
+fast, and works even for a broken package.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 GIB, MIB = 1 << 30, 1 << 20
 INSTALL_STACK = "quorum install"
 DATA_PACKAGES = ("datasets", "reasoning-gym")
-"""Packages that only some prompt sources need."""
+"""Optional packages that are needed only to load certain kinds of prompt data."""
 BASE = ("numpy", "pyarrow", "pydantic", "math-verify")
 _COMPANIONS = ("torchvision", "torchaudio", "torchcodec")
 _VLLM_RANGE = ((0, 32), (0, 33))
@@ -255,7 +255,10 @@ def cluster_gpus(address: str, nodes: Sequence[Mapping[str, float]]) -> list[Gpu
 
 
 def query_gpu_nodes() -> list[tuple[object, ...]]:
-    """Return one tuple of `Gpu` field values for each GPU in the cluster. The caller must be connected to Ray."""
+    """Return one tuple of `Gpu` field values for each GPU in the cluster. The caller must be connected to Ray.
+
+    Each tuple holds the constructor arguments of a `Gpu`, such as its name, driver version and memory size.
+    """
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -297,9 +300,9 @@ def check_devices() -> Check:
 
 
 def check_driver(torch: str | None) -> Iterator[Check]:
-    """Check that the NVIDIA driver and the GPUs are new enough for the CUDA version of this torch build.
+    """Check that the NVIDIA driver and the GPUs are new enough for a torch version, such as "2.9.0+cu130".
 
-    The check is needed because torch lists even GPUs that are too old. Every sampler and rank would then fail at
+    torch also lists GPUs that are too old for it. Without this check, every sampler and learner rank would fail at
     startup.
     """
     # PyPI builds have no CUDA suffix. They use the CUDA version in the lock file.
@@ -449,7 +452,7 @@ def has_bfloat16_units(description: str | None = None) -> bool:
 
 
 def fast_dtype() -> str:
-    """Return the sampler dtype that is faster on this CPU."""
+    """Return the faster dtype for generating on this CPU: "bfloat16" if the hardware supports it, else "float32"."""
     return "bfloat16" if has_bfloat16_units() else "float32"
 
 

@@ -38,7 +38,10 @@ Model = tuple[str, str | None]
 
 
 def hub_models(config: RunConfig, teacher: Teacher | None) -> dict[str, list[Model]]:
-    """Map each kind of actor, such as "sampler", to the Hub models that it loads. Local models are omitted."""
+    """Return the Hugging Face Hub models that each kind of actor loads, as in {"sampler": [(name, revision)]}.
+
+    Models in local directories are omitted.
+    """
     section, own = config.learner, (config.model.path, config.model.revision)
     others = [section.kl.reference] if needs_reference(section.kl) else []
     others += [section.critic.model or ""] if ALGORITHMS[section.algorithm.name].target.needs_critic else []
@@ -73,7 +76,11 @@ class Downloads:
     """Tracks downloads that run as Ray tasks, and logs the progress of the slowest one."""
 
     def __init__(self, streams: dict[Any, str]) -> None:
-        """Track running downloads. `streams` maps the progress stream of each `fetch` task to the model's name."""
+        """Start tracking downloads that are already running.
+
+        `streams` has one entry per download. The key is the Ray generator that yields the download's progress, and the
+        value is the model's name.
+        """
         self._streams, self._count = streams, len(streams)
         self._progress: dict[Any, tuple[int, int]] = {}
         self._began = self._progressed_at = time.monotonic()
@@ -92,7 +99,10 @@ class Downloads:
         return cls(streams)
 
     def finish(self) -> None:
-        """Wait until all downloads are complete. If one fails, cancel the others and raise what `poll` raises."""
+        """Wait until all downloads are complete.
+
+        If a download fails, the others are cancelled and ResourceError or DataError is raised.
+        """
         try:
             while not self.poll(POLL_SECONDS):
                 pass
@@ -149,7 +159,7 @@ class Downloads:
             where = f", the slowest of {self._count} downloads" if self._count > 1 else ""
             _LOG.info(f"downloading {self._streams[slowest]}: {done / GB:.2f} of {size / GB:.2f} GB{where}")
         if not self._streams and self._logged_at > self._began:
-            _LOG.info(f"downloaded in {now - self._began:.0f} s")
+            _LOG.info(f"The model download finished in {now - self._began:.0f} s.")
 
 
 def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
@@ -180,8 +190,8 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
     free = shutil.disk_usage(nearest_folder(folder)).free
     if free < size:
         raise ResourceError(
-            f"{name} needs {size / GB:.1f} GB, but {constants.HF_HUB_CACHE} has only {free / GB:.1f} GB free. Free "
-            "some space, or set HF_HOME to a folder on a larger disk."
+            f"The model {name} needs {size / GB:.1f} GB, but {constants.HF_HUB_CACHE} has only {free / GB:.1f} GB "
+            "free. Free some space, or set HF_HOME to a folder on a larger disk."
         )
     before = reported = _size_of(folder)
     names = [file.filename for file in files]

@@ -1,4 +1,4 @@
-"""Reserves cluster resources for ranks and samplers, and builds the settings of policy and teacher samplers."""
+"""Reserves cluster resources for learner ranks and samplers, and builds each sampler's settings."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """The resources that are reserved before any actor starts."""
+    """The Ray resources that are reserved for a run's learner ranks and samplers before they start."""
 
     ranks: list[dict[str, Any]]
     """The Ray actor options of each learner rank."""
@@ -115,7 +115,7 @@ def reserve_samplers(cluster: Cluster, plan: ResourcePlan, places: Places) -> No
 
 
 def _dedicated_bundles(plan: ResourcePlan) -> dict[str, dict[str, float]]:
-    """Return the resources of each sampler that is not colocated with ranks, by sampler ID."""
+    """Return the CPUs and GPUs that each sampler needs, by sampler ID. Samplers on the learner's GPUs are omitted."""
     own = {} if plan.colocate else {f"sampler-{slot}": one.bundle for slot, one in enumerate(plan.samplers)}
     return own | {f"teacher-{slot}": one.bundle for slot, one in enumerate(plan.teachers)}
 
@@ -142,10 +142,10 @@ def _wait_for_resource_updates(cluster: Cluster, plan: ResourcePlan) -> list[Nod
 
 
 class Fleet:
-    """Places the samplers of one pool on the cluster. It implements `rollout.supervisor.Placements`.
+    """Reserves cluster resources for a set of samplers, and provides the settings that each sampler starts with.
 
-    A slot is a sampler's number in the pool. Each slot has one Ray placement group. If the sampler fails, its
-    replacement takes over the slot and the placement group.
+    Each sampler has an index, called its slot, and one Ray placement group. If a sampler fails, its replacement takes
+    over both. The class implements `rollout.supervisor.Placements`.
     """
 
     def __init__(
@@ -159,7 +159,7 @@ class Fleet:
         *,
         is_shared: bool = False,
     ) -> None:
-        """Create the object that places one pool's samplers on the cluster. Nothing is reserved yet.
+        """Prepare to place a set of samplers on the cluster. This call reserves no resources.
 
         Args:
             kind: "sampler" or "teacher".
@@ -172,10 +172,10 @@ class Fleet:
         """
         self._kind, self._cluster, self._places, self._is_shared = kind, cluster, places.samplers, is_shared
         self._settings, self._sizes, self._preparer = settings, sizes, preparer
+        # Maps the slot (pool index) of each replacement sampler to the resources of the sampler that it replaces.
         self._inherited: dict[int, SamplerPlan] = {}
-        """Maps the slot (pool index) of each replacement sampler to the resources of the sampler that it replaces."""
+        # Maps the slot (pool index) of each waiting sampler to the ID of the node that is being prepared for it.
         self._preparing: dict[int, str] = {}
-        """Maps the slot (pool index) of each waiting sampler to the ID of the node that is being prepared for it."""
         self.needs_preparation = not cluster.is_local
 
     def settings(self, slot: int) -> SamplerSettings:
@@ -240,7 +240,10 @@ class Fleet:
         return self._inherited.get(slot) or self._sizes(slot)
 
     def _stop_preparing(self, slot: int) -> None:
-        """Cancel the check and model download on this sampler's node, unless another sampler waits for them."""
+        """Stop checking the node of sampler number `slot`, and stop downloading the model to that node.
+
+        Both continue if another sampler is waiting for the same node.
+        """
         node_id = self._preparing.pop(slot, None)
         if node_id is not None and node_id not in self._preparing.values():
             self._preparer.cancel(node_id)
@@ -255,9 +258,10 @@ def uses_speculative_decoding(config: RunConfig, plan: ResourcePlan) -> bool:
 def sampler_fleet(
     config: RunConfig, plan: ResourcePlan, cluster: Cluster, initial_version: int, places: Places
 ) -> Fleet:
-    """Create the `Fleet` that places the policy's samplers on the cluster.
+    """Return the object that reserves resources for the policy's samplers and provides their settings.
 
-    `initial_version` is the version number of the weights that the samplers start with.
+    `initial_version` is the number of the weight version that the samplers start with. `places` holds the resources
+    that are already reserved.
     """
     is_drafting = uses_speculative_decoding(config, plan)
 
@@ -273,9 +277,9 @@ def sampler_fleet(
 
 
 def teacher_fleet(config: RunConfig, plan: ResourcePlan, cluster: Cluster, teacher: Teacher, places: Places) -> Fleet:
-    """Create the `Fleet` that places a teacher model's samplers on the cluster.
+    """Return the object that reserves resources for the teacher model's samplers and provides their settings.
 
-    The teacher's weights are either fixed or a moving average of the policy's weights.
+    `places` holds the resources that are already reserved.
     """
     model, is_own = teacher.model, teacher.model == config.model.path
     version = NO_VERSION if teacher.is_average else 0
@@ -322,6 +326,8 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
 
 def _cpu_binding(config: RunConfig, slot: int, workers: int) -> str:
     """Return the CPU cores to bind a sampler's tensor-parallel workers to, such as "0,1|2,3" for two workers.
+
+    `slot` is the sampler's index, and `workers` is its number of tensor-parallel workers.
 
     Only cores that this process may use are assigned. If there are too few, several workers share a core.
     """

@@ -44,14 +44,14 @@ class NodeRequirements:
     Only nodes that can host a learner rank need the directory, because the ranks write checkpoints to it.
     """
     run_id: str = ""
-    """The ID of the run, which the node must find in the run directory's run.json.
+    """The run's ID, which the node must find in the file run.json of the run directory.
 
-    A different ID means that the path leads to a different directory on the node than on the driver's machine.
+    If the node finds another ID, it does not share this directory with the machine that started the run.
     """
     device: Device = "cpu"
     """The device that actors use on this node."""
     without: frozenset[str] = frozenset()
-    """Names of packages that the actors do not need."""
+    """The names of packages that need not be installed on the node, because the run does not use them."""
     is_version_only: bool = False
     """Whether to check only that the node has the same Quorum version as the driver.
 
@@ -81,7 +81,10 @@ def find_node_problems(needs: NodeRequirements) -> list[str]:
 
 
 def unneeded_packages(config: RunConfig, *, draws: bool, learns: bool) -> frozenset[str]:
-    """Return the packages that a run does not need, given whether it generates (`draws`) and trains (`learns`)."""
+    """Return the names of the packages that a run can do without, out of "vLLM", "deepspeed" and "torch".
+
+    `draws` says whether the run generates completions, and `learns` says whether it trains a model.
+    """
     draws = draws and config.rollout.engine.name == "vllm"
     needed = {"vLLM": draws, "deepspeed": learns, "torch": draws or learns}
     return frozenset(name for name, is_needed in needed.items() if not is_needed)
@@ -172,9 +175,9 @@ def prepare_learner_nodes(config: RunConfig, cluster: Cluster) -> None:
 
 
 def _are_reachable_or_dead(node_ids: Collection[str]) -> bool:
-    """Return False if one of these nodes is unreachable although Ray still lists it as alive.
+    """Return whether each of these nodes either accepts a connection or is already known to Ray as dead.
 
-    Ray takes a while to notice that a node has died.
+    False suggests that a node has just died and Ray has not noticed yet.
     """
     import ray
 
@@ -244,7 +247,6 @@ def _start_check(node_id: str, needs: NodeRequirements) -> Any:
 
 
 def _read_check(check: Any) -> list[str]:
-    """Return the problems that a finished check found."""
     import ray
 
     try:
@@ -262,12 +264,12 @@ class NodePreparer:
     def __init__(self, config: RunConfig, cluster: Cluster, models: Sequence[Model]) -> None:
         """Create a preparer that downloads `models`, the Hugging Face Hub models that the samplers load."""
         self._config, self._cluster, self._models = config, cluster, models
+        # The running check of each node and its start time, by node ID.
         self._checks: dict[str, tuple[Any, float]] = {}
-        """The running check of each node and its start time, by node ID."""
         self._downloads: dict[str, Downloads] = {}
 
     def poll(self, node_id: str) -> bool:
-        """Advance a node's check and model download, and return True once a sampler can start on that node.
+        """Check a node and download the model to it, without blocking. Call repeatedly until it returns True (ready).
 
         Raises:
             ResourceError: the check or the download failed. A node that is unsuitable, for example because it lacks

@@ -23,6 +23,8 @@ _FEWER_ACTORS_ADVICE = (
 )
 _COLOCATE_ADVICE = ", or set cluster.colocate=true to share each GPU between a sampler and a rank"
 _CAN_GROW = 'To wait for an autoscaler to add nodes, set cluster.can_grow=true and cluster.device="cuda" (or "cpu").'
+# Maps each kind of actor to the setting that selects its nodes by label. A "pair" is a learner rank and a sampler
+# worker that share one GPU. A "voter" is a voting worker.
 _LABEL_SETTINGS = {
     "sampler": "cluster.sampler_labels",
     "teacher": "cluster.sampler_labels",
@@ -30,10 +32,6 @@ _LABEL_SETTINGS = {
     "pair": "cluster.learner_labels",
     "voter": "cluster.voter_labels",
 }
-"""Maps each kind of actor to the setting that selects its nodes by label.
-
-A "pair" is a learner rank and a sampler worker that share one GPU. A "voter" is a voting worker.
-"""
 
 
 def bundle_of(cpus: float, gpus: float) -> dict[str, float]:
@@ -58,9 +56,9 @@ class SamplerPlan:
     """The total number of logical CPUs for the sampler's tensor-parallel workers."""
     gpus: float
     gpu_share: float | None = None
-    """Largest fraction of each GPU that the engine may use. None if the size of the GPU or the model is unknown."""
+    """The largest fraction of each GPU's memory that vLLM may use. None if the GPU's or model's size is unknown."""
     kv_cache_bytes: int | None = None
-    """Size of the KV cache on each GPU. None gives the cache all memory that is left within `gpu_share`."""
+    """The size of the KV cache on each GPU, in bytes. With None, the cache takes the rest of vLLM's GPU memory."""
 
     @property
     def bundle(self) -> dict[str, float]:
@@ -73,13 +71,13 @@ class SamplerPlan:
 
 @dataclass(frozen=True, slots=True)
 class ResourcePlan:
-    """The actors of a run and the resources of each."""
+    """Lists how many samplers, learner ranks and voting workers a run has, and the CPUs and GPUs that each needs."""
 
     device: Device
     samplers: tuple[SamplerPlan, ...]
     """The policy samplers that the run starts with."""
     teachers: tuple[SamplerPlan, ...]
-    """The teacher's samplers, which all have the same size."""
+    """The resources of each sampler of the teacher model. All entries are equal."""
     num_ranks: int
     cpus_per_rank: int
     gpus_per_rank: float
@@ -94,9 +92,9 @@ class ResourcePlan:
     sequence_parallel_size: int = 1
     """Number of consecutive ranks in a sequence-parallel group, which must stay on one node."""
     selectors: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
-    """Maps a setting, such as `cluster.sampler_labels`, to the Ray node labels that it requires.
+    """The Ray labels that nodes must have, keyed by the setting that requires them, such as `cluster.sampler_labels`.
 
-    The mapping is empty for a local Ray instance.
+    The mapping is empty if the run starts its own local Ray instance.
     """
     can_grow: bool = False
     """Whether the cluster has an autoscaler that adds and removes nodes."""
@@ -112,7 +110,7 @@ class ResourcePlan:
 
     @property
     def rank_kind(self) -> str:
-        """The kind of the learner's placement groups: "pair" if ranks share GPUs with samplers, otherwise "rank"."""
+        """The name prefix of the learner's placement groups: "pair" if samplers share its GPUs, else "rank"."""
         return "pair" if self.colocate else "rank"
 
     @property
@@ -120,7 +118,7 @@ class ResourcePlan:
         return len(self.samplers)
 
     def sampler(self, index: int) -> SamplerPlan:
-        """Return the plan of sampler `index`. A sampler added during the run gets the plan of the first sampler."""
+        """Return the resources of sampler number `index`. Samplers added during the run get the same as sampler 0."""
         return self.samplers[index if index < len(self.samplers) else 0]
 
     @property
@@ -138,11 +136,14 @@ class ResourcePlan:
 
     @property
     def cpus_per_shared_gpu(self) -> int:
-        """Logical CPUs to reserve for each shared GPU: those of one sampler worker plus those of one learner rank."""
+        """The logical CPUs to reserve with each GPU when samplers and learner share GPUs.
+
+        This is the sum of the CPUs for one tensor-parallel sampler worker and for one learner rank.
+        """
         return self.samplers[0].cpus // self.samplers[0].tensor_parallel_size + self.cpus_per_rank
 
     def num_shared_gpus(self, num_samplers: int) -> int:
-        """Return the number of GPUs that `num_samplers` colocated samplers and the ranks use together."""
+        """Return the number of GPUs needed when the learner ranks share their GPUs with `num_samplers` samplers."""
         return max(num_samplers * self.samplers[0].tensor_parallel_size, self.num_ranks)
 
     def demands(self, num_samplers: int | None = None) -> list[Demand]:
@@ -174,10 +175,7 @@ class ResourcePlan:
 
     @property
     def total_cpus(self) -> int:
-        """The logical CPUs of all actors together.
-
-        A local Ray instance declares at least this many, even on fewer cores.
-        """
+        """The total number of logical CPUs that the run's actors reserve. It may exceed the number of real cores."""
         samplers = sum(sampler.cpus for sampler in (*self.samplers, *self.teachers))
         return samplers + self.num_ranks * self.cpus_per_rank + self.num_replicas
 
@@ -312,7 +310,6 @@ def resolve_device(config: RunConfig, cluster: Mapping[str, float] | None = None
 
 
 def _num_local_gpus() -> int:
-    """Return the number of GPUs that torch sees on this machine, or 0 if torch is not installed."""
     try:
         import torch
     except ModuleNotFoundError:
@@ -376,7 +373,7 @@ def make_plan(
 
 
 def _selectors(config: RunConfig) -> dict[str, Mapping[str, str]]:
-    """Return the node label selectors that are set, by setting name. A local run has one node, so it gets none."""
+    """Return the configured Ray node labels, keyed by setting name. The result is empty for a local run."""
     cluster = config.cluster
     selectors = {
         "cluster.sampler_labels": cluster.sampler_labels,
@@ -389,9 +386,10 @@ def _selectors(config: RunConfig) -> dict[str, Mapping[str, str]]:
 def _plan_sampler(
     config: RunConfig, kind: FleetSection, device: Device, index: int = 0, colocate: bool = False
 ) -> SamplerPlan:
-    """Return the device and resources of one sampler, given its entry (`kind`) in `rollout.fleet`.
+    """Return the device, CPUs and GPUs of one sampler.
 
-    Raise ResourceError if the entry asks for a GPU but the run uses only CPUs.
+    `kind` describes the sampler, and `index` is the position of that description in the list `rollout.fleet`. `device`
+    is the run's device. Raise ResourceError if `kind` asks for a GPU in a CPU-only run.
     """
     wanted, workers = device if kind.device == "auto" else kind.device, kind.tensor_parallel_size
     if wanted == "cuda" and device == "cpu":
@@ -451,11 +449,11 @@ class NodeResources:
         return f"{self.node_id[:8]} ({self.address})"
 
     def fits(self, bundle: Mapping[str, float]) -> bool:
-        """Return whether the bundle fits into the node's free resources."""
+        """Return whether the node's free resources cover `bundle`, such as {"CPU": 2, "GPU": 1}."""
         return _holds(self.free, bundle)
 
     def could_hold(self, bundle: Mapping[str, float]) -> bool:
-        """Return whether the bundle would fit if the node were empty."""
+        """Return whether the node would have enough resources for `bundle`, such as {"GPU": 1}, if it were empty."""
         return _holds(self.total, bundle)
 
     def without(self, bundle: Mapping[str, float]) -> NodeResources:
@@ -468,7 +466,7 @@ def _holds(have: Mapping[str, float], bundle: Mapping[str, float]) -> bool:
 
 
 def _num_fitting(have: Mapping[str, float], bundle: Mapping[str, float]) -> float:
-    """Return how many times `bundle` fits into `have`. The result may be fractional."""
+    """Return how many times the resources `bundle` fit into the available resources `have`, possibly as a fraction."""
     return min((have.get(kind, 0) / need for kind, need in bundle.items() if need), default=0)
 
 
@@ -479,9 +477,10 @@ def _size(resources: Mapping[str, float]) -> tuple[float, ...]:
 def least_used(
     bundle: Mapping[str, float], nodes: Sequence[NodeResources], used: Mapping[str, int]
 ) -> NodeResources | None:
-    """Return the node with room for `bundle` that holds the fewest such bundles, or None if no node has room.
+    """Choose a node for a new actor so that actors are spread evenly. Return None if no node has room.
 
-    `used` counts bundles by node ID. Ties go to the node with the most free resources.
+    `bundle` holds the resources that the actor needs. `used` gives the number of actors of the same kind on each node,
+    by node ID. The lowest number wins, and ties go to the node with the most free resources.
     """
 
     def rank(node: NodeResources) -> tuple[Any, ...]:
@@ -493,10 +492,11 @@ def least_used(
 def most_used(
     bundle: Mapping[str, float], nodes: Sequence[NodeResources], used: Mapping[str, int]
 ) -> NodeResources | None:
-    """Choose the fullest node that still has room for `bundle`. Return None if no node has room.
+    """Choose a node for a new actor so that actors are packed onto few nodes. Return None if no node has room.
 
-    `used` gives the number of such bundles on each node, by node ID, and the node with the highest number wins. A node
-    needs room according to both `used` and Ray's report of free resources, because that report can be out of date.
+    `bundle` holds the resources that the actor needs. `used` gives the number of actors of the same kind on each node,
+    by node ID, and the highest number wins. Ray's report of free resources can be out of date, so a node must also have
+    room according to `used`.
     """
     roomy = [
         node
@@ -509,13 +509,12 @@ def most_used(
 def assign_best_fit(
     wide: Mapping[str, Mapping[str, float]], nodes: Sequence[NodeResources]
 ) -> tuple[dict[str, str], list[NodeResources]]:
-    """Assign each multi-GPU bundle in `wide` to the node with the fewest free resources that can hold it.
+    """Choose a node for each multi-GPU sampler by best fit, starting with the largest sampler.
 
-    Larger bundles are assigned first.
+    `wide` maps each sampler's name to the resources that it needs. Each sampler gets the node with the fewest free
+    resources that can still hold it.
 
-    Returns:
-        A pair. The first item maps each bundle's name to a node ID, and omits bundles that do not fit. The second item
-        lists the nodes with their remaining resources.
+    Return (node IDs by sampler name, the nodes with their remaining resources). Samplers that fit nowhere are omitted.
     """
     found, rooms = {}, {node.node_id: node for node in nodes}
     for name, bundle in sorted(wide.items(), key=lambda one: _size(one[1]), reverse=True):
@@ -561,10 +560,10 @@ def never_fits(pieces: Sequence[float], nodes: Sequence[float]) -> bool:
 def shortfall(
     bundle: Mapping[str, float], nodes: Sequence[NodeResources], labels: Mapping[str, str] | None = None
 ) -> str:
-    """Explain why no node can take a resource bundle, as a clause for an error message.
+    """Explain why the resources in `bundle` cannot be reserved on any node, for use in an error message.
 
-    The clause compares the bundle with the free resources of the most suitable node. It also says if no node would be
-    large enough even when empty. Only nodes that match `labels` are considered.
+    The text compares `bundle` with the free resources of the best node. It also says whether even the largest node is
+    too small. Only nodes with the Ray labels in `labels` are considered.
     """
 
     def amounts(resources: Mapping[str, float]) -> str:
@@ -602,7 +601,7 @@ class Teacher:
     """Whether the teacher's weights are a moving average of the policy's. If False, the weights are fixed."""
 
     def prompt_for(self, prompt: Prompt) -> Prompt | None:
-        """Return the teacher's version of a prompt, or None if that version is too long for the teacher."""
+        """Return the prompt as tokenized for the teacher model, or None if it is too long for that model."""
         return prompt if self.prompts is None else self.prompts.get(prompt.prompt_id)
 
 
@@ -627,10 +626,9 @@ def teacher_of(config: RunConfig, labels: Plugin | None = None) -> Teacher | Non
 
 
 def started_teacher(config: RunConfig) -> Teacher | None:
-    """Return the teacher model whose samplers must start with the run, or None if the run needs no teacher.
+    """Return the teacher model to launch at the start of the run, or None if the run needs no teacher.
 
-    Normally this is the teacher that `voting.labels` names. However, the collapse guard's `switch_vote` action changes
-    the label source to `guard.safe_labels` during the run. If that action is enabled, the teacher that
-    `guard.safe_labels` names is returned instead.
+    The teacher normally comes from `voting.labels`. If the collapse guard may switch the source of pseudo-labels during
+    the run (the `switch_vote` action), the teacher comes from `guard.safe_labels` instead.
     """
     return teacher_of(config, config.guard.safe_labels if "switch_vote" in config.guard.actions else None)

@@ -28,12 +28,15 @@ from ..records.run_dir import RunInfo, is_locked, read_info
 from .actors import RunActors
 
 REACH_SECONDS, CONNECT_SECONDS = 5.0, 30.0
-"""Timeouts for opening a connection to Ray's port and for joining the cluster as a client."""
+"""Timeouts in seconds: REACH_SECONDS for a TCP connection to Ray's port, CONNECT_SECONDS for `ray.init`."""
 RETRY_SECONDS = 0.5
 ACTOR_NAME = "control"
-"""The name of the control actor in the run's Ray namespace."""
+"""The name of the Ray actor through which commands such as `quorum scale` reach a live run."""
 CALL_SECONDS = 60.0
-"""Timeout for a call to the control actor. It allows for a restart of the actor on a busy machine."""
+"""Seconds that a command such as `quorum scale` waits for the run to answer.
+
+The time is long enough for the answering Ray actor to restart on a busy machine.
+"""
 
 
 def sampler_count(number: int) -> str:
@@ -92,9 +95,9 @@ class Control:
         return True, f"{sampler_count(num_samplers)} requested{were}"
 
     def status(self) -> dict[str, Any]:
-        """Return the status that the driver last posted, plus its age as `age_seconds`.
+        """Return the run's latest status, such as its step and its number of ready samplers.
 
-        Empty if none was posted yet.
+        The key `age_seconds` says how long ago the driver reported it. The result is empty before the first report.
         """
         if self._posted_at is None:
             return {}
@@ -129,11 +132,14 @@ class RunControl:
         return str(text)
 
     def status(self) -> dict[str, Any]:
-        """Return the status that the run's driver last posted. Raise ResourceError if the run does not answer."""
+        """Return the status that the run's driver last posted. Raise ResourceError if the run does not answer.
+
+        The status includes the run's phase, its step and the state of each sampler.
+        """
         return dict(self._ask("status"))
 
     def _ask(self, method: str, *words: Any) -> Any:
-        """Call a method of the control actor, and retry while the actor is restarting."""
+        """Call a method of the run's `Control` actor with the arguments `words`. Retry while that actor restarts."""
         import ray
 
         call, deadline = getattr(self._actor, method), time.monotonic() + CALL_SECONDS
@@ -276,12 +282,14 @@ class Scaling:
         self._actors, self._pool, self.control, self._phase, self._policy = actors, pool, control, phase, policy
         self.step = 0
         self._inbox, self._next_look, self._is_asking = Inbox(), 0.0, False
+        # The number of samplers that fit when the cluster was last full, and the time at which that limit expires.
         self._capacity = 0, 0.0
-        """The number of samplers that fit when the cluster was last full, and the time at which that limit expires."""
 
     @classmethod
     def open(cls, config: RunConfig, actors: RunActors, namespace: str, phase: Callable[[], str]) -> Scaling | None:
         """Start the actor that receives `quorum scale` requests, and return a `Scaling` for the run.
+
+        `phase` returns a description of what the run is currently doing, which `quorum top` displays.
 
         Return None if the run has no samplers.
         """
@@ -299,10 +307,10 @@ class Scaling:
         )
 
     def poll(self) -> None:
-        """Apply any pending `quorum scale` request and publish the run's status, at most once every `POLL_SECONDS`.
+        """Apply any pending `quorum scale` request, and publish the run's status for `quorum top`.
 
-        The driver calls this method whenever it waits. Requests arrive through the control actor, so none arrive while
-        that actor is down.
+        The driver calls this method whenever it waits. Calls less than `POLL_SECONDS` apart do nothing. No requests
+        arrive while the Ray actor that relays them is down.
         """
         if (now := time.monotonic()) < self._next_look:
             return
@@ -363,7 +371,7 @@ class Scaling:
         self._resize(num, f"{waits} of the last step")
 
     def close(self) -> None:
-        """Stop the control actor."""
+        """Stop the Ray actor that receives `quorum scale` requests."""
         import ray
 
         ray.kill(self.control)
@@ -400,8 +408,8 @@ class Autoscaler:
     def __init__(self, section: AutoscaleSection) -> None:
         self._section = section
         self._waits: list[StepWait] = []
+        # The number of samplers that were running while the waiting times in `_waits` were measured.
         self._measured = 0
-        """The number of samplers that were running while the waiting times in `_waits` were measured."""
 
     def observe(self, wait: StepWait, *, num_wanted: int, num_ready: int) -> int:
         """Record a finished step, and return the number of samplers to use from now on.
@@ -441,11 +449,13 @@ class Autoscaler:
 
 
 def estimate_learner_wait(num_fewer: int, num_samplers: int, idle: float) -> float:
-    """Estimate the fraction of a step that the learner would wait with `num_fewer` instead of `num_samplers` samplers.
+    """Estimate the fraction of a step that the learner would spend waiting if the run had fewer samplers.
 
-    `idle` is the fraction of a step in which the samplers are idle now. For example, 4 samplers that are 25% idle do
-    the work of 3 busy samplers. With 2 samplers, a step takes 1.5 times as long. The learner waits for the added time,
-    which is 1/3 of the longer step.
+    The run now has `num_samplers` samplers, which are idle for the fraction `idle` of a step. `num_fewer` is the
+    proposed number.
+
+    For example, 4 samplers that are 25% idle do the work of 3 busy ones. With 2 samplers, a step takes 1.5 times as
+    long, so the learner waits for 1/3 of the step.
     """
     busy = (1 - idle) * num_samplers / num_fewer
     return max(0.0, 1 - 1 / busy) if busy > 0 else 0.0

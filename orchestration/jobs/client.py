@@ -69,13 +69,13 @@ DEADLINES, CHANGES = "quorum_deadlines", "quorum_changes"
 - CHANGES: the setting overrides for a resumed run, as JSON.
 """
 RUNTIME_ENV = "quorum_runtime_env"
-"""Metadata key for `Submission.runtime_env`, stored as JSON so that `quorum resume` can send it again."""
+"""The key in a Ray job's metadata that holds the user's runtime environment as JSON, for `quorum resume` to reuse."""
 ENDED = ("succeeded", "failed", "stopped")
 SUPERVISOR = ("python", "-m", "quorum.orchestration.jobs.supervisor")
 _LOST = ("JOB_SUPERVISOR_ACTOR_DIED", "JOB_SUPERVISOR_ACTOR_UNKNOWN_FAILURE")
 _KILLED = 137
+# Matches the lines that Ray itself writes at the start of every job log.
 _RAY_LINES = re.compile(r"^.* job_manager\.py:\d+ -- (Runtime env is setting up|Running entrypoint).*(\n|\Z)", re.M)
-"""Matches the lines that Ray itself writes at the start of every job log."""
 _SERVER_ERROR = re.compile(r"[^:]*status code 5\d\d")
 _TOO_LARGE = re.compile(r"[^:]*status code 413")
 
@@ -90,28 +90,31 @@ class Submission:
     words: tuple[str, ...]
     """The CONFIG argument and the overrides for `quorum train`."""
     retries: int
-    """How many times the job restarts a failed driver. The count starts again after each new checkpoint."""
+    """The number of times that a failed training process is restarted. Each new checkpoint resets the count."""
     working_dir: str | None
     """The directory to upload for the driver and the actors. None means that the nodes already have everything."""
     resume: bool = False
     """Whether to continue the run if it exists. The overrides in `words` then apply to the resumed run."""
     again: bool = False
-    """Whether this submission repeats an earlier one, as after `quorum resume` or the loss of a node.
+    """Whether the run was submitted before, and is now resubmitted by `quorum resume` or after a node failure.
 
-    If the run already exists, it resumes with its stored configuration and `words` is ignored.
+    If the run directory exists, the run then resumes with its stored configuration and ignores the original arguments.
     """
     overrides: tuple[str, ...] = ()
     """Additional setting overrides that apply every time the job starts the driver, including after a failure."""
     env: Mapping[str, str] = field(default_factory=dict)
     deadlines: Mapping[str, float] = field(default_factory=dict)
-    """The timeouts, in seconds, that determine how long Ray waits for this job to stop before killing it."""
+    """The run's timeouts in seconds, by name. When the job is stopped, Ray waits for their sum plus a margin.
+
+    After that time, Ray kills the job.
+    """
     driver_cpus: float = 0.0
     """CPUs to reserve for the driver.
 
     With 0, Ray runs the driver on the head node. Otherwise it may choose any node.
     """
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
-    """The user's Ray runtime environment. Its environment variables override those that Quorum sets in `env`."""
+    """The Ray runtime environment that the user gave. Its environment variables take precedence over Quorum's."""
 
     @property
     def changes(self) -> tuple[str, ...]:
@@ -120,7 +123,7 @@ class Submission:
 
     @property
     def entrypoint(self) -> str:
-        """The job's shell command. It starts the supervisor, the process that runs and restarts the run's driver."""
+        """The job's shell command. It starts a supervisor process, which restarts training after a failure."""
         sets = [f"--set={override}" for override in self.overrides]
         known = ["--resume"] if self.resume else ["--again"] if self.again else []
         options = ["--run", self.run, "--name", self.name, "--retries", str(self.retries), *known, *sets]
@@ -129,7 +132,7 @@ class Submission:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The state of one submission, as reported by Ray."""
+    """The state of one Ray job. Each submission or resubmission of a run creates a new job."""
 
     id: str
     name: str
@@ -149,14 +152,14 @@ class Job:
     node: str
     """The ID of the driver's node, or an empty string before the driver starts."""
     sent_env: Mapping[str, Any]
-    """The runtime environment as Ray holds it, with URIs in place of the uploaded directories."""
+    """The job's runtime environment as stored by Ray. Uploaded directories appear in it as URIs."""
     deadlines: Mapping[str, float]
-    """The timeouts, in seconds, that determine how long Ray waits for this job to stop before killing it.
+    """The run's timeouts in seconds, by name. When the job is stopped, Ray waits for their sum plus a margin.
 
-    The mapping is empty for jobs that `quorum submit` did not create.
+    After that time, Ray kills the job. The mapping is empty for jobs that `quorum submit` did not create.
     """
     changes: tuple[str, ...] = ()
-    """The overrides that this submission added to an existing run's stored configuration."""
+    """The setting overrides, such as "run.num_steps=200", with which this job resumed an existing run."""
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
     """The Ray runtime environment that the user gave for this submission."""
 
@@ -171,12 +174,12 @@ class Job:
 
     @property
     def end(self) -> str:
-        """A phrase such as "has failed" that says how the job ended. It follows the run's name in messages."""
+        """How the job ended, as a phrase for messages: "has succeeded", "has failed" or "was stopped"."""
         return "was stopped" if self.state == "stopped" else f"has {self.state}"
 
     @property
     def is_lost(self) -> bool:
-        """Whether the job's supervisor process, which restarts a failed driver, was itself killed or lost its node."""
+        """Whether the job failed because its top-level process was killed or its node died, so it could not retry."""
         return self.state == "failed" and (self.error in _LOST or self.code in (_KILLED, -9))
 
     @property
@@ -239,10 +242,10 @@ class Jobs:
             )
 
     def run_command(self, job: Job, entrypoint: str, label: str) -> Job:
-        """Start the shell command `entrypoint` as a new Ray job, with the code and runtime environment of `job`.
+        """Run the shell command `entrypoint` as a new Ray job, using the same code and environment as `job`.
 
-        Return the new job. Its ID contains `label`, and it has the same run name and run directory as `job`. `Jobs.all`
-        does not list it, because it is not a training run.
+        Return the new job, whose ID contains `label`. The new job keeps the run name and run directory of `job`, but is
+        not listed among the training runs.
         """
         new_id = f"{job.id}-{label}-{os.urandom(4).hex()}"
         sent = self._send(new_id, entrypoint, {}, working_dir=job.working_dir, runtime_env=job.sent_env, cpus=0)
@@ -295,12 +298,15 @@ class Jobs:
         return self.job(new_id)
 
     def all(self) -> list[Job]:
-        """Return the submissions of all Quorum runs, oldest first. The cluster's other jobs are omitted."""
+        """Return the Ray jobs of all submitted Quorum runs, oldest first. Other jobs on the cluster are omitted."""
         found = [_parse_job(details) for details in self._request(self._client.list_jobs)]
         return sorted((job for job in found if job.name), key=lambda job: (job.started, job.number))
 
     def submissions_named(self, name: str) -> list[Job]:
-        """Return one run's submissions, oldest first. Raise ConfigError with similar names if there are none."""
+        """Return all Ray jobs of the run called `name`, oldest first.
+
+        If there are none, raise a ConfigError that suggests similar names.
+        """
         every = self.all()
         found = sorted((job for job in every if job.name == name), key=lambda job: job.number)
         if not found:
@@ -316,15 +322,15 @@ class Jobs:
         return found
 
     def job(self, job_id: str) -> Job:
-        """Return the current state of a submission."""
+        """Fetch the current state of a Ray job from the server."""
         return _parse_job(self._request(lambda: self._client.get_job_info(job_id)))
 
     def log(self, job_id: str) -> str:
-        """Return a submission's whole log. Raise ResourceError if the server or the job's node is unreachable."""
+        """Return a Ray job's whole log. Raise ResourceError if the server or the job's node is unreachable."""
         return _RAY_LINES.sub("", str(self._request(lambda: self._client.get_job_logs(job_id))))
 
     def stop(self, job_id: str) -> bool:
-        """Ask Ray to stop a submission, without waiting. Return whether it was running."""
+        """Ask Ray to stop a job, without waiting. Return whether the job was running."""
         return bool(self._request(lambda: self._client.stop_job(job_id)))
 
     def _request(self, call: Callable[[], T], seconds: float = CALL_SECONDS) -> T:
@@ -430,14 +436,14 @@ def _parse_job(details: Any) -> Job:
 # ---- Building and validating submissions
 
 STOP_DEADLINES = ("learn_seconds", "save_seconds", "stop_seconds")
-"""The timeouts that are added up to get the grace period, the time between asking a job to stop and killing it.
+"""The timeout settings whose sum determines how long a job may take to stop (its grace period) before Ray kills it.
 
 The grace period should let the driver finish its update and save a checkpoint. It can be too short, because
 `learn_seconds` covers only one micro-batch and a slow save can outlast `save_seconds`. A resumed run then repeats the
 steps that were not saved.
 """
 STOP_SPARE_SECONDS = 60
-"""Seconds added to the sum of the `STOP_DEADLINES` timeouts before Ray kills a stopping driver."""
+"""A safety margin, in seconds, that is added to the time that a job gets to stop before Ray kills it."""
 
 
 def submission_from_config(
@@ -562,7 +568,10 @@ def _stop_deadlines(deadlines: DeadlineSection) -> dict[str, float]:
 
 
 def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
-    """Return the timeouts that make up the grace period for stopping `job`, after applying `overrides` to them."""
+    """Return the timeouts, by setting name, that determine how long `job` may take to stop.
+
+    `overrides` are applied first, for example "deadlines.save_seconds=900".
+    """
     tree: dict[str, Any] = {"deadlines": dict(job.deadlines)}
     for word in overrides:
         apply_override(tree, word)
@@ -570,7 +579,11 @@ def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
 
 
 def _job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> dict[str, str]:
-    """Return the environment variables that give a job its grace period for stopping and its code's Git commit."""
+    """Return the environment variables that Quorum sets for a Ray job.
+
+    One tells Ray how long to wait before killing a stopping job, based on the timeouts in `deadlines`. If a directory
+    is uploaded, another holds the Git commit of Quorum's source.
+    """
     wait = {"RAY_JOB_STOP_WAIT_TIME_S": str(int(sum(deadlines.values()) + STOP_SPARE_SECONDS))}
     return wait if working_dir is None else wait | {COMMIT: commit()}
 
@@ -596,7 +609,10 @@ def arguments_on_cluster(
 
 
 def _remote_config_name(config: str, working_dir: Path | None) -> str:
-    """Return the name by which the job finds `config`: a preset, a path relative to the upload, or an absolute path."""
+    """Return the CONFIG argument as it must be written on the cluster.
+
+    The result is a preset name, a path relative to the uploaded `working_dir`, or an absolute path.
+    """
     path = Path(config)
     if config in preset_names() and not path.is_file():
         return config
@@ -620,7 +636,7 @@ def _remote_config_name(config: str, working_dir: Path | None) -> str:
 
 LOOK_SECONDS = 1.0
 MAX_LOG_TIME_FRACTION = 0.1
-"""The largest fraction of its time that a client spends fetching a job's log while following it.
+"""The largest fraction of its time that a command such as `quorum logs --follow` spends downloading a job's log.
 
 Ray always returns the whole log, so the client polls less often as the log grows.
 """
@@ -633,11 +649,11 @@ class OutageTolerantCaller:
     """Sends repeated requests to a cluster and tolerates outages of up to `SILENT_SECONDS`."""
 
     def __init__(self, advice: str) -> None:
-        """Start the outage timer. `advice` is appended to the error if the cluster stays down."""
+        """Create a caller. `advice` tells the user what to do, and ends the error message if the cluster stays down."""
         self._advice, self._answered_at = advice, time.monotonic()
 
     def ask(self, question: Callable[[], T]) -> T | None:
-        """Call `question` and return its result, or None if the cluster is unreachable.
+        """Call `question`, which queries the cluster. Return its result, or None if the cluster is unreachable.
 
         Raises:
             ResourceError: No call has succeeded for `SILENT_SECONDS`.

@@ -41,13 +41,13 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _mark_if_finished(run: Path) -> None:
-    """If the restored run had already finished training, record that in a marker file for the driver.
+    """Create a marker file if a run that was restored from remote storage has already finished training.
 
-    With the marker, the driver only writes the report and updates the remote copy again. Without it, the driver would
-    refuse to resume, because no steps remain.
+    The marker tells the driver to only write the report and finish uploading. Without it, the driver would refuse to
+    resume a run with no steps left.
 
-    No marker is created if the restored files lack the final results, such as the trained model. The driver then
-    resumes from the last checkpoint.
+    If the final results, such as the trained model, were not restored, no marker is created. The run then resumes from
+    its last checkpoint.
     """
     if read_info(run).state != "done":
         return

@@ -21,7 +21,7 @@ SUPERVISOR = "quorum.orchestration.jobs.supervisor"
 
 
 def supervisors() -> list[int]:
-    """Return the process IDs of the job supervisors on this machine, excluding the shells that started them."""
+    """Return the process IDs of the supervisors on this machine. A supervisor runs and restarts one submitted run."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # The process has ended or belongs to another user.

@@ -15,11 +15,9 @@ from quorum.errors import ConfigError, nearest, one_line
 from quorum.text_files import read_text
 
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+# Matches a password in a URL that is only a reference to a variable, as in user:${TOKEN}@host. Such a URL reveals no
+# secret, because pip expands the variable on the node.
 _PASSWORD_VARIABLE = re.compile(r":\$\{[A-Z0-9_]+\}@")
-"""Matches a password in a URL that is only a reference to a variable, as in user:${TOKEN}@host.
-
-Such a URL reveals no secret, because pip expands the variable on the node.
-"""
 
 
 def user_runtime_env(source: str | None, variables: Sequence[str] = ()) -> dict[str, Any]:
@@ -64,7 +62,10 @@ def _refuse_secrets_in(runtime_env: Mapping[str, Any]) -> None:
 
 
 def merge_runtime_envs(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `base` updated with `changes`. Variables are merged by name, and every other field is replaced."""
+    """Merge two Ray runtime environments, with `changes` taking precedence over `base`.
+
+    `env_vars` is merged variable by variable. Any other field in `changes` replaces the whole field in `base`.
+    """
     env_vars = {**base.get("env_vars", {}), **changes.get("env_vars", {})}
     return {**base, **changes, **({"env_vars": env_vars} if env_vars else {})}
 

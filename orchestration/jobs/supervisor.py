@@ -30,10 +30,10 @@ from quorum.terminal import shell_quote
 RETRIED = (1, 5)
 """The driver's exit codes that lead to a retry: 1 (an unexpected error) and 5 (a stage of training failed)."""
 NO_RESOURCES = 4
-"""The driver's exit code for missing resources, such as GPUs.
+"""The exit code of `quorum train` when the cluster lacks resources, such as GPUs.
 
-If the run had enough resources earlier, the driver is restarted, because the cluster may replace a lost node. If the
-run never had enough, the job fails at once.
+If the run had enough resources earlier, training is restarted, because the cluster may replace a lost node. Otherwise
+the job fails at once.
 """
 KEPT_FAILING = 5
 """The supervisor's exit code if SIGKILL ended the driver and no retries are left."""
@@ -54,7 +54,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def should_retry(code: int, had_resources: bool) -> bool:
-    """Return whether another attempt could succeed.
+    """Return whether restarting a failed child process, such as `quorum train`, could succeed.
 
     Args:
         code: The child's return code. As in `subprocess`, a negative value is the signal that ended it.
@@ -150,6 +150,8 @@ class Supervisor:
     def _fetch_copy(self, arguments: Sequence[str]) -> int:
         """Restore the run from `run.copy_to` if its directory is missing. Return 0 if the driver may start.
 
+        `arguments` are those of `quorum train`. On failure, the result is the exit code for the job.
+
         If the remote storage is unreachable, the download is retried. Starting a new run instead would discard the
         progress in the remote copy.
         """
@@ -243,7 +245,10 @@ def _log(text: str) -> None:
 
 
 def main(arguments: Sequence[str] | None = None, command: Sequence[str] | None = None) -> int:
-    """Parse the command line, supervise the run and return its exit code. `command` replaces `quorum train`."""
+    """Run the supervisor with the command-line `arguments`, and return the exit code of the training run.
+
+    `command` is the program to supervise. It defaults to `quorum train`.
+    """
     parser = argparse.ArgumentParser(prog="python -m quorum.orchestration.jobs.supervisor")
     parser.add_argument("--run", type=Path, required=True, help="The run directory, on storage that all nodes share.")
     parser.add_argument("--name", default="", help="The name that `quorum resume` knows the run by.")

@@ -31,15 +31,13 @@ HOW_TO_EXCLUDE = (
     "List large files in .rayignore, keep data and models on storage that the nodes share, or pass --working-dir none "
     "if the nodes already have everything."
 )
+# The directory of the demo data. It is installed with Quorum on every node, so a job need not upload it.
 _SHIPPED_DATA = "data/demo/"
-"""The directory of the demo data. It is installed with Quorum on every node, so a job need not upload it."""
+# Extensions of the files that a run may read from a model or data directory. Files with other extensions may be left
+# out of the upload to the cluster without causing an error.
 _READ_SUFFIXES = frozenset(
     ".safetensors .bin .json .jsonl .parquet .arrow .csv .tsv .gz .model .tiktoken .txt .jinja .py .yaml".split()
 )
-"""Extensions of the files that a run may read from a model or data directory.
-
-Files with other extensions may be left out of the upload to the cluster without causing an error.
-"""
 
 
 def uploaded_files(working_dir: Path, excludes: Sequence[str] = ()) -> set[Path]:
@@ -152,7 +150,10 @@ def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, st
 
 
 def _local_prompt_columns(config: RunConfig, working_dir: Path) -> Iterator[Mapping[str, Any]]:
-    """Yield the values of `voting.columns` for each prompt whose data file is available on this machine."""
+    """Yield, for each prompt, the extra data columns that voting uses (`voting.columns`), by column name.
+
+    Prompts whose data file is not on this machine are skipped.
+    """
     sources = (*config.data.train, *config.evaluation.data)
     for source in (one for one in sources if _matching_files(working_dir, one.path)):
         local = source.model_copy(update={"path": str(working_dir / source.path)})

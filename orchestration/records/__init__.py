@@ -1,1 +1,1 @@
-"""A run's persistent records: its directory, stored rollout groups, group outcome log (ledger) and checkpoints."""
+"""Reads and writes the files in a run directory: stored completions, logs of training outcomes, and checkpoints."""

@@ -29,43 +29,42 @@ FILE_NAME = "best"
 STATE_FILE = "state.json"
 LABELS_FILE = "labels.json"
 HASHED = (STATE_FILE, LABELS_FILE, f"{DIRECTORY}/{MANIFEST}")
-"""The files whose hashes are recorded in a checkpoint's manifest.
+"""The checkpoint files whose hashes are stored in the checkpoint's manifest, so that damage can be detected.
 
-The learner's weights are covered indirectly: the learner has a separate manifest, which is one of these files.
+The weight files are not listed. Their hashes are in the learner's own manifest, which is listed.
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopState:
-    """The state of the training loop that a checkpoint stores, in addition to the learner's state, to resume a run."""
+    """The training loop's counters and other state, which a checkpoint stores so that the run can resume."""
 
     step: int
     """Number of completed steps, which is also the index of the next step."""
     next_group_id: int
-    """Lowest ID of a group that has not yet been trained on or dropped."""
+    """The ID of the first rollout group (one prompt's completions) that has been neither trained on nor dropped."""
     version: int
     branch: int
     num_empty_steps: int
-    """Number of consecutive steps that had no group to train on."""
+    """The number of consecutive steps that had no completions to train on."""
     num_updates: int
     identity_hash: str
     """Hash of the settings that determine the run's results. It detects incompatible changes on resume."""
     alarms: tuple[str, ...] = ()
-    """Names of the metrics whose alarm is active. They are saved so that a resume does not raise the alarms again."""
+    """The names of the metrics with an active alarm. They are saved so that a resumed run does not warn twice."""
     first_gaps: tuple[float, ...] = ()
     """The earliest measurements of the mismatch between the learner's and the samplers' log-probabilities.
 
     They are the baseline for the alarm that fires when the mismatch grows.
     """
     ended_ahead: tuple[int, ...] = ()
-    """The IDs above `next_group_id` whose groups have already been trained on or dropped.
+    """The IDs of rollout groups (one prompt's completions each) that were trained on or dropped out of order.
 
-    Groups are used out of order only with `rollout.carried_groups`.
+    All of them are higher than `next_group_id`. The tuple is empty unless `rollout.carried_groups` is set.
     """
 
 
 def _read_state(checkpoint: Path) -> LoopState:
-    """Read the loop state from a checkpoint. Raises OSError, ValueError or TypeError if it is missing or malformed."""
     return LoopState(**as_fields(json.loads((checkpoint / STATE_FILE).read_text(encoding="utf-8"))))
 
 
@@ -98,7 +97,7 @@ class Checkpoints:
         self._protected: set[str] = set()
 
     def protect_from_pruning(self, step: int) -> None:
-        """Keep the checkpoint of `step` when old checkpoints are deleted, for as long as this object exists."""
+        """Exempt the checkpoint of `step` from the deletion of old checkpoints, while this object exists."""
         self._protected.add(f"step-{step:06d}")
 
     def is_due(self, step: int, values: Mapping[str, float]) -> bool:
@@ -148,9 +147,9 @@ class Checkpoints:
             self._pending = _PendingCheckpoint(saving, final, values.get(self._section.best_metric))
 
     def poll(self) -> None:
-        """Complete the pending checkpoint if the ranks have finished hashing it.
+        """Finish the checkpoint that is being saved, if the learner ranks are done hashing its files. Otherwise return.
 
-        Raises StorageError or LearnerError if the checkpoint cannot be completed.
+        Raise StorageError or LearnerError if the checkpoint cannot be completed.
         """
         saving = None if self._pending is None else self._pending.saving
         if self._learner is None or saving is None or self._learner.has_hashed(saving):
@@ -269,20 +268,17 @@ def checkpoint_steps(run_path: Path) -> list[int]:
 
 
 def _by_step(folder: Path) -> dict[int, Path]:
-    """Return the checkpoint directories in `folder`, keyed by step count in ascending order."""
     return {int(path.name.removeprefix("step-")): path for path in sorted(folder.glob("step-*"))}
 
 
 def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
-    """Roll the checkpoint directory back, so that the run resumes from `step`. Step 0 stands for the base model.
+    """Delete the checkpoints after `step`, so that the run resumes from that step. Step 0 means the base model.
 
-    `branch` is the number of rollbacks, including this one. Checkpoints of later steps are deleted, except those that
-    the run has saved since this rollback. It is therefore safe to call the function again, for example after a crash
-    interrupted it.
+    `branch` is the run's number of rollbacks, including this one. Checkpoints that were saved after this rollback are
+    kept, so it is safe to repeat the call after a crash.
 
-    Raises:
-        DataError: the newest checkpoint is unreadable or the target is missing. Nothing is deleted in that case.
-        StorageError: the checkpoint directory could not be modified.
+    Raise DataError, without deleting anything, if the newest checkpoint is unreadable or the one of `step` is missing.
+    Raise StorageError if the directory cannot be changed.
     """
     folder = run_path / "checkpoints"
     found = latest_checkpoint(run_path)
@@ -304,7 +300,10 @@ def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
 
 
 def _is_from_older_branch(checkpoint: Path, branch: int) -> bool:
-    """Return whether a checkpoint was saved before rollback number `branch`, or is already partly deleted."""
+    """Return whether a checkpoint predates the run's latest rollback. `branch` is the number of rollbacks so far.
+
+    The result is also True for a checkpoint that is already partly deleted.
+    """
     try:
         return _read_state(checkpoint).branch < branch
     except (FileNotFoundError, ValueError, TypeError):
@@ -312,7 +311,10 @@ def _is_from_older_branch(checkpoint: Path, branch: int) -> bool:
 
 
 def read_labels(checkpoint: Path) -> dict[str, Any]:
-    """Read the label history from a checkpoint. It is empty for checkpoints from releases that did not save it."""
+    """Read each prompt's earlier pseudo-labels and votes from a checkpoint, keyed by prompt ID.
+
+    The result is empty for a checkpoint from an older release that did not save them.
+    """
     path = checkpoint / LABELS_FILE
     try:
         return dict(json.loads(path.read_text(encoding="utf-8"))) if path.exists() else {}
@@ -321,7 +323,6 @@ def read_labels(checkpoint: Path) -> dict[str, Any]:
 
 
 def _latest_name(folder: Path) -> str | None:
-    """Return the checkpoint name stored in the file `latest`, or None if that file does not exist."""
     pointer = folder / "latest"
     return pointer.read_text(encoding="utf-8").strip() if pointer.exists() else None
 
@@ -362,8 +363,8 @@ class _BestCheckpoints:
         """
         self._folder, self._count = folder, section.keep_best
         self._measure = {"metric": section.best_metric, "evaluation": evaluation}
+        # Metric values keyed by checkpoint name, highest first.
         self._values: dict[str, float] = {}
-        """Metric values keyed by checkpoint name, highest first."""
         self._others: list[str] = []
         path = folder / FILE_NAME
         if not path.exists():
@@ -381,7 +382,10 @@ class _BestCheckpoints:
         self._values, self._others = (values, others) if is_alike else ({}, [*others, *values])
 
     def names(self) -> list[str]:
-        """Return the names of the tracked checkpoints that still exist, and forget the others."""
+        """Return the names of the best checkpoints. Checkpoints that no longer exist are dropped from the ranking.
+
+        The result includes those that were best under an earlier metric or evaluation setup.
+        """
         self._values = {name: value for name, value in self._values.items() if (self._folder / name).is_dir()}
         self._others = [name for name in self._others if (self._folder / name).is_dir()]
         return [*self._values, *self._others]

@@ -1,4 +1,4 @@
-"""The background process that copies a run to a remote store (`run.copy_to`), and the driver's handle on it.
+"""Uploads a run to remote storage (`run.copy_to`) from a background process, which `CopyProcess` controls.
 
     python -m quorum.orchestration.records.copy_process RUN_DIR URL            copy the current files and exit
     python -m quorum.orchestration.records.copy_process RUN_DIR URL --follow   copy until stdin says "finish" or closes
@@ -34,35 +34,44 @@ _LOG = logging.getLogger(__name__)
 COMMAND = "python -m quorum.orchestration.records.copy_process"
 FINISH = b"finish\n"
 ROUND_SECONDS = 20.0
-"""Time between two scans for new files."""
+"""Seconds between two scans of the run directory for new files to upload."""
 RETRY_SECONDS = 2.0
 """The delay before retrying a failed upload. It doubles with each further failure, up to `ROUND_SECONDS`."""
 PROGRESS = "progress "
-"""Prefix of the lines by which the process tells the driver how many more bytes it has sent."""
+"""The prefix of the upload process's progress lines. "progress 1024" means that 1024 more bytes were uploaded."""
 PROGRESS_SECONDS = 0.1
 """Minimum time between two progress reports from the copying process to the driver."""
 REPORT_SECONDS, REPORT_BYTES = 60.0, 100_000_000
-"""The minimum time and the minimum uploaded bytes between two progress messages during the final upload."""
+"""Limits on progress messages during the upload at the end of a run.
+
+A new message is logged only after REPORT_SECONDS have passed and REPORT_BYTES more have been uploaded.
+"""
 MAX_FINAL_RESTARTS = 3
-"""Number of times that the process is restarted if it dies during the final upload."""
+"""The maximum number of restarts of the upload process while it uploads the last files at the end of a run."""
 _LOCK_SECONDS = 60.0
 PENDING_FILE = ".upload-pending"
-"""This file exists in the run directory from the start of copying until the final upload is complete."""
+"""The name of a marker file in the run directory. It exists until the run is fully uploaded to `run.copy_to`."""
 LOG_FILE = "copying.log"
-"""The file in the run directory that receives the process's standard error. It is normally empty."""
+"""The file in the run directory that receives the upload process's standard error. It is normally empty."""
 
 
 class CopyProcess:
-    """Handle on the copying process. The process is restarted if it dies, and it exits when the driver does."""
+    """Controls the background process that uploads a run directory to remote storage.
+
+    The process is restarted if it dies, and it exits when the driver exits.
+    """
 
     def __init__(self, run: Path, url: str) -> None:
-        """Start the process without waiting for it. Raise StorageError if its log file cannot be written."""
+        """Start uploading the directory `run` to `url` in the background.
+
+        Raise StorageError if the upload's log file cannot be written.
+        """
         self._run, self._words = run, [str(run), url]
         self._is_finishing, self._is_over = threading.Event(), threading.Event()
         self._is_complete = False
         self._bytes_sent, self._progressed_at = 0, time.monotonic()
+        # Prevents the process from being restarted while another thread asks it to finish or kills it.
         self._lock = threading.Lock()
-        """Prevents the process from being restarted while another thread asks it to finish or kills it."""
         self._process = self._start()
         self._listener = threading.Thread(target=self._listen, name="copying", daemon=True)
         self._listener.start()
@@ -94,7 +103,7 @@ class CopyProcess:
             self._lock.release()
 
     def _listen(self) -> None:
-        """Relay the process's output, and restart the process if it ends before the upload is complete."""
+        """Log the upload process's output, and restart that process if it exits before the upload is complete."""
         restarts_left = MAX_FINAL_RESTARTS
         while True:
             self._relay_output()
@@ -120,7 +129,7 @@ class CopyProcess:
                     self._request_finish()
 
     def _relay_output(self) -> None:
-        """Record the process's progress and log its other lines, until its output closes."""
+        """Read the upload process's output to its end. Add up the reported bytes, and log all other lines."""
         assert self._process.stdout is not None
         for raw in self._process.stdout:
             line = raw.decode(errors="replace").rstrip()
@@ -212,9 +221,10 @@ def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], No
 
 
 def follow(mirror: RemoteCopy, url: str, finish: threading.Event) -> None:
-    """Copy new files repeatedly, and tell the driver when the store becomes unreachable or recovers.
+    """Keep uploading a run's new files to `url` through `mirror`, until the event `finish` is set.
 
-    Once `finish` is set, the function makes one more successful pass over all files and then returns.
+    After `finish` is set, the function returns as soon as one more complete upload has succeeded. It tells the driver
+    when uploads start failing and when they work again.
     """
     wait, is_failing = RETRY_SECONDS, False
     while True:
@@ -237,7 +247,6 @@ def follow(mirror: RemoteCopy, url: str, finish: threading.Event) -> None:
 
 
 def _send_to_driver(text: str) -> None:
-    """Send a line to the driver."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 

@@ -1,4 +1,4 @@
-"""The write-ahead log of rollout groups, which lets a resumed run reuse completions instead of generating them again.
+"""Stores each prompt's completions (a "group") in a write-ahead log, so that a resumed run can reuse them.
 
 Finished groups are appended in small batches to an Arrow IPC stream and fsynced. Every complete record survives a kill
 -9 or a later failed write. When a step ends, all its groups are written to one Parquet file together with their votes
@@ -39,19 +39,25 @@ from .group_table import (
 )
 
 MAX_GROUPS_PER_RECORD = 16
-"""Maximum number of groups in one log record.
+"""The maximum number of rollout groups (one prompt's completions each) that are written to the log at once.
 
-The groups of a record share the cost of one fsync and one Arrow conversion. Larger records would gain little.
+Writing several together saves fsync calls and Arrow conversions. A higher limit would gain little.
 """
 ROWS_PER_ROW_GROUP = 32
-"""Number of groups per Parquet row group. It bounds the memory needed to write a step's file."""
+"""The number of rows in each Parquet row group. One row holds one prompt's completions.
+
+The value limits the memory that is needed to write a step's file.
+"""
 REPEATED = (Role.EVAL, Role.PROBE, Role.HEALTH)
-"""The kinds of group that belong to evaluations. Their IDs are prompt indices and so recur in every evaluation."""
+"""The roles of completions that are generated for evaluation rather than for training.
+
+Their group IDs are prompt indices, so every evaluation repeats the same IDs.
+"""
 RECOVERED = "recovered"
-"""Placeholder sampler ID in the metadata of a group that was restored from the log."""
+"""The sampler ID that is reported for completions that were restored from disk instead of being generated."""
 _LOGPROBS = "completions.list.element.rollout_logprobs.list.element"
+# The columns to dictionary-encode. Floats are excluded because the encoding would merge NaNs with different bits.
 _DICTIONARY_COLUMNS = ["role", "data_source", "end_state", "provenance"]
-"""The columns to dictionary-encode. Floats are excluded because the encoding would merge NaNs with different bits."""
 
 
 def on_this_node() -> Any:
@@ -63,7 +69,7 @@ def on_this_node() -> Any:
 
 
 def read_log_stream(path: Path) -> list[pa.RecordBatch]:
-    """Memory-map a log stream and return its complete record batches, ignoring a partly written last record.
+    """Return the complete Arrow record batches in a write-ahead log file. A partly written last batch is ignored.
 
     Columns that an older release did not write are filled with nulls.
 
@@ -88,15 +94,15 @@ def read_log_stream(path: Path) -> list[pa.RecordBatch]:
 
 @dataclass(slots=True)
 class _RecoveryIndex:
-    """An index of the groups found in the log after a restart, with any vote counts that were logged for them."""
+    """Records where the completions and vote counts that were stored before a restart can be found."""
 
+    # Each group's location: a memory-mapped batch or a Parquet file, and the row index in it.
     places: dict[GroupKey, tuple[pa.RecordBatch | Path, int]] = field(default_factory=dict)
-    """Each group's location: a memory-mapped batch or a Parquet file, and the row index in it."""
+    # Maps each group to (the number of the run attempt that counted its votes, the vote counts).
     tallies: dict[GroupKey, tuple[int, Tally | None]] = field(default_factory=dict)
-    """Maps each group to (the number of the run attempt that counted its votes, the vote counts)."""
 
     def add(self, file: GroupFile) -> None:
-        """Index the groups and vote counts in one file. Add older files first, so that newer entries replace theirs."""
+        """Add one file's completions and vote counts to the index. Add files oldest first, as later entries win."""
         if file.is_closed:
             keys = keys_of(read_file(file.path, ("branch", "role", "group_id")))
             self.places |= {key: (file.path, row) for row, key in enumerate(keys)}
@@ -112,7 +118,9 @@ class _RecoveryIndex:
 
 
 class GroupLogWriter:
-    """Writes finished groups to the write-ahead log, writes each step's Parquet file and recovers groups on resume.
+    """Stores rollout groups (one prompt's completions each) on disk, and finds them again when the run resumes.
+
+    A group is first appended to a write-ahead log. When its step ends, it is moved to that step's Parquet file.
 
     Example:
         log = GroupLogWriter(run_dir, incarnation=0)
@@ -124,28 +132,24 @@ class GroupLogWriter:
         self._run_dir, self._incarnation = Path(run_dir), incarnation
         self._folder = self._run_dir / "groups"
         self._found: dict[Role, _RecoveryIndex] = {}
+        # The most recently read file for each kind of group. Reads alternate between training and teacher groups, so a
+        # single cached file would be evicted every time.
         self._last_read: dict[Role, tuple[Path, pa.Table]] = {}
-        """The most recently read file for each kind of group.
-
-        Reads alternate between training and teacher groups, so a single cached file would be evicted every time.
-        """
         with storage_errors(self._folder):
             self._folder.mkdir(parents=True, exist_ok=True)
             for cut_off in self._folder.glob("*.parquet.tmp"):
                 cut_off.unlink(missing_ok=True)
         # pyarrow's first conversion imports pandas. Trigger that slow import before any group arrives.
         to_batch(0, incarnation, [])
+        # The open log streams that this writer appends to.
         self._opened: dict[GroupFile, FileIO] = {}
-        """The open log streams that this writer appends to."""
+        # Maps each write-ahead log file to those of its groups that have not been written to a Parquet file yet. A log
+        # file is deleted when no such group remains. Log files from before a restart are tracked too.
         self._unclosed = {
             file: {key for batch in read_log_stream(file.path) for key in keys_of(batch)}
             for file in list_group_files(run_dir)
             if not file.is_closed
         }
-        """Maps each write-ahead log file to those of its groups that have not been written to a Parquet file yet.
-
-        A log file is deleted when no such group remains. Log files from before a restart are tracked too.
-        """
 
     def append_all(self, step: int, *groups: RolloutGroup) -> None:
         """Append finished groups to the log and fsync, so that they survive a kill -9 or a power failure.
@@ -160,17 +164,17 @@ class GroupLogWriter:
             self._append(step, [group.key for group in groups[part]], to_batch(step, self._incarnation, groups[part]))
 
     def keep_all(self, step: int, *groups: RolloutGroup) -> tuple[RolloutGroup | None, ...]:
-        """Append groups to the log, and keep a copy of each in Ray's object store on this node.
+        """Write groups of completions to the log, and return `(None, *groups)`.
 
-        The copies survive a failure of the sampler's node. Ray creates them because the method returns the groups, as
-        `(None, *groups)`. Each element is a separate Ray result. The caller can thus wait for the None to learn that
-        the write has finished, without fetching any tokens.
+        Returning the groups makes Ray copy them to this node's object store, where they survive a failure of the
+        sampler's node. The leading None is a separate Ray result. Waiting for it tells the caller that the write is
+        done, without transferring any tokens.
         """
         self.append_all(step, *groups)
         return None, *groups
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
-        """Log the vote counts of groups, so that a resumed run does not have to count them again.
+        """Write the vote counts of several prompts to the log, so that a resumed run need not count the votes again.
 
         All groups must have the same rollback number (`branch`) and role.
 
@@ -187,7 +191,10 @@ class GroupLogWriter:
         self._unclosed[file].update(keys)
 
     def _open_stream(self, step: int, branch: int, incarnation: int, role: Role) -> GroupFile:
-        """Create a log stream under a file name that is not in use yet."""
+        """Create a new write-ahead log file under an unused name.
+
+        `branch` is the number of rollbacks so far, and `incarnation` is the number of restarts.
+        """
         stem = file_stem(step, branch, incarnation, role)
         names = [f"{stem}.running.arrow", *(f"{stem}.running-{part}.arrow" for part in range(1, 1000))]
         path = next(self._folder / name for name in names if not (self._folder / name).exists())
@@ -206,7 +213,10 @@ class GroupLogWriter:
     def close_step(
         self, step: int, branch: int, role: Role, records: Sequence[StepRecord], *groups: RolloutGroup
     ) -> str:
-        """Atomically write a step's groups and their votes to one Parquet file, in the order of `records`.
+        """Write a finished step's completions, votes and rewards to one Parquet file, atomically.
+
+        `groups` holds each prompt's completions, and `records` holds their votes and rewards in the same order.
+        `branch` is the number of rollbacks so far.
 
         A write-ahead log stream is deleted once all of its groups are in Parquet files. For an evaluation, `step` is
         the number of training steps completed before it.
@@ -243,7 +253,7 @@ class GroupLogWriter:
         return str(path)
 
     def recover(self, branch: int, role: Role, from_step: int, since: int = 0) -> list[GroupKey]:
-        """Find the stored groups that a restarted run can reuse.
+        """Find the stored rollout groups (one prompt's completions each) that a restarted run can reuse.
 
         A group can have been stored several times. The copy from the latest attempt is then used, where each restart of
         the run begins a new attempt. Within one attempt, a Parquet file is preferred to the write-ahead log.
@@ -267,7 +277,9 @@ class GroupLogWriter:
         return sorted(found.places)
 
     def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, Tally | None]:
-        """Load a recovered group exactly as it was logged. Return its metadata, the group and its vote counts or None.
+        """Load one prompt's completions that were stored before a restart.
+
+        Return (metadata, completions, vote counts). The vote counts are None if they were not stored.
 
         The three values are separate Ray results, so the driver can read the metadata without loading any tokens.
 

@@ -1,4 +1,4 @@
-"""The driver's bookkeeping for rollout groups: each group's progress and each prompt's label history.
+"""Tracks the progress of each rollout group (one prompt's completions) and each prompt's past pseudo-labels.
 
 These records are mutable and private to the driver, unlike the immutable objects in `quorum.types` that pass between
 stages. They hold no tokens, which stay in Ray's object store.
@@ -35,16 +35,16 @@ from quorum.voting.resolve import (
 
 
 class GroupState(StrEnum):
-    """The stage that a rollout group has reached. QUARANTINED and TAKEN are final states."""
+    """How far a rollout group (one prompt's completions) has progressed. QUARANTINED and TAKEN are final."""
 
     ASKED = "asked"
-    """The group is being generated or written to the log."""
+    """The completions have been requested, but are not on disk yet."""
     FINISHED = "finished"
-    """The group is on disk and ready for voting."""
+    """The completions are on disk and ready for voting."""
     QUARANTINED = "quarantined"
-    """The group was dropped after repeated sampler failures and has no completions."""
+    """The prompt was dropped because generating its completions failed repeatedly."""
     TAKEN = "taken"
-    """The group belongs to a step. Its vote determines whether it is trained on."""
+    """The completions have been assigned to a step. The vote then decides whether they are trained on."""
 
 
 @dataclass(slots=True, eq=False)
@@ -54,39 +54,39 @@ class Group:
     key: GroupKey
     state: GroupState = GroupState.ASKED
     request: GroupRequest | None = None
-    """The generation request, or None until the group is submitted."""
+    """The request to generate the completions, or None if it has not been sent to the samplers yet."""
     log_step: int = 0
-    """The step number under which the group is written to the log."""
+    """The step number under which the completions are stored in the write-ahead log."""
     receipt: RolloutMetadata | None = None
     ref: Any = None
     """Ray object reference to the `RolloutGroup`, or None until it has been generated."""
     scores: GroupScores | None = None
     """The learner's entropy and self-certainty scores, if the vote rule needs them."""
     tally_future: Any = None
-    """The future for the group's vote counts. It is None before counting starts and after the result is collected."""
+    """The pending result of counting the votes. None before counting starts and after the result has been read."""
     tally: Tally | None = None
-    """The group's clustered and counted answers.
+    """The answers extracted from the completions, with the number of votes for each distinct answer.
 
-    It is None until the driver collects them from a voting worker. It stays None for a teacher's group.
+    It is None until a voting worker has delivered the counts. It is always None for a teacher model's completions.
     """
     resolution: Resolution | None = None
     """The vote result, including the pseudo-label."""
     rewards: ScoreReceipt | None = None
-    """The group's rewards, or None if it was filtered out of the batch."""
+    """The rewards of the completions, or None if they were filtered out of the training batch."""
     end_state: EndState | None = None
-    """The group's final outcome once its step is complete, or None if no step has voted on it."""
+    """The final outcome of the completions, such as whether they were trained on. None until their step ends."""
     admitted_at: int = 0
-    """Number of completed steps when the group was scheduled.
+    """The number of training steps that were complete when this prompt was scheduled for generation.
 
-    The group's tokens come from the policy of that step or from a later one, which bounds their staleness.
+    The completions come from the policy of that step or a later one, so this value bounds their staleness.
     """
     place: int | None = None
-    """The group's position in the order of finishing, from 0. It is None while the group is unfinished.
+    """The order in which this prompt finished generating: 0 for the first prompt, 1 for the next, and so on.
 
-    If a teacher answers the same prompt, the group counts as finished only when the teacher's answers are ready too.
+    It is None until then. If a teacher model also answers the prompt, its answers must have finished too.
     """
     age: int = 0
-    """Staleness: the number of policy versions between its oldest token and the policy that trains on it."""
+    """The staleness of the completions: how many policy versions old their oldest token is when they are trained on."""
 
     @property
     def prompt(self) -> Prompt:
@@ -115,14 +115,14 @@ class Group:
 
 
 class Groups:
-    """The driver's table of all active rollout groups, including training, teacher and evaluation groups."""
+    """The rollout groups (one prompt's completions each) that are in progress, for training, teacher and evaluation."""
 
     def __init__(self) -> None:
         self._by_role: dict[Role, dict[GroupKey, Group]] = {role: {} for role in Role}
         self._num_complete = 0
 
     def of(self, role: Role) -> Mapping[GroupKey, Group]:
-        """Return the groups that have the given role, in the order in which they were added."""
+        """Return the rollout groups of one kind (`role`), such as training or evaluation, in order of insertion."""
         return self._by_role[role]
 
     def __getitem__(self, key: GroupKey) -> Group:
@@ -133,11 +133,14 @@ class Groups:
         return self._by_role[key.role].get(key)
 
     def add(self, key: GroupKey) -> Group:
-        """Return the record for this key, creating it if necessary."""
+        """Return the rollout group with this key. If the table has no such group, add a new one first."""
         return self._by_role[key.role].setdefault(key, Group(key))
 
     def finish(self, key: GroupKey, *, is_quarantined: bool = False) -> None:
-        """Mark a group as written to the log, or as dropped after repeated failures. Call this once per group."""
+        """Record that a prompt's completions are on disk. Call this once per rollout group.
+
+        With `is_quarantined`, record instead that the prompt was dropped after repeated sampler failures.
+        """
         group = self[key]
         assert group.state is GroupState.ASKED, f"Group {key.group_id} finished twice."
         group.state = GroupState.QUARANTINED if is_quarantined else GroupState.FINISHED
@@ -147,12 +150,12 @@ class Groups:
             self._num_complete += 1
 
     def _is_complete(self, group: Group) -> bool:
-        """Return whether neither the group nor its teacher group is still being generated or logged."""
+        """Return whether a prompt's completions are stored or dropped, including any that a teacher model generates."""
         teacher = self.get(group.key._replace(role=Role.TEACHER)) if group.key.role is Role.TRAIN else None
         return group.state is not GroupState.ASKED and (teacher is None or teacher.state is not GroupState.ASKED)
 
     def forget(self, keys: Iterable[GroupKey]) -> None:
-        """Remove these groups and their teacher groups from the table."""
+        """Remove these rollout groups from the table, together with any teacher completions for the same prompts."""
         for key in keys:
             self._by_role[key.role].pop(key, None)
             if key.role is Role.TRAIN:
@@ -168,7 +171,7 @@ class Visit(NamedTuple):
     has_flipped: bool | None
     """Whether the pseudo-label differs from the prompt's previous one. An equivalent answer is not a change."""
     is_supported: bool | None
-    """Whether the current majority answer was among the answers sampled when the prompt first occurred."""
+    """Whether the current majority answer already appeared among the answers to this prompt's first occurrence."""
 
 
 class LabelHistory:
@@ -219,9 +222,10 @@ class LabelHistory:
     def visit_groups(
         self, prompt_ids: Sequence[str], tallies: Sequence[Tally], resolutions: Sequence[Resolution]
     ) -> list[Visit]:
-        """Record the votes of a step's groups in order, including the groups that were filtered out.
+        """Add one step's votes to the history, and return how each vote compares with earlier votes on the same prompt.
 
-        Return, for each group, how its vote compares with the earlier votes on its prompt.
+        The arguments have one entry per prompt, including prompts that were filtered out of training. `tallies` holds
+        the vote counts, and `resolutions` holds the selected pseudo-labels.
         """
         visits = []
         for prompt_id, tally, made in zip(prompt_ids, tallies, resolutions, strict=True):

@@ -1,4 +1,4 @@
-"""The Arrow schema of stored rollout groups, conversion to and from it, and reading of a run's group files.
+"""Converts rollout groups (one prompt's completions each) to and from Arrow tables, and reads their files.
 
 A "closed" file is the Parquet file of a completed step. A "running" file is the write-ahead log of a step in progress.
 Tokens and log-probabilities round-trip bit for bit. This module needs only pyarrow and numpy.
@@ -39,7 +39,7 @@ from .jsonl import as_fields
 ARROW_BYTES = (1 << 31) - 1
 """Maximum size in bytes of one column of an Arrow record batch, which uses 32-bit offsets."""
 RECORD_BYTES = 1 << 30
-"""The target size limit of one Arrow record batch. A group that would exceed it starts a new batch."""
+"""The size limit in bytes for the completions in one Arrow record batch. Only a single prompt's may exceed it."""
 FINISH_REASONS: tuple[str, ...] = get_args(FinishReason)
 _GROUP_FIELDS = ("group_id", "prompt_id", "branch", "role", "data_source", "prompt_text", "attempts")
 
@@ -89,15 +89,15 @@ VOTE_FIELDS = [
     ("penalty", pa.float64()),
     ("end_state", pa.string()),
 ]
-"""The columns for votes and rewards. They are null until the group has been voted on or rewarded."""
+"""The table columns that hold a prompt's vote results and rewards. They are null until those have been computed."""
 _TALLY_FIELDS = (
     *("answers", "outcomes", "cluster", "sizes", "representatives", "num_intransitive_merges", "num_undecided_pairs"),
     "similarities",
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "terms"),
 )
 _RESOLUTION_FIELDS = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin", "is_paid")
+# The fields of a group's reward result that are stored in table columns of the same name.
 _REWARD_FIELDS = ("rewards", "kl_mask", "num_unjudged", "weight", "penalty")
-"""The fields of a group's reward result that are stored in table columns of the same name."""
 GROUP_SCHEMA = pa.schema(
     [
         ("step", pa.int64()),
@@ -119,7 +119,7 @@ GROUP_SCHEMA = pa.schema(
 
 @dataclass(frozen=True, slots=True)
 class StepRecord:
-    """The vote, rewards and outcome of one group, which are stored with its completions when the step ends."""
+    """The votes, rewards and final outcome for one prompt's completions, as stored when the step ends."""
 
     key: GroupKey
     tally: Tally | None = None
@@ -130,7 +130,10 @@ class StepRecord:
 
 
 class GroupFile(NamedTuple):
-    """A file in a run's `groups/` directory.
+    """A file of stored completions in a run's `groups/` directory, with the details that its name encodes.
+
+    `branch` counts rollbacks and `incarnation` counts restarts. `is_closed` is True for the Parquet file of a finished
+    step, and False for a write-ahead log.
 
     Files sort by step. If a restart or rollback repeated a step, the newer file sorts after the older one.
     """
@@ -150,17 +153,21 @@ _FILE_NAME = re.compile(
 
 
 def file_stem(step: int, branch: int, incarnation: int, role: Role) -> str:
-    """Return a group file's name without its extension, such as `step-000123.b00.i00`.
+    """Return the name, without extension, of a file that stores one step's completions: `step-000123.b00.i00`.
 
-    The number after `b` counts rollbacks, and the number after `i` counts restarts of any kind. Groups that are not for
-    training add a prefix, as in `eval-step-000123.b00.i00`.
+    `b` precedes `branch`, the number of rollbacks. `i` precedes `incarnation`, the number of restarts of any kind. Any
+    role other than training adds a prefix, as in `eval-step-000123.b00.i00`.
     """
     prefix = "" if role is Role.TRAIN else f"{role.value}-"
     return f"{prefix}step-{step:06d}.b{branch:02d}.i{incarnation:02d}"
 
 
 def list_group_files(run_dir: str | Path, role: Role | None = None) -> list[GroupFile]:
-    """Return a run's Parquet files and log streams of groups in sorted order, optionally for one role only."""
+    """List the files in which a run stores its completions, sorted by step.
+
+    Both Parquet files and write-ahead logs are listed. `role` limits the list to one kind of completions, such as
+    training or evaluation.
+    """
     folder = Path(run_dir) / "groups"
     files = map(_parse_file_name, folder.iterdir() if folder.is_dir() else ())
     return sorted(file for file in files if file is not None and (role is None or file.role is role))
@@ -262,7 +269,9 @@ def read_file(path: Path, columns: Sequence[str] = (), row: int | None = None) -
 
 
 def read_groups(run_dir: str | Path, step: int | None = None, role: Role = Role.TRAIN) -> pa.Table:
-    """Read the stored groups of a run's completed steps, without those made obsolete by a restart or rollback.
+    """Read a run's stored completions, votes and rewards as a table with one row per prompt and step.
+
+    Steps that are unfinished, or that a restart or rollback has replaced, are left out.
 
     Args:
         step: the step to read, or None for all steps.
@@ -278,7 +287,10 @@ def read_groups(run_dir: str | Path, step: int | None = None, role: Role = Role.
 
 
 def _array(values: Any, kind: pa.DataType) -> pa.Array:
-    """Build an Arrow array from `values`, replacing lone surrogates, which UTF-8 cannot encode, with question marks."""
+    """Build an Arrow array from `values`, replacing lone surrogates, which UTF-8 cannot encode, with question marks.
+
+    `kind` is the array's Arrow type.
+    """
     try:
         return pa.array(values, kind)
     except UnicodeEncodeError:
@@ -316,7 +328,10 @@ def _completions(groups: Sequence[RolloutGroup]) -> pa.ListArray:
 
 
 def _row(step: int, incarnation: int, record: StepRecord) -> dict[str, Any]:
-    """Return a group's key, step, vote and reward columns. The prompt and completions are not included."""
+    """Return the table row for one prompt's votes and rewards, by column name, without the prompt or completions.
+
+    `incarnation` is the number of times that the run has been restarted.
+    """
     row = {"step": step, "incarnation": incarnation, "end_state": record.end_state} | record.key._asdict()
     parts = (record.tally, _TALLY_FIELDS), (record.resolution, _RESOLUTION_FIELDS), (record.receipt, _REWARD_FIELDS)
     row |= {name: getattr(part, name) for part, names in parts if part is not None for name in names}
@@ -336,8 +351,8 @@ def record_slices(groups: Sequence[RolloutGroup], most: int) -> Iterator[slice]:
         size = sum(_size_of(completion) for completion in group.completions)
         if size > ARROW_BYTES:
             raise StorageError(
-                f"Group {group.group_id} has {size / 2**30:.1f} GiB of completions, but at most 2 GiB can be stored. "
-                "Lower rollout.completions_per_prompt or rollout.max_completion_tokens."
+                f"One prompt (group {group.group_id}) has {size / 2**30:.1f} GiB of completions, but at most 2 GiB "
+                "can be stored. Lower rollout.completions_per_prompt or rollout.max_completion_tokens."
             )
         if index > start and (held + size > RECORD_BYTES or index - start == most):
             yield slice(start, index)
@@ -356,7 +371,9 @@ def _size_of(completion: Completion) -> int:
 def to_batch(
     step: int, incarnation: int, groups: Sequence[RolloutGroup], records: Sequence[StepRecord] = ()
 ) -> pa.RecordBatch:
-    """Convert the groups of one step to a record batch with GROUP_SCHEMA.
+    """Convert one step's completions to an Arrow record batch with one row per prompt.
+
+    `incarnation` is the number of times that the run has been restarted.
 
     `records` holds each group's vote and outcome. Leave it empty for the write-ahead log, which is written before
     voting.
@@ -393,12 +410,15 @@ def _batch(rows: Sequence[Mapping[str, Any]], large: Mapping[str, pa.Array]) -> 
 
 
 def tally_batch(step: int, incarnation: int, tallies: Sequence[tuple[GroupKey, Tally]]) -> pa.RecordBatch:
-    """Build write-ahead log rows that hold only vote counts. The groups' completions are logged in separate rows."""
+    """Convert vote counts to rows for the write-ahead log, one row per prompt. The rows contain no completions.
+
+    `incarnation` is the number of times that the run has been restarted.
+    """
     return _batch([_row(step, incarnation, StepRecord(key, tally)) for key, tally in tallies], {})
 
 
 def tally_at(rows: pa.Table | pa.RecordBatch, index: int) -> Tally | None:
-    """Return the clustered and counted answers stored in row `index`, or None if the row has none."""
+    """Return the extracted answers and vote counts that are stored in row `index`, or None if the row has none."""
     held = {name: rows.column(name)[index].as_py() for name in ("group_id", *_TALLY_FIELDS)}
     if held["answers"] is None:
         return None
@@ -471,7 +491,7 @@ def _arrays(lists: pa.ListArray | None, count: int, dtype: type[np.generic]) -> 
 
 
 def group_at(rows: pa.Table | pa.RecordBatch, index: int) -> RolloutGroup:
-    """Convert row `index` back to a rollout group, as `groups_of` does."""
+    """Return the prompt and completions that are stored in row `index`, as a `RolloutGroup`."""
     return groups_of(rows.slice(index, 1))[0]
 
 

@@ -16,8 +16,8 @@ from .jsonl import append_rows, as_fields, read_rows
 
 FILE_NAME = "guard.jsonl"
 WITHDRAWN = "withdrawn"
+# The guard actions that change a hyperparameter for the rest of the run.
 _TUNING_ACTIONS = frozenset({"lower_lr", "raise_kl"})
-"""The guard actions that change a hyperparameter for the rest of the run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,10 +28,10 @@ class Intervention:
     step: int
     """Number of completed steps at the time of the intervention."""
     kind: str
-    """One of "warning", "alarm" and "withdrawn".
+    """The type of the entry: "warning", "alarm" or "withdrawn".
 
-    "withdrawn" means that the step was repeated after a restart and the earlier warning or alarm did not recur. The
-    changes that it made to the learning rate or KL coefficient are then undone.
+    A "withdrawn" entry cancels an earlier warning or alarm, including its changes to the learning rate or KL
+    coefficient. It is written if a restarted run repeats the step and the warning or alarm does not recur.
     """
     score: float
     reason: str
@@ -40,13 +40,16 @@ class Intervention:
     rollback_to: int | None = None
     """Step count of the checkpoint that the run rolled back to, where 0 is the base model. None without a rollback."""
     wanted: tuple[str, ...] = ()
-    """The actions that the configuration asked for. They differ from `actions` if no rollbacks were left."""
+    """The actions that the configuration asked for. They differ from those taken if the rollback limit was reached."""
     incarnation: int = 0
-    """The attempt in which the intervention happened. Each resume, learner restart or rollback begins an attempt."""
+    """How many times the run had been restarted at this point, counting resumes, learner restarts and rollbacks."""
 
 
 class GuardRecord:
-    """Reads and appends a run's guard interventions. An intervention that recurs after a restart is counted once."""
+    """The log of a run's collapse warnings and alarms, and of the guard's responses (`guard.jsonl`).
+
+    An entry that recurs when a restarted run repeats a step is counted only once.
+    """
 
     def __init__(self, run_path: Path) -> None:
         self._path = run_path / FILE_NAME
@@ -54,12 +57,12 @@ class GuardRecord:
 
     @property
     def branch(self) -> int:
-        """The run's current branch number, which is the number of rollbacks so far."""
+        """The number of times that the run has been rolled back so far."""
         return sum(row.rollback_to is not None for row in self.rows)
 
     @property
     def is_vote_switched(self) -> bool:
-        """Whether a rollback has switched the label source to `guard.safe_labels`."""
+        """Whether the collapse guard has rolled the run back and switched its pseudo-labels to `guard.safe_labels`."""
         return any(row.rollback_to is not None and "switch_vote" in row.actions for row in self.rows)
 
     @property
@@ -68,15 +71,15 @@ class GuardRecord:
         return next((row for row in reversed(self.rows) if row.rollback_to is not None), None)
 
     def at(self, branch: int, step: int, kind: str) -> list[Intervention]:
-        """Return the interventions of this `kind` that were made at `step` and have not been undone.
+        """Return the guard's warnings or alarms (`kind`) at `step` that are still in force.
 
-        `branch` is the number of rollbacks before that step. There can be several interventions if the run was resumed
+        `branch` is the number of rollbacks before that step. The list can have several entries if the run was resumed
         with additional guard actions and repeated the step.
         """
         return [row for row in self.standing if (row.branch, row.step, row.kind) == (branch, step, kind)]
 
     def withdraw(self, branch: int, step: int, kind: str | None, incarnation: int) -> bool:
-        """Undo the guard's earlier change to the learning rate or KL coefficient at `step` if it is no longer due.
+        """Undo a change to the learning rate or KL coefficient if the guard's reason for it disappears after a restart.
 
         A restart repeats the steps since the last checkpoint. A warning or alarm from the first pass may not recur in
         the repeat, and its changes must then be undone. `kind` is the guard's result for `step` in the repeat:
@@ -109,11 +112,11 @@ class GuardRecord:
         return left
 
     def first_reusable_attempt(self, branch: int) -> int:
-        """Return the earliest attempt whose stored groups may be reused. Each restart begins a new attempt.
+        """Return the earliest run attempt whose stored completions can be reused. Each restart begins a new attempt.
 
-        When the guard changes the learning rate or the KL coefficient, later steps produce a different policy. Groups
-        that earlier attempts stored for those steps are then invalid. The result is therefore the last attempt with
-        such a change, or 0 if there was none. Only changes made since rollback number `branch` are considered.
+        A change to the learning rate or KL coefficient alters the policy, and so invalidates the completions that
+        earlier attempts stored for later steps. The result is the last attempt in which the guard made or undid such a
+        change, or 0 if there is none. Only changes since rollback number `branch` count.
         """
         turned = [row for row in self.rows if row.kind == WITHDRAWN or _TUNING_ACTIONS & {*row.actions}]
         own = [row for row in turned if row.branch == branch]

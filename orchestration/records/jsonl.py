@@ -1,4 +1,4 @@
-"""Crash-safe, append-only JSON Lines files, and the group outcome log (ledger) that is stored in this format.
+"""Reads and writes crash-safe JSON Lines files, including `ledger.jsonl`, which records what a run trained on.
 
 Every append is fsynced. Readers ignore a partly written last line, and the next writer truncates it.
 """
@@ -112,7 +112,10 @@ def is_evaluation(row: Row) -> bool:
 
 
 def supersession_fields(row: Row) -> dict[str, Any]:
-    """Reduce a row to the fields that determine whether a later restart or rollback has made it obsolete."""
+    """Return only those fields of a log row that are needed to decide whether the row is obsolete.
+
+    These are its step, its rollback and restart counts, and the field that marks evaluation rows.
+    """
     return {key: row[key] for key in (*PLACE, _EVALUATION_MARKER) if key in row}
 
 
@@ -176,7 +179,7 @@ FILE_NAME = "ledger.jsonl"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerRow:
-    """The outcome of one training group, as recorded in the ledger.
+    """One row of `ledger.jsonl`: what happened to one prompt's completions, with hashes of their tokens and rewards.
 
     Sampler IDs, retry counts and times are omitted, because they may differ between otherwise identical runs.
     """
@@ -190,12 +193,15 @@ class LedgerRow:
     tokens_hash: str
     """Hash of the group's tokens and log-probabilities, from `RolloutGroup.content_hash`."""
     reward_hash: str
-    """Hash of the rewards and the training mask. It is empty for a dropped group."""
+    """A hash of the completions' rewards and training mask. It is empty if the completions were dropped."""
     prompt_id: str
 
 
 class Ledger:
-    """Appends each group's outcome to `ledger.jsonl`. If a step is repeated, readers use only the newer rows."""
+    """Writes `ledger.jsonl`, which records for each training prompt whether its completions were trained on.
+
+    If a restart repeats a step, the step's rows are appended again and readers use only the newer ones.
+    """
 
     def __init__(self, run_path: Path, incarnation: int) -> None:
         self._path = run_path / FILE_NAME
@@ -207,10 +213,10 @@ class Ledger:
 
 
 def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> list[GroupKey]:
-    """Return the training groups that a resumed run must skip because they repeatedly made samplers fail.
+    """Return the keys of the training prompts that a resumed run must skip, because samplers kept failing on them.
 
-    Only groups since rollback number `branch` are considered. If all groups of a step failed, the cause is more likely
-    the samplers than the prompts. The groups of such a step are not returned, so they are tried again.
+    Only failures since rollback number `branch` count. If all `prompts_per_step` prompts of a step failed, the samplers
+    were the more likely cause. Those prompts are not returned, so they are tried again.
     """
     rows = [row for row in stream_rows(run_path / FILE_NAME, EndState.QUARANTINED) if row["branch"] == branch]
     counts = Counter((row["incarnation"], row["step"]) for row in rows)
@@ -219,7 +225,9 @@ def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> li
 
 
 def read_ledger(run_path: str | Path, steps: range | None = None) -> list[LedgerRow]:
-    """Read `ledger.jsonl` and return each training group's outcome, ordered by rollback number and group ID.
+    """Read `ledger.jsonl`, which records what happened to each training prompt's completions (a "group").
+
+    The rows are ordered by the number of rollbacks before them, and then by group ID.
 
     If a restart recorded a group again, the newest row is returned. A partly written last line is ignored.
 

@@ -1,4 +1,4 @@
-"""The driver's interface to the write-ahead log, for storing rollout groups and recovering them after a restart."""
+"""Lets the driver write completions to the write-ahead log, and recover them after a restart."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .group_table import StepRecord
 
 
 class WriteAheadLog:
-    """Client for the `GroupLogWriter` actor, which runs on the driver's node and executes calls in order.
+    """Stores completions and vote counts on disk, by calling a `GroupLogWriter` Ray actor that runs the calls in order.
 
     The write methods return immediately. `flush` waits until their data is on disk or the timeout expires.
     """
@@ -36,21 +36,28 @@ class WriteAheadLog:
 
     @classmethod
     def start(cls, run_path: Path, incarnation: int, seconds: float) -> WriteAheadLog:
-        """Start the writer actor and return a client for it, without waiting for the actor to be ready."""
+        """Start the Ray actor that writes the log, and return a client without waiting for the actor to be ready.
+
+        `incarnation` is the number of times that the run has been restarted. `seconds` is the timeout for waiting on
+        the actor.
+        """
         import ray
 
         actor = ray.remote(GroupLogWriter).options(num_cpus=0, scheduling_strategy=on_this_node())
         return cls(actor.remote(str(run_path), incarnation), seconds)
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
-        """Start logging the vote counts of groups. They are on disk once `flush` returns.
+        """Start writing the vote counts of several prompts to the log. They are on disk once `flush` returns.
 
-        All groups must have the same step, rollback number (`branch`) and role.
+        All entries must belong to the same step, and their keys must have the same rollback count (`branch`) and role.
         """
         self._in_flight.append(self.writer.append_tallies.remote(tallies, step))
 
     def close_step(self, step: int, branch: int, role: Role, groups: Sequence[Group]) -> None:
-        """Start writing a step's groups, votes and outcomes to Parquet. The file is complete once `flush` returns."""
+        """Start writing a finished step's completions and votes to Parquet. The file is complete once `flush` returns.
+
+        `branch` is the number of rollbacks so far. `role` is the kind of completions, such as training or evaluation.
+        """
         records = [StepRecord(one.key, one.tally, one.resolution, one.end_state, one.rewards) for one in groups]
         refs = [group.ref for group in groups]
         self._in_flight.append(self.writer.close_step.remote(step, branch, role, records, *refs))
@@ -63,7 +70,7 @@ class WriteAheadLog:
     def recover(
         self, branch: int, roles: Sequence[Role], step: int, since: int = 0, quarantined: Iterable[GroupKey] = ()
     ) -> RecoveredGroups:
-        """Return the logged groups that a restarted run can reuse.
+        """Return the stored rollout groups (one prompt's completions each) that a restarted run can reuse.
 
         Args:
             branch: the number of rollbacks so far. Groups from before the last rollback are ignored.
@@ -108,7 +115,7 @@ class WriteAheadLog:
 
 
 class GroupWriteQueue:
-    """Queues finished groups and sends them to the log writer in batches, with one call in flight at a time.
+    """A queue of rollout groups (one prompt's completions each) that are written to disk one batch at a time.
 
     It never blocks. A callback is invoked once for each group, when the group is on disk or its write has failed.
     """
@@ -137,16 +144,13 @@ class GroupWriteQueue:
         self._log, self._inbox, self._written = log, inbox, written
         self._folder, self._limit_seconds, self._keeps = folder, limit_seconds, keeps
         self._waiting: deque[Group] = deque()
+        # Groups whose write failed because another group in the same batch may have been lost with its node. They are
+        # written again one at a time, so that a lost group cannot make the others fail.
         self._retries: deque[Group] = deque()
-        """Groups whose write failed because another group in the same batch may have been lost with its node.
-
-        They are written again one at a time, so that a lost group cannot make the others fail.
-        """
         self._in_flight: list[Group] = []
         self._sent_at = 0.0
 
     def __len__(self) -> int:
-        """Return the number of groups that are not on disk yet."""
         return len(self._waiting) + len(self._retries) + len(self._in_flight)
 
     def add(self, group: Group) -> None:
@@ -155,9 +159,9 @@ class GroupWriteQueue:
         self._send()
 
     def check(self) -> None:
-        """Raise `StorageError` if the current write has taken longer than `limit_seconds`.
+        """Raise StorageError if the write in progress has exceeded its timeout.
 
-        Process the writer's pending replies first. Otherwise a finished write could be mistaken for a timeout.
+        The caller must process the writer's pending replies first, or a finished write could be mistaken for a timeout.
         """
         if self._in_flight and time.monotonic() - self._sent_at > self._limit_seconds:
             raise StorageError(
@@ -167,7 +171,6 @@ class GroupWriteQueue:
             )
 
     def _send(self) -> None:
-        """Send the next batch of groups to the writer, unless a write is already in flight."""
         if self._in_flight or not (groups := self._next_batch()):
             return
         self._in_flight, self._sent_at = groups, time.monotonic()
@@ -219,7 +222,7 @@ def _file_of(group: Group) -> tuple[int, int, str]:
 
 
 class RecoveredGroup(NamedTuple):
-    """Ray object references to a group that was logged before a restart, and to its metadata and vote counts."""
+    """Ray object references to one prompt's recovered completions (`group`), metadata (`receipt`) and vote counts."""
 
     receipt: Any
     group: Any
@@ -228,7 +231,9 @@ class RecoveredGroup(NamedTuple):
 
 
 class RecoveredGroups(Mapping[GroupKey, RecoveredGroup | None]):
-    """A mapping of the groups recovered from the log. A group that was dropped after repeated failures maps to None.
+    """The rollout groups (one prompt's completions each) that were found on disk after a restart, by key.
+
+    A group that was dropped after repeated sampler failures maps to None.
 
     Groups are loaded only on access, because the log can hold gigabytes if the crash came long after a checkpoint.
     """

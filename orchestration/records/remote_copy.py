@@ -29,11 +29,10 @@ from .run_dir import SUBDIRECTORIES, already_exists_error, read_info
 # ---- Access to an object store or any other file system that fsspec supports
 
 _PACKAGES = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "abfs": "adlfs", "az": "adlfs"}
-"""The package that fsspec needs for each protocol."""
 
 
+# A file:// store is written in chunks of this size, so that progress is visible within a file.
 _CHUNK_BYTES = 8 << 20
-"""A file:// store is written in chunks of this size, so that progress is visible within a file."""
 OnProgress = Callable[[int], None]
 """Called when an upload advances, with the number of bytes sent since the previous call."""
 
@@ -136,21 +135,21 @@ def _progress_callback(on_progress: OnProgress) -> Any:
 Signature = tuple[int, int]
 """A local file's size and modification time in nanoseconds. A file is uploaded again when its signature changes."""
 TABLE = "copied.json"
-"""The file in the store that records the signature of every uploaded file."""
+"""The name of the index file in remote storage. It lists each uploaded file's size and modification time."""
 LATEST = "checkpoints/latest"
 LOOK_SECONDS = 5.0
-"""How often a checkpoint's upload pauses to look for other new files, such as metrics.
+"""Seconds between two scans for other new files, such as metrics, while a checkpoint is being uploaded.
 
 Scanning the directory of a long run is slow, so it is not done after every uploaded file.
 """
 MAX_FAILED_UPLOADS = 3
-"""After this many failed uploads of one file, the bytes sent in further retries no longer count as progress.
+"""The number of failed uploads of one file after which its retries no longer count as upload progress.
 
-At the end of a run, the driver waits for the remaining uploads for as long as they make progress. Without this limit, a
-file that always fails near its end would keep the driver waiting forever.
+A finished run waits for its uploads as long as they make progress. Without this limit, a file that always fails near
+its end would keep the run waiting forever.
 """
+# Maps checkpoint and model folders to the file that is uploaded last, whose presence shows that they are complete.
 _MARKER_FILES = {"checkpoints": MANIFEST, "model": "config.json"}
-"""Maps checkpoint and model folders to the file that is uploaded last, whose presence shows that they are complete."""
 _FOLDERS = ("groups/", "audit/", "checkpoints/", "model/", "tensorboard/", "trace/")
 
 
@@ -168,6 +167,8 @@ def read_table(store: Store) -> dict[str, Signature]:
 
 def files_of_run(store: Store, table: Mapping[str, Signature]) -> dict[str, int]:
     """Return the size in bytes of each of this run's files in the store, by name.
+
+    `table` is the store's index of uploaded files, from `read_table`.
 
     If another run was copied to a subfolder of the same URL, that run's files are left out.
     """
@@ -193,19 +194,17 @@ class RemoteCopy:
 
     def __init__(self, run: Path, store: Store, on_progress: OnProgress = lambda num_bytes: None) -> None:
         self._run, self._store, self._on_progress = run, store, on_progress
+        # Number of uploads of each file that sent some bytes and then failed.
         self._failures = Counter[str]()
-        """Number of uploads of each file that sent some bytes and then failed."""
+        # Maps each file in the store to the size and modification time of the local file when it was uploaded. The
+        # value is None if they are unknown.
         self._remote: dict[str, Signature | None] = {}
-        """Maps each file in the store to the size and modification time of the local file when it was uploaded.
-
-        The value is None if they are unknown.
-        """
+        # The checkpoint that the store's `latest` pointer names.
         self._remote_latest = ""
-        """The checkpoint that the store's `latest` pointer names."""
+        # The content of the store's `copied.json`, which lists the uploaded files, or None until it is read.
         self._table: dict[str, Signature] | None = None
-        """The content of the store's `copied.json`, which lists the uploaded files, or None until it is read."""
+        # Holds hard links to the files being uploaded, in case the run deletes the originals meanwhile.
         self._links_dir = run / "checkpoints" / ".copying"
-        """Holds hard links to the files being uploaded, in case the run deletes the originals meanwhile."""
 
     def copy(self) -> None:
         """Bring the remote copy up to date once. After an error, the next call continues where this one stopped."""
@@ -238,14 +237,11 @@ class RemoteCopy:
             self._table = table
 
     def forget_failures(self) -> None:
-        """Reset each file's count of failed uploads.
-
-        The retries of a file that has failed too often are not reported as progress. After this call, they are again.
-        """
+        """Reset each file's count of failed uploads, so that retries of any file count as upload progress."""
         self._failures.clear()
 
     def _list_store(self) -> None:
-        """List the store to learn what an earlier driver has already uploaded."""
+        """Find out which files are already in remote storage, for example from before the run was resumed."""
         table = read_table(self._store)
         sizes = files_of_run(self._store, table)
         self._remote = {name: table[name] if table.get(name, (-1,))[0] == sizes[name] else None for name in sizes}
@@ -311,7 +307,7 @@ class RemoteCopy:
         return links
 
     def _set_latest(self, checkpoint: str) -> None:
-        """Point the store's `latest` at an uploaded checkpoint. An empty name removes the pointer."""
+        """Write an uploaded checkpoint's name to the remote file `checkpoints/latest`. An empty name deletes it."""
         if checkpoint and checkpoint != self._remote_latest:
             self._store.put(f"{checkpoint}\n".encode(), LATEST)
         elif self._remote_latest and not checkpoint:
@@ -319,7 +315,10 @@ class RemoteCopy:
         self._remote_latest = checkpoint
 
     def _put(self, file: Path, name: str, signature: Signature) -> bool:
-        """Upload a file unless the store has this version of it. Return False if the run has deleted the file."""
+        """Upload `file` as `name`, unless it is unchanged since its last upload. Return False if it no longer exists.
+
+        `signature` is the file's current size and modification time.
+        """
         if self._remote.get(name) == signature:
             return True
         self._remote[name], has_begun = None, False
@@ -349,7 +348,10 @@ class RemoteCopy:
 
 
 def _files(folder: Path) -> dict[str, Signature]:
-    """Return the signature of every file under a folder, by name. Skip symbolic links and hidden (temporary) files."""
+    """Return (size, modification time) for every file under a folder, by relative path.
+
+    Symbolic links and hidden files, which are temporary, are skipped.
+    """
     found = {}
     for path, folders, names in os.walk(folder):
         folders[:] = [name for name in folders if not name.startswith(".")]
@@ -499,7 +501,7 @@ def _store_errors(store: Store) -> Iterator[None]:
 
 
 def _read_remote_info(store: Store) -> dict[str, Any] | None:
-    """Return the run ID and attempt number from the copy's run.json, or None if that file does not exist."""
+    """Return the run ID and restart count from the remote copy's run.json, or None if that file does not exist."""
     text = store.read("run.json")
     if text is None:
         return None

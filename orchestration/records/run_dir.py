@@ -1,4 +1,4 @@
-"""Creates, locks and reads run directories. The driver of a running run holds the lock and updates `run.json`."""
+"""Creates, locks and reads run directories. While a run is active, its driver holds the lock and updates `run.json`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from quorum.types import Prompt
 from .jsonl import append_rows, as_fields, needs_reference, read_rows
 
 END = 10**9
-"""The stop value that represents an open-ended step range. No run reaches this many steps."""
+"""The end of a step range that has no upper limit, such as `10..`. No run reaches this many steps."""
 _STEPS = re.compile(r"(\d{1,9})(\.\.(\d{1,9})?)?")
 COMMIT = "QUORUM_COMMIT"
 """The environment variable that tells a submitted Ray job the Git commit of its source code.
@@ -50,7 +50,7 @@ The job cannot ask Git, because the code is sent to the cluster without the repo
 """
 _GIT_SECONDS = 10.0
 SAMPLE_FILE = "first_prompt.json"
-"""File in the run directory that holds the first rendered prompt, as a `data.prompts.PromptSample`."""
+"""The name of the file in the run directory that shows the first prompt as the model sees it."""
 SUBDIRECTORIES = ("groups", "audit", "checkpoints")
 
 
@@ -61,7 +61,7 @@ class RunInfo:
     run_id: str
     namespace: str
     incarnation: int
-    """Attempt number, starting at 0. It increases on every resume, learner restart and rollback."""
+    """The number of times that the run has been restarted, counting resumes, learner restarts and rollbacks."""
     branch: int
     address: str
     """Address of the run's Ray cluster.
@@ -80,16 +80,19 @@ class RunInfo:
     submitted_as: str = ""
     """The name under which the run was submitted as a cluster job, or empty if it was started directly."""
     commit: str = ""
-    """Git commit of the latest driver's source, with "-dirty" for local changes, or "unknown" outside a repository."""
+    """The Git commit of the Quorum code that last started or resumed the run.
+
+    It ends in "-dirty" if the code had local changes, and is "unknown" outside a Git repository.
+    """
     readers: int = 1
     """The version of Quorum's answer extraction and prompt rendering when the run started.
 
     A resumed run keeps using that version, so that upgrading Quorum does not change its results.
     """
     overrides: tuple[str, ...] = ()
-    """The command-line overrides of the first start and of every resume.
+    """The setting overrides that were given on the command line when the run was started or resumed.
 
-    If a resume names the original preset or YAML file, these overrides are applied to it again.
+    If the run is resumed with its original preset or YAML file, they are applied on top of that file.
     """
 
     def resume_command(self, path: Path) -> str:
@@ -147,7 +150,7 @@ class RunDir:
 
     @classmethod
     def resume(cls, path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunDir:
-        """Lock an existing run in order to resume it, and increment its attempt number.
+        """Lock the directory of an existing run in order to resume it, and record the restart in `run.json`.
 
         `config` may differ from the stored configuration only in settings that do not affect results.
         """
@@ -161,16 +164,16 @@ class RunDir:
         return run
 
     def begin_incarnation(self) -> None:
-        """Increment the attempt number after a learner restart.
+        """Record in `run.json` that the learner has restarted, by incrementing the run's restart count.
 
-        Records carry this number, so that readers use the newer records of a repeated step.
+        Log rows carry this count, so that readers can pick the newer rows of a repeated step.
         """
         self._write_info(incarnation=self.info.incarnation + 1)
 
     def begin_branch(self, branch: int) -> None:
-        """Increment the attempt number after a rollback. `branch` is the number of rollbacks so far.
+        """Record a rollback in `run.json`, and count it as a restart. `branch` is the number of rollbacks so far.
 
-        Readers then ignore the older records of the steps that were rolled back.
+        Readers then ignore the older log rows of the steps that were rolled back.
         """
         self._write_info(branch=branch, incarnation=self.info.incarnation + 1)
 
@@ -183,7 +186,6 @@ class RunDir:
         self._write_info(state=state, message=message)
 
     def _write_info(self, **changes: Any) -> None:
-        """Apply `changes` to the run's info and rewrite `run.json`."""
         self.info = replace(self.info, **changes)
         write_atomic(self.path / "run.json", json.dumps(asdict(self.info), indent=2) + "\n")
 
@@ -274,9 +276,9 @@ def read_config(path: Path) -> RunConfig:
 
 
 def with_legacy_components(path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunConfig:
-    """Return the configuration with the answer extractors and prompt rendering that the run in `path` began with.
+    """Adapt `config` so that a run from an older release keeps that release's answer extraction and prompt rendering.
 
-    This keeps a run from an older release behaving as it did. Settings named in `overrides` are left unchanged.
+    `path` is the run's directory. Settings named in `overrides` are left unchanged.
     """
     return legacy.with_legacy_names(config, readers_of(path), overrides)
 
@@ -291,10 +293,9 @@ def as_stored(path: Path, config: RunConfig) -> RunConfig:
 
 
 def suffix_reader(config: RunConfig) -> str | None:
-    """Return the name of the answer extractor against which `data.prompt_suffix` is checked.
+    """Return the name of the answer extractor that must understand the format requested by `data.prompt_suffix`.
 
-    The suffix asks the model for an answer format, and the extractor must be able to read that format. The result is
-    None for a run that was started by an older release without this check.
+    Return None to skip that check, which is the case for runs started by a release that did not have it.
     """
     return config.voting.extractor.name if readers_of(config.run_path) >= SINGLE_FORMAT_VERSION else None
 
@@ -335,9 +336,9 @@ def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str
 
 
 def _namespace(run_id: str, incarnation: int) -> str:
-    """Return the Ray namespace for one attempt (a start or restart) of a run.
+    """Return the Ray namespace of a run that has been restarted `incarnation` times.
 
-    Each attempt needs a new namespace, because the names of killed actors stay reserved for a short time.
+    Each restart needs a new namespace, because the names of killed actors stay reserved for a short time.
     """
     return f"quorum-{run_id}-{incarnation}"
 
@@ -412,7 +413,7 @@ The hashes cover the prompts and the settings, and show which evaluations can be
 def record_evaluation_settings(
     run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any, label_free: Any = None
 ) -> None:
-    """Record hashes of the evaluation prompts and settings, to detect later whether a resume has changed them.
+    """Record hashes of the evaluation prompts and settings, so that a change after a resume can be detected.
 
     `how` holds the settings and must be JSON-serializable. `incarnation` is the number of the current attempt.
     `label_free` holds further settings that affect only the metrics without ground truth, such as `eval/health`.
@@ -430,9 +431,9 @@ def record_evaluation_settings(
 
 
 def first_comparable_attempt(run_path: Path) -> int:
-    """Return the number of the attempt (start or restart) that last changed the evaluation prompts or settings.
+    """Return the first run attempt from which all evaluations used the current prompts and settings.
 
-    All evaluations from that attempt onward can be compared with each other.
+    Attempts are numbered from 0, and each restart of the run begins a new one.
     """
     return max(incomparable_attempts(run_path), default=-1) + 1
 

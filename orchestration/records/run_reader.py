@@ -21,11 +21,11 @@ from .run_dir import attempts_with_other_prompts, read_config
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)
-"""The files that contain metrics: the driver's log, then the two logs of scores against ground truth."""
+"""The files in a run directory that contain metrics. Those under `audit/` hold scores against ground truth."""
 
 
 class RunReader:
-    """Lazily reads a run's configuration, groups and metrics. The run may be active, killed or from an older release.
+    """Reads a run's configuration, completions and metrics. The run may be active, killed or from an older release.
 
     If a restart or rollback repeated a step, only the newest records of that step are returned. Groups are streamed in
     small batches and metrics are stored as numeric columns, so that long runs need little memory.
@@ -48,15 +48,19 @@ class RunReader:
             return {}
 
     def files(self, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
-        """Return the current Parquet file of groups for each completed step, in step order."""
+        """Return the Parquet file that holds each finished step's completions, keyed by step in ascending order.
+
+        `role` selects the kind of completions, such as training or evaluation.
+        """
         return closed_files(self.path, role)
 
     def groups(
         self, columns: Sequence[str] = (), role: Role = Role.TRAIN, steps: range | None = None
     ) -> Iterator[pa.Table]:
-        """Yield the groups of completed steps as small Arrow tables, in step order.
+        """Yield the stored completions and votes of finished steps as small Arrow tables, with one row per prompt.
 
-        `columns` is passed to `row_groups`. Raises DataError if a file cannot be read.
+        The tables come in step order. `columns` selects the columns to read, by default all. Raise DataError if a file
+        cannot be read.
         """
         for step, file in self.files(role).items():
             if steps is None or step in steps:
@@ -118,9 +122,9 @@ class RunReader:
         return pa.table(table | {name: pa.array(found[name], pa.float64(), from_pandas=True) for name in names})
 
     def _current_row_keys(self, name: str) -> dict[int, Row]:
-        """Return the step, rollback number and attempt number of each row that is not obsolete, by row number.
+        """Map the index of each valid row in the log file `name` to the row's step, rollback count and restart count.
 
-        Only these fields are kept because full rows would need far more memory.
+        Rows that a restart or rollback has replaced are omitted. Whole rows are not returned, to save memory.
         """
         rows = enumerate(stream_rows(self.path / name))
         current = current_rows(supersession_fields(row) | {"number": number} for number, row in rows)

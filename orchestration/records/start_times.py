@@ -25,7 +25,7 @@ FILES, WEIGHTS, EVALUATION, GROUPS, UPDATE = "run files", "first weights", "eval
 MIN_PHASE_SECONDS = 1e-3
 """A startup phase shorter than this is not listed separately. Its time is added to the next phase."""
 READY_WITH = WEIGHTS
-"""The phase after which the run is ready: all actors are running and every sampler has the weights."""
+"""The name of the last startup phase before a run counts as ready. In this phase, the samplers get their weights."""
 
 
 @dataclass
@@ -41,9 +41,12 @@ class StartTimes:
     """Start time of the current phase, in seconds on the monotonic clock."""
     phases: dict[str, float] = field(default_factory=dict)
     parts: dict[str, float] = field(default_factory=dict)
-    """Startup time in seconds of each component that starts in parallel during the `actors` phase."""
+    """The seconds that each component, such as "samplers" or "learner", took to start. Components start in parallel."""
     steps: dict[str, dict[str, float]] = field(default_factory=dict)
-    """Duration in seconds of each component's sequential startup steps, as measured on its slowest actor."""
+    """A breakdown of each component's startup time in seconds, as in {"samplers": {"process": 5.0, "engine": 30.0}}.
+
+    If a component has several actors, the slowest one is reported.
+    """
     is_over: bool = False
     """Whether the first update has finished, after which nothing more is recorded."""
 
@@ -58,7 +61,10 @@ class StartTimes:
         return cls(is_over=True)
 
     def mark(self, name: str, at: float | None = None) -> None:
-        """Record that phase `name` ended now, or at the monotonic time `at`. Phases under a millisecond are omitted."""
+        """Record that the startup phase `name` has ended, either now or at the `time.monotonic` value `at`.
+
+        Phases shorter than a millisecond are not listed.
+        """
         ended = time.monotonic() if at is None else at
         if self.is_over or ended - self.last < MIN_PHASE_SECONDS:
             return
@@ -66,7 +72,11 @@ class StartTimes:
         self.last = ended
 
     def end(self, directory: Path, at: float | None = None) -> None:
-        """Stop timing after the first update, write `start.json` and log a summary. Raises StorageError on failure."""
+        """Stop timing once the first weight update is done, write `start.json` to `directory`, and log a summary.
+
+        `at` is the `time.monotonic` value at which the update ended, by default now. Raise StorageError if the write
+        fails.
+        """
         if self.is_over:
             return
         self.mark(UPDATE, at)
