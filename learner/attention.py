@@ -55,12 +55,12 @@ class Packing:
         parents = continues or (-1,) * len(lengths)
         self.lengths = lengths
         self.pasts = tuple(0 if i < 0 else lengths[i] for i in parents)
-        """[S] length of each sequence's shared prefix, or 0 if it has none."""
+        """For each sequence, the length of the shared prefix (usually a prompt) that precedes it, or 0."""
         positions = [torch.arange(past, past + length) for past, length in zip(self.pasts, lengths, strict=True)]
         self.positions = torch.cat(positions).unsqueeze(0).to(device)
         """[1, T] position ID of each token. A sequence with a shared prefix continues the prefix's numbering."""
         self.bounds = torch.tensor([0, *itertools.accumulate(lengths)], dtype=torch.int32).to(device)
-        """[S + 1] start offset of each sequence in the row, followed by T."""
+        """The offset at which each sequence starts, then the total length. Lengths (3, 2) give [0, 3, 5]."""
         self.keys = Keys.of(lengths, parents, device) if any(self.pasts) else None
         """The indices for copying a shared prefix's keys and values to every sequence that continues the prefix.
 
@@ -69,9 +69,10 @@ class Packing:
 
     @property
     def runs(self) -> list[tuple[int, int, int]]:
-        """The blocks of adjacent sequences that have the same length and the same prefix length.
+        """The blocks of adjacent, equally shaped sequences. Attention can process each block as one batch.
 
-        Each block is given as (number of sequences, sequence length, prefix length).
+        A block is (number of sequences, sequence length, length of the shared prefix). For example, sequences of
+        lengths 5, 5 and 3 without prefixes give [(2, 5, 0), (1, 3, 0)].
         """
         alike = itertools.groupby(zip(self.lengths, self.pasts, strict=True))
         return [(len(list(run)), length, past) for (length, past), run in alike]
@@ -85,15 +86,15 @@ class Keys(NamedTuple):
     """
 
     tokens: Tensor
-    """[K] the source position in the packed row of each key or value, after shared prefixes have been copied."""
-    uses: Tensor
-    """[K] the inverse of the mapping `tokens`: for each token of the packed row in turn, the positions of its copies.
+    """Indices that copy a shared prompt's keys and values in front of each of its completions.
 
-    Keys and values of a shared prefix are copied once per sequence. The backward pass uses these positions to sum the
-    gradients of the copies.
+    For a prompt at positions 0 and 1, with one-token completions at 2 and 3, they are [0, 1, 0, 1, 2, 0, 1, 3].
     """
+    # [K] positions in the expanded row, sorted by the token that they copy. The backward pass uses them to sum the
+    # gradients of each token's copies.
+    uses: Tensor
+    # [T] for each token of the packed row, the index in `uses` at which the positions of its copies begin.
     starts: Tensor
-    """[T] for each token of the packed row, the index in `uses` at which the list of that token's copies begins."""
     bounds: Tensor
     """[S + 1] int32 offsets at which the S sequences start, once each has its own copy of its shared prefix.
 
@@ -120,7 +121,10 @@ class Keys(NamedTuple):
 
 
 class _Repeat(torch.autograd.Function):
-    """Gathers tokens with repetition. The backward pass sums the gradients of each token's copies in one operation."""
+    """An `index_select` over tokens in which indices may repeat, with a fast backward pass.
+
+    The backward pass sums the gradients of all copies of a token in one operation.
+    """
 
     @staticmethod
     def forward(ctx: Any, states: Tensor, tokens: Tensor, uses: Tensor, starts: Tensor) -> Tensor:
@@ -300,9 +304,9 @@ def data_group() -> dist.ProcessGroup | None:
 
 
 def local_slice(row: Tensor, length: int) -> Tensor:
-    """Return this rank's slice [1, length] of the per-token tensor `row`.
+    """Return the `length` tokens that this rank processes when sequence parallelism splits `row` [1, T] across ranks.
 
-    Without sequence parallelism, return the whole row.
+    Without sequence parallelism, `length` equals T and the whole row is returned.
     """
     if row.shape[1] == length:
         return row
@@ -338,9 +342,10 @@ def enable_sequence_parallel(model: Any) -> None:
 def sequence_parallel_attention(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, attention_mask: Tensor | None, **kwargs: Any
 ) -> tuple[Tensor, None]:
-    """Compute `packed_attention` under sequence parallelism.
+    """Compute attention over packed sequences whose tokens are split across ranks (Ulysses sequence parallelism).
 
-    The inputs and the output cover only this rank's T / size tokens. The `packing` argument describes the full row.
+    The tensors and the output cover only this rank's tokens. The keyword argument `packing` gives the sequence
+    boundaries for the tokens of all ranks.
     """
     assert _groups is not None
     size = _groups.size
@@ -372,10 +377,14 @@ class _AllToAll(torch.autograd.Function):
 
 
 class Slice:
-    """The part of a packed row and its completion tokens that this rank computes under sequence parallelism."""
+    """One rank's part of a micro-batch, when sequence parallelism splits the micro-batch's tokens across ranks."""
 
     def __init__(self, row: Tensor, lengths: Sequence[int], positions: Tensor, targets: Tensor) -> None:
-        """Cut this rank's part out of the arguments for `Policy.forward`. `positions` must be in ascending order."""
+        """Select the tokens that this rank processes.
+
+        `row` [1, T] holds the concatenated sequences, and `lengths` gives their lengths. `targets` holds the token IDs
+        to score. `positions` gives, in ascending order, the index in `row` that predicts each target.
+        """
         assert _groups is not None
         self._groups = _groups
         length = -(-row.shape[1] // _groups.size)
@@ -397,7 +406,10 @@ class Slice:
         """
 
     def whole(self, values: Tensor) -> Tensor:
-        """Gather all ranks' per-token values into one tensor [N]. Gradients flow only through this rank's part."""
+        """Concatenate the per-token `values` of all ranks that split this micro-batch, in token order.
+
+        Gradients flow only through the values that this rank passed in.
+        """
         padded = nn.functional.pad(values.detach(), (0, max(self._counts) - values.numel()))
         parts = [torch.empty_like(padded) for _ in self._counts]
         dist.all_gather(parts, padded, group=self._groups.sequence)

@@ -24,7 +24,10 @@ from .zero import ZeroEngine, read_model_states, shape_of
 
 
 class BaseModelCheck:
-    """Hashes the frozen weights of a LoRA policy and compares them with checkpoints. All methods are collective."""
+    """Checks that a LoRA checkpoint was trained on the base model that is loaded now, by comparing weight hashes.
+
+    All ranks must call each method together.
+    """
 
     def __init__(self, engine: ZeroEngine, model_path: str) -> None:
         self._engine, self._model_path = engine, model_path
@@ -50,8 +53,8 @@ class BaseModelCheck:
             expected = self._hash_weights(self._stored_weights(directory, manifest))
         if expected != self.hash():
             raise DataError(
-                f"The LoRA adapters in checkpoint {directory.parent} were trained on other base weights than "
-                f"model.path={self._model_path} holds now. Restore the original model, or set model.path to a copy of "
+                f"The LoRA adapters in checkpoint {directory.parent} were trained on other base weights than those "
+                f"now at model.path={self._model_path}. Restore the original model, or set model.path to a copy of "
                 "it. For a model from the Hugging Face Hub, download the revision with which the run started."
             )
 
@@ -61,7 +64,10 @@ class BaseModelCheck:
                 yield parameter.detach()
 
     def _stored_weights(self, directory: Path, manifest: Mapping[str, Any]) -> Iterator[Tensor]:
-        """Yield the base weights in a checkpoint of an earlier release. A weight that it lacks is an empty tensor."""
+        """Yield the frozen base weights from an old-format LoRA checkpoint, which stores them instead of their hash.
+
+        If the checkpoint lacks a weight, an empty tensor is yielded in its place.
+        """
         stage = manifest["zero_stage"]
         ranks, key = (manifest["num_ranks"], "frozen_param_fragments") if stage == 3 else (1, "module")
         shards = [read_model_states(directory, stage, rank)[key] for rank in range(ranks)]
@@ -70,7 +76,7 @@ class BaseModelCheck:
             yield torch.cat(pieces)[: math.prod(shape_of(parameter))]  # The last shard may end with padding.
 
     def _hash_weights(self, weights: Iterable[Tensor]) -> str:
-        """Combine the checksums of full tensors into one hash. Each rank computes a share of the checksums.
+        """Return one hash of all the unsharded `weights`. The ranks divide the work, so all must call this together.
 
         Tensors are rounded to `learner.precision` first, because the dtype in memory also depends on the ZeRO stage.
         """

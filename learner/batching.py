@@ -44,27 +44,27 @@ ATTENTION_TOKENS = 8192
 To balance work across ranks, a sequence of n tokens is given the cost n * (1 + n / ATTENTION_TOKENS).
 """
 REPEATED_WEIGHT = 4
-"""The divisor that reduces a shared prompt's cost when a micro-batch is checked against its token limit.
+"""A reused prompt counts as 1 / REPEATED_WEIGHT of its length toward a micro-batch's token limit.
 
-The first completion that uses the prompt is charged the prompt's full length. Each further completion is charged the
-length divided by this number, because it needs only a copy of the prompt's keys and values.
+The model runs only once on a prompt that several completions in the micro-batch share. The first completion is charged
+the full prompt. The others get the discount, because they need only a copy of its keys and values.
 """
 
 RowKey = tuple[int, int]
-"""Identifies a completion as (position of its group in the batch, index of the completion in the group)."""
+"""Identifies a completion as (index of its prompt in the step's batch, index among that prompt's completions)."""
 
 
 class Row(NamedTuple):
     """The identity and token counts of one training sequence, which is a prompt followed by one completion."""
 
     group: int
-    """Position of the completion's group in the batch."""
+    """The index of the completion's prompt in the step's batch."""
     completion: int
     num_tokens: int
     """Total number of prompt and completion tokens."""
     prompt_tokens: int
     is_shared: bool = False
-    """Whether the prompt is computed once for all of the group's completions in a micro-batch."""
+    """Whether the model runs on the prompt only once for all of that prompt's completions in the micro-batch."""
 
     @property
     def key(self) -> RowKey:
@@ -152,9 +152,9 @@ def _balance(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
 
 
 def _assign_contiguous(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
-    """Give each rank a contiguous range of `rows`, so that all ranks have a similar total cost.
+    """Cut `rows` into one consecutive slice per rank, so that all slices take a similar time to compute.
 
-    Contiguous ranges keep a group's completions on one rank. At most `num_ranks - 1` groups are split between ranks.
+    Completions of the same prompt are adjacent in `rows`, so they mostly stay on the same rank.
     """
     shares: list[list[Row]] = [[] for _ in range(num_ranks)]
     costs = []
@@ -210,34 +210,42 @@ def _split_into(rows: Sequence[Row], count: int, max_tokens: int) -> list[MicroB
 
 @dataclass(frozen=True, slots=True)
 class StepTable:
-    """Rewards, lengths and masks of all completions in a step, for P groups of at most K completions.
+    """Rewards, lengths and masks of all completions in a training step, as arrays of shape [P, K] or [P].
 
-    Smaller groups are padded to K with zero-length completions that are not trained on.
+    P is the number of groups, where a group is one prompt with its completions. K is the size of the largest group.
+    Smaller groups are padded with zero-length completions that are not trained on.
     """
 
     group_ids: tuple[int, ...]
-    """[P] ID of each group."""
+    """[P] the ID of each group (one prompt with its completions) in the step."""
     prompt_tokens: tuple[int, ...]
-    """[P] prompt length of each group."""
+    """The length in tokens of each prompt in the step."""
     rewards: NDArray[np.float64]
-    """[P, K] reward of each completion, after subtracting the overlong penalty."""
+    """[prompts, completions] the reward of each completion, minus any penalty for excessive length."""
     is_trained: NDArray[np.bool_]
-    """[P, K] whether each completion is trained on."""
+    """[prompts, completions] whether each completion is included in the loss."""
     num_tokens: NDArray[np.int64]
-    """[P, K] length of each completion in tokens."""
+    """[prompts, completions] the length of each completion in tokens."""
     has_kl: NDArray[np.bool_]
-    """[P] whether the KL penalty applies to the group."""
+    """For each prompt in the step, whether the KL penalty applies to its completions."""
     weights: NDArray[np.float64]
-    """[P] factor by which each group's advantages are multiplied, after `penalties` is subtracted.
+    """A weight for each prompt. Its completions are trained with `weight * (advantage - penalty)`.
 
-    The vote sets this factor, for example to give less weight to a prompt whose pseudo-label changes often.
+    Voting sets the weight, for example to reduce the influence of a prompt whose majority answer changes often.
     """
     penalties: NDArray[np.float64]
-    """[P] amount subtracted from every advantage in the group. A vote rule may set it to penalize low agreement."""
+    """For each prompt, an amount that is subtracted from the advantages of all its completions.
+
+    A vote rule may set it to penalize a prompt whose answers disagree.
+    """
 
     @classmethod
     def of(cls, receipts: Sequence[ScoreReceipt], overlong: OverlongSection, limit: int) -> StepTable:
-        """Build the table from each group's reward metadata. `limit` is the maximum completion length in tokens."""
+        """Build the table from `receipts`, each of which holds the rewards and lengths of one prompt's completions.
+
+        `limit` is the maximum completion length in tokens. `overlong` says how to penalize or mask completions that
+        approach or reach that limit.
+        """
         shape = (len(receipts), max((len(receipt.trained) for receipt in receipts), default=0))
         table = cls(
             group_ids=tuple(receipt.group_id for receipt in receipts),
@@ -260,17 +268,18 @@ class StepTable:
 
     @property
     def is_weighted(self) -> bool:
-        """Whether any group's advantages are scaled by a weight other than 1 or reduced by a nonzero penalty."""
+        """Whether the advantages need adjusting, because some prompt has a weight other than 1 or a nonzero penalty."""
         return bool((self.weights != 1.0).any() or self.penalties.any())
 
     def trained_groups(self) -> list[int]:
-        """Return the positions of the groups that have at least one completion to train on."""
+        """Return the batch indices of the prompts that have at least one completion to train on."""
         return [int(position) for position in np.flatnonzero(self.is_trained.any(axis=1))]
 
     def advantages(self, section: LearnerSection, rewards: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Compute advantages [P, K] from `rewards` [P, K] with the estimator that `section` selects.
+        """Compute one advantage per completion from `rewards`. Both arrays have the shape [prompts, completions].
 
-        The estimator must give one advantage per completion, as RLOO does, and not one per token, as PPO does.
+        `section.algorithm` selects the estimator. It must work on whole completions, like RLOO, and not on tokens, like
+        PPO.
         """
         entry = ALGORITHMS[section.algorithm.name]
         options = entry.options.model_validate(section.algorithm.options)
@@ -278,10 +287,9 @@ class StepTable:
         return np.array(found, dtype=np.float64)
 
     def groups_with_gradient(self, section: LearnerSection) -> NDArray[np.bool_]:
-        """Return a mask [P] of the groups that may contribute a gradient.
+        """Return, for each prompt, whether its completions need a backward pass.
 
-        Under most algorithms, a group with equal rewards (as after a unanimous vote) has zero advantages and needs no
-        backward pass.
+        Under most algorithms they need none if their rewards are all equal, because the advantages are then zero.
         """
         algorithm: Algorithm = ALGORITHMS[section.algorithm.name].target
         # A plug-in loss may have a gradient at zero advantage, and a plug-in estimator may run only on the ranks.
@@ -294,7 +302,7 @@ class StepTable:
         return has_advantages | (self.penalties != 0) | (self.has_kl & (section.kl.coefficient > 0))
 
     def rows(self, positions: Iterable[int]) -> list[Row]:
-        """Return the sequences to train on from the groups at the given batch positions."""
+        """Return a `Row` for each completion to train on. `positions` selects the prompts by their batch index."""
         return [
             Row(group, completion, self.prompt_tokens[group] + num_tokens, self.prompt_tokens[group])
             for group in positions
@@ -327,19 +335,19 @@ class UpdateShare:
     micro_batches: tuple[MicroBatch, ...]
     """This rank's micro-batches. The first `num_without_gradient` of them need no gradient."""
     row_tokens: tuple[int, ...]
-    """For each forward pass of the update, the token count of the largest micro-batch on any rank.
+    """For each forward pass, the largest number of tokens that any rank processes in that pass.
 
-    Logits are computed in chunks, and all ranks must use the same number of chunks. They derive that number from this
-    count. Under ZeRO-3, all entries are equal to the count of the update's largest micro-batch.
+    All ranks must compute their logits in equally many chunks, so they derive the number of chunks from this common
+    value. Under ZeRO-3, every entry is raised to the maximum over all passes.
     """
     positions: tuple[int, ...]
-    """The index in the step's batch of every group that this update trains on, on any rank."""
+    """The batch indices of the prompts that this optimizer update trains on, across all ranks."""
     num_tokens: int
     """Number of trained completion tokens in the update, across all ranks."""
     num_completions: int
     """Number of trained completions in the update, across all ranks."""
     num_without_gradient: int = 0
-    """Number of leading micro-batches that contribute no gradient and run only to compute metrics."""
+    """How many micro-batches at the start of `micro_batches` skip the backward pass and only provide metrics."""
 
     @property
     def rows(self) -> list[Row]:
@@ -386,7 +394,7 @@ class RankBatchPlan:
     num_epochs: int = 1
     factors: StepFactors = StepFactors()
     groups: Mapping[int, Any] = field(default_factory=dict)
-    """Ray object references to the rollout groups that this rank needs, keyed by position in the batch."""
+    """Ray references to the prompts and completions that this rank trains on, keyed by the prompt's batch index."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -408,9 +416,12 @@ class StepSums:
     kl_coefficient: float
     """KL coefficient used in this step."""
     sums: Mapping[str, float]
-    """Per-token statistics summed over all applied updates, keyed by the names in `learner.objective.SUMS`."""
+    """Statistics such as "entropy" and "kl", summed over all trained tokens. `objective.SUMS` lists the keys."""
     left_out: tuple[int, ...] = ()
-    """The index in the step's batch of each group that was not trained on, because all its updates were skipped."""
+    """The batch indices of the prompts that were not trained on.
+
+    This happens if every optimizer update that included a prompt was skipped for a non-finite loss or gradient.
+    """
 
     def mean(self, name: str) -> float:
         """Return the statistic `name` from `sums`, averaged over the trained tokens."""

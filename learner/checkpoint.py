@@ -22,7 +22,7 @@ from quorum.storage import fsync_dir, nearest_folder, storage_errors
 DIRECTORY = "learner"
 MANIFEST = "manifest.json"
 BASE_HASH = "base_weights_hash"
-"""The manifest field with which a LoRA checkpoint identifies the base weights that it omits."""
+"""The key under which a LoRA checkpoint's manifest.json stores the hash of the frozen base weights."""
 OLDER = "To resume from an older checkpoint, write its name into checkpoints/latest."
 ALMOST_FULL_BYTES = 1 << 22
 """A failed write is attributed to a full disk if fewer than this many bytes are free."""
@@ -82,7 +82,10 @@ def hash_share(directory: Path, rank: int, world_size: int) -> dict[str, str]:
 
 
 def publish_checkpoint(path: Path, hashes: Mapping[str, str], description: Mapping[str, Any]) -> Path:
-    """Write the manifest and rename the staged checkpoint to its final path, replacing any existing one.
+    """Complete a checkpoint: write its manifest.json, then rename its temporary directory to `path`/learner.
+
+    `hashes` maps each file's relative path to its hash. `description` holds the manifest's other fields, such as the
+    number of ranks. An existing `path`/learner is replaced.
 
     Returns:
         The final path of the learner's files.

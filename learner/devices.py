@@ -61,9 +61,11 @@ MARGIN = 0.08
 def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> dict[str, str]:
     """Return the environment variables that configure torch's CUDA allocator for a learner rank.
 
-    The result is empty on a CPU, and if `environ` already configures the allocator. Expandable segments are enabled to
-    avoid fragmentation from sequences of varying length. They stay off if the rank shares its GPU with a sampler
-    (`is_shared`), because that sampler must map the learner's memory through CUDA IPC.
+    The result is empty on a CPU, or if `environ` already configures the allocator. Otherwise it enables torch's
+    `expandable_segments` option, which reduces fragmentation.
+
+    Pass `is_shared=True` if a sampler uses the same GPU. That option then stays off, because the sampler must be able
+    to read the learner's memory through CUDA IPC.
     """
     if device == "cpu" or ALLOCATOR & environ.keys():
         return {}
@@ -72,10 +74,10 @@ def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> di
 
 
 def make_deterministic(device: str) -> None:
-    """Make a CPU rank's gradients independent of the timing of its threads.
+    """Make gradients on a CPU bitwise reproducible, even with several threads. On a GPU, do nothing.
 
-    By default, torch's threads add the gradients of a repeated index in whatever order they arrive. Completions that
-    share a prompt repeat the index of its last token. GPUs keep their faster kernels.
+    If a tensor is indexed with the same index twice, torch's threads normally sum the gradients in a varying order. The
+    learner indexes in this way when several completions share a prompt.
     """
     import torch
 
@@ -127,10 +129,10 @@ def supports_grouped_query_attention(query: Tensor, mask: Tensor | None) -> bool
 
 
 def has_float32_product(device: torch.device) -> bool:
-    """Return whether this device can multiply half-precision matrices into a float32 result at little extra cost.
+    """Return whether `device` can cheaply multiply half-precision matrices with a float32 result.
 
-    The result is True on a GPU. On a CPU, such a product must be computed entirely in float32. That is several times
-    slower than bfloat16 if the CPU has bfloat16 hardware, so the result is then False.
+    This is true for GPUs, and for CPUs without bfloat16 hardware. A CPU must do the whole multiplication in float32 to
+    get such a result, which is several times slower than using bfloat16 hardware.
     """
     import torch
 

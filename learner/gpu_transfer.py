@@ -25,8 +25,8 @@ from quorum.wire import TransferAborted
 from .lora import name_of
 from .transfer import REPLY_SECONDS, listen, open_store
 
+# Positions of `ref_counter_handle` and `ref_counter_offset` among the arguments of torch's `rebuild_cuda_tensor`.
 _COUNTER_ARGUMENTS = slice(11, 13)
-"""Positions of `ref_counter_handle` and `ref_counter_offset` among the arguments of `rebuild_cuda_tensor`."""
 
 
 class NcclTrainer(NCCLTrainerWeightTransferEngine):
@@ -112,11 +112,9 @@ class IpcTrainer(IPCTrainerWeightTransferEngine):
     has_receiver = True
     """Whether a sampler worker on this rank's GPU receives weights in the current transfer."""
     client: Any
+    # The CUDA IPC handle of the buffer that this rank shared in the current transfer, or None if it shared none. The
+    # handle consists of the arguments of torch's `rebuild_cuda_tensor`.
     _handle: tuple[Any, ...] | None = None
-    """The CUDA IPC handle of the buffer that this rank shared in the current transfer, or None if it shared none.
-
-    The handle consists of the arguments of torch's `rebuild_cuda_tensor`.
-    """
 
     def send_weights(self) -> None:
         """Send the weights, and reclaim this rank's buffer even if a sampler fails. All ranks must call this."""
@@ -153,10 +151,10 @@ class IpcTrainer(IPCTrainerWeightTransferEngine):
             self._announce_chunk(chunk)
 
     def _announce_chunk(self, chunk: list[TensorMeta]) -> None:
-        """Take part in sending one chunk of weights, on a rank that has no sampler worker to share a buffer with.
+        """Join the other ranks' collective calls for one chunk of weights, without sending any data.
 
-        The rank joins the collective exchange of buffer handles without contributing one. It then waits until the
-        samplers have loaded the chunk.
+        A rank uses this method if no sampler runs on its GPU. It returns when the samplers have loaded the chunk from
+        the other ranks.
         """
         self._do_send(
             names=[meta.name for meta in chunk],

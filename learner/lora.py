@@ -41,14 +41,17 @@ def add_adapters(model: Any, section: LoraSection) -> None:
     targets, choices = section.target_modules, describe_choices(model)
     layers = select_layers(linear_layers(model), targets)
     if not layers:
-        raise DataError(f"{SETTING} selects no layer: {' '.join(target_problems(model, targets))} {choices}")
+        problems = " ".join(target_problems(model, targets))
+        raise DataError(f"The setting {SETTING} selects no layer to add LoRA adapters to. {problems} {choices}")
     names = {layer.name for layer in layers}
     matched = names if selects_all(targets) else {one for one in targets if any(matches(name, one) for name in names)}
     config = LoraConfig(r=section.rank, lora_alpha=section.alpha, target_modules=sorted(matched), task_type="CAUSAL_LM")
     try:
         inject_adapter_in_model(config, model, ADAPTER)
     except ValueError as error:
-        raise DataError(f"peft cannot use {SETTING}={list(targets)}: {error} {choices}") from error
+        raise DataError(
+            f"Cannot add LoRA adapters with {SETTING}={list(targets)}. {choices} The peft library reported: {error}"
+        ) from error
     if different := sorted(names ^ _adapters(model).keys()):
         raise DataError(
             f"{SETTING} matches {', '.join(different)}, but only linear layers can have adapters. Use longer names "
@@ -73,7 +76,10 @@ class Weight:
     is_transposed: bool = False
     """Whether the layer stores its weight as [inputs, outputs]."""
     is_untied: bool = False
-    """Whether the base model shares this weight between layers, but an adapter makes this layer's copy differ."""
+    """Whether this is a tied weight (shared with another layer) that has a LoRA adapter in this layer.
+
+    Merging the adapter makes the weights of the two layers differ.
+    """
 
     @torch.no_grad()
     def read(self) -> Tensor:
@@ -88,9 +94,10 @@ class Weight:
 
 
 def published_weights(model: nn.Module) -> list[Weight]:
-    """List a model's weights under the base model's names and in its order.
+    """List the weights to send to the samplers or to export, each together with its LoRA adapter if it has one.
 
-    A tied weight appears once, and once more for each layer that adds an adapter to it.
+    Names and order are those of the model without adapters. A tied weight is normally listed once. A layer that has an
+    adapter on a tied weight gets a separate entry.
 
     Raises:
         DataError: a trainable parameter is part of no listed weight, so samplers and exports would lack its training.
@@ -169,9 +176,10 @@ class WithoutAdapters:
 
 
 def collect_adapter(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:
-    """Return a CPU copy of the LoRA matrices under peft's names. Under ZeRO-3, all ranks must call this.
+    """Return a CPU copy of the LoRA matrices, keyed by the names that peft uses in adapter files.
 
-    A rank that passes `keep=False` only takes part in the gathers and gets an empty dictionary.
+    Under ZeRO-3, all ranks must call this together to gather the shards. Ranks that do not need the result pass
+    `keep=False` and get an empty dictionary.
     """
     state: dict[str, Tensor] = {}
     for name, layer in _adapters(model).items():

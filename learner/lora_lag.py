@@ -14,13 +14,16 @@ import math
 from quorum.configs.schema import RunConfig
 
 HALF_KEPT_CHANGE = {"bfloat16": 2e-5, "float16": 2.5e-6}
-"""For each sampler dtype, the size of a weight change at which rounding to that dtype loses half of the change.
+"""For each 16-bit dtype, how large a weight update must be for half of it to survive rounding to that dtype.
 
-Sizes are root mean squares over a weight matrix. Smaller changes are mostly rounded away. The values assume base
-weights with a standard deviation of 0.02.
+The size of an update is its root mean square over a weight matrix. The values assume that the base weights have a
+standard deviation of 0.02.
 """
 TOLERATED_STEPS = 10
-"""A warning is given if rounding is estimated to hide LoRA updates from the samplers for more steps than this."""
+"""The number of steps by which 16-bit samplers may lag behind LoRA training before the user gets a warning.
+
+The lag arises because small updates are rounded away when the adapters are merged into 16-bit weights.
+"""
 TYPICAL_HIDDEN_SIZE = 4096
 
 

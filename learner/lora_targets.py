@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from typing import Any
 
 ALL_LINEAR = "all-linear"
-"""The target that selects every linear layer except the output layer. An empty list of targets means the same."""
+"""The value of `learner.lora.target_modules` that selects all linear layers except the output layer, as [] does."""
 SETTING = "learner.lora.target_modules"
+# Target names with which a user probably means the experts of a mixture-of-experts model.
 _EXPERT_NAMES = ("experts", "gate_up_proj", "gate_proj", "up_proj", "down_proj", "w1", "w2", "w3")
-"""Names that users give for the layers of a mixture of experts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,13 +24,13 @@ class LinearLayer:
 
     name: str
     num_features: int
-    """The number of inputs plus the number of outputs. An adapter has this many parameters per unit of rank."""
+    """The layer's input size plus its output size. A LoRA adapter on it has `rank * num_features` parameters."""
     is_output: bool
     """Whether this is the output layer, which computes the logits."""
     is_tied: bool
     """Whether another layer, usually the input embedding, uses the same weight."""
     is_unused: bool
-    """Whether the layer is outside the language model, for example in a vision tower. Text gives it no gradient."""
+    """Whether text input never reaches this layer, for example because it belongs to a vision encoder."""
 
 
 def linear_layers(model: Any) -> tuple[LinearLayer, ...]:
@@ -62,9 +62,10 @@ def _has_fused_experts(model: Any) -> bool:
 
 
 def _names_reserved_for_experts(model: Any, names: Iterable[str]) -> set[str]:
-    """Return the layer names that peft redirects to the fused expert weights of a mixture-of-experts model.
+    """Return those layer `names` that cannot be LoRA targets in this mixture-of-experts model.
 
-    peft cannot add or load an adapter for an ordinary linear layer with such a name, such as a shared expert's.
+    peft takes a name such as "up_proj" to mean the experts' combined weight tensor. It then cannot add or load an
+    adapter for an ordinary linear layer that has the same name.
     """
     if not _has_fused_experts(model):
         return set()
@@ -83,7 +84,7 @@ def _names_reserved_for_experts(model: Any, names: Iterable[str]) -> set[str]:
 
 
 def selects_all(targets: Sequence[str]) -> bool:
-    """Return whether the targets are empty or just `all-linear`, which both select the default layers."""
+    """Return whether the LoRA `targets` mean "all linear layers", which is the case for [] and ["all-linear"]."""
     return {target.lower() for target in targets} <= {ALL_LINEAR}
 
 
@@ -93,14 +94,18 @@ def matches(name: str, target: str) -> bool:
 
 
 def select_layers(layers: Sequence[LinearLayer], targets: Sequence[str]) -> list[LinearLayer]:
-    """Return the layers that get adapters. Targets that match no layer are ignored; `target_problems` reports them."""
+    """Return the `layers` that match one of the LoRA `targets`, such as "q_proj". Unmatched targets are ignored."""
     if selects_all(targets):
         return [layer for layer in layers if not layer.is_output]
     return [layer for layer in layers if any(matches(layer.name, target) for target in targets)]
 
 
 def target_problems(model: Any, targets: Sequence[str]) -> list[str]:
-    """Return a sentence for each target whose adapters would be missing, untrained or unavailable to the samplers."""
+    """Check the LoRA `targets` (layer names) against the model, and return an error message for each problem.
+
+    A target is unusable if it matches no linear layer, matches only layers that text never reaches, or matches a layer
+    with a tied weight.
+    """
     layers = linear_layers(model)
     problems = []
     for target in () if selects_all(targets) else dict.fromkeys(targets):
@@ -141,5 +146,5 @@ def _usable_names(layers: Sequence[LinearLayer]) -> list[str]:
 
 
 def _short_names(names: Iterable[str]) -> list[str]:
-    """Return the distinct last components of dotted names, in their original order."""
+    """Return the distinct last parts of dotted names: ["a.q_proj", "b.q_proj"] gives ["q_proj"]."""
     return list(dict.fromkeys(name.rpartition(".")[2] for name in names))

@@ -25,7 +25,7 @@ _OUT_OF_MEMORY_TEXTS = (
     "CUBLAS_STATUS_ALLOC_FAILED",
     "CUDNN_STATUS_ALLOC_FAILED",
 )
-"""Texts that mark a plain RuntimeError as an allocation failure on the host or in CUDA, NCCL, cuBLAS or cuDNN."""
+"""A RuntimeError whose message contains one of these strings is treated as an out-of-memory error."""
 
 
 @contextmanager
@@ -59,8 +59,8 @@ class CpuOffloader:
     """
 
     def __init__(self) -> None:
+        # The keys are (storage ID, size in bytes).
         self._buffers: dict[tuple[int, int], Tensor] = {}
-        """Host buffers by storage id and size."""
         self._offloaded: list[tuple[torch.UntypedStorage, Tensor]] = []
 
     def offload(self, tensors: Iterable[Tensor]) -> None:
@@ -105,7 +105,6 @@ class CpuOffloader:
 
 
 def _bytes_of(storage: torch.UntypedStorage) -> Tensor:
-    """Return a flat uint8 view of a storage."""
     return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
 
 
@@ -139,15 +138,12 @@ class Recomputation:
 
         self._layers = [one for one in model.modules() if isinstance(one, GradientCheckpointingLayer)]
         self._num_tokens, self._device = num_tokens, device
+        # `_bytes_per_token` is the activation memory of one layer. `_peak_per_token` estimates the whole model's peak
+        # in bytes, as the inputs of all layers plus the activations of two layers.
         self._bytes_per_token = self._peak_per_token = 0.0
-        """Two measures of activation memory, both in bytes per token.
-
-        `_bytes_per_token` is the memory of one layer's activations. `_peak_per_token` estimates the whole model's peak
-        as the inputs of all layers plus the activations of two layers.
-        """
         self._has_optimizer = False
         self.num_kept = min(1, len(self._layers))
-        """The number of final layers that keep their activations."""
+        """How many of the model's last layers run without activation checkpointing."""
         if self._layers:
             last = self._layers[-1]
             last.gradient_checkpointing = False

@@ -59,9 +59,11 @@ class ValueModel(nn.Module):
     def forward(
         self, input_ids: Tensor, lengths: Sequence[int], positions: Tensor, *_: Any, continues: Sequence[int] = ()
     ) -> tuple[Tensor]:
-        """Return the critic's [N] float32 value estimates at `positions`, as a tuple of one tensor.
+        """Return a one-element tuple with the critic's float32 value estimate for each index in `positions`.
 
-        The signature matches `Policy.forward`, so that both models can be called alike. Unneeded arguments are ignored.
+        `input_ids` [1, T] holds concatenated sequences of the given `lengths`. `continues` gives, for each sequence,
+        the index of the sequence that is its prefix, or -1. Further positional arguments are ignored, so that the
+        critic can be called like the policy.
         """
         with torch.autocast(input_ids.device.type, dtype=self.autocast, enabled=self.autocast is not None):
             hidden = run_body(self.model, input_ids, lengths, continues)[positions]
@@ -92,8 +94,8 @@ def value_losses(values: Tensor, old_values: Tensor, returns: Tensor, clip: floa
 # because it cannot load converted stage 2 checkpoints into stage 3.
 
 _CONVERSION_TIMEOUT = timedelta(hours=12)
+# Without `map_location`, torch would put each tensor on the GPU from which it was saved.
 _load = functools.partial(torch.load, mmap=True, map_location="cpu")
-"""Loads a checkpoint file into host memory. Plain `torch.load` would put each tensor on the GPU that it came from."""
 
 
 def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
@@ -185,8 +187,8 @@ class AverageModule:
         self.forward = self._frozen.forward
         shadows = dict(module.named_parameters())
         self._pairs = [(name, shadows[name], parameter) for name, parameter in policy.named_parameters()]
+        # With LoRA, the base weights never change, so checkpoints omit their average.
         self._omitted = set(engine.frozen() if section.lora.rank else ())
-        """The names of the base weights of a LoRA policy. They never change, so checkpoints omit their average."""
         self._follow(1.0)
 
     def follow(self) -> None:
@@ -242,7 +244,7 @@ class LearnerModels:
     """All models of one rank, with their ZeRO engines and forward functions."""
 
     model: nn.Module
-    """The Hugging Face model inside the policy."""
+    """The policy's underlying Hugging Face model."""
     engine: ZeroEngine
     policy: Forward
     reference: Forward | None = None
@@ -258,7 +260,7 @@ class LearnerModels:
     disabled.
     """
     base_check: BaseModelCheck | None = None
-    """Identifies the frozen base weights of a LoRA policy. It is None if all weights are trained."""
+    """With LoRA, checks that a checkpoint was trained on the same base model. None without LoRA."""
 
     def idle(self) -> Iterator[Tensor]:
         """Yield the tensors that are needed only during training updates, so that they can be offloaded in between."""
@@ -270,6 +272,8 @@ class LearnerModels:
 
     def save(self, directory: Path, client_state: dict[str, Any]) -> str | None:
         """Write this rank's shard of a checkpoint. This is a collective call.
+
+        `client_state` is extra data to store, such as the number of updates so far. `load` returns it.
 
         Returns:
             The hash of the base weights that a LoRA checkpoint omits, or None if all weights are trained.
@@ -283,7 +287,10 @@ class LearnerModels:
         return None if self.base_check is None else self.base_check.hash()
 
     def load(self, directory: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
-        """Load a checkpoint of any rank count and ZeRO stage, and return its `client_state`. This is a collective call.
+        """Load all models from a checkpoint, and return the extra data that was passed to `save` as `client_state`.
+
+        `manifest` is the content of the checkpoint's manifest.json. The checkpoint may have been saved with any number
+        of ranks and any ZeRO stage. All ranks must call this together.
 
         Raises:
             LearnerError: part of the checkpoint is missing.

@@ -62,10 +62,11 @@ def kl_per_token(reference: Tensor, policy: Tensor, estimator: str) -> Tensor:
 
 
 def _gradient_at_bound(policy: Tensor, is_bounded: Tensor, d: Tensor, slope: float) -> Tensor:
-    """Return a tensor of zeros that carries a gradient, to be added to a clamped KL estimate.
+    """Return a term that restores the gradient of a clamped KL estimate without changing its value.
 
-    Clamping removes a token's gradient. This term gives a clamped token (`is_bounded`) the gradient `slope` if the
-    token is more likely under the policy than under the reference (d < 0). Other tokens get no gradient from it.
+    `policy` holds the policy's token log-probabilities, and `d` is the reference's minus the policy's. `is_bounded`
+    marks the tokens whose estimate was clamped. The result is 0 everywhere. Its gradient with respect to `policy` is
+    `slope` for clamped tokens with d < 0, and 0 for all others.
     """
     return torch.where(is_bounded & (d < 0), slope * (policy - policy.detach()), torch.zeros_like(policy))
 
@@ -221,30 +222,32 @@ value_loss: the critic's loss.
 value_clipped: number of tokens whose critic value was clipped.
 """
 MAX_NAMED = 8
-"""Maximum number of group IDs listed in an error message."""
+"""An error about a non-finite loss lists the IDs of at most this many affected groups of completions."""
 
 
 class LocalSums:
-    """Accumulates one rank's loss and statistics over an update, and tracks which groups have a non-finite loss."""
+    """Sums one rank's loss and statistics over an optimizer update, and tracks which prompts had a non-finite loss."""
 
     def __init__(self, num_groups: int, device: torch.device) -> None:
         self._loss = torch.zeros((), dtype=torch.float64, device=device)
         self._sums = torch.zeros(len(SUMS), dtype=torch.float64, device=device)
+        # Number of tokens with a non-finite loss in each group.
         self._num_bad = torch.zeros(num_groups, dtype=torch.float64, device=device)
-        """Number of tokens with a non-finite loss in each group."""
 
     def add_losses(self, losses: Tensor, groups: Tensor) -> None:
-        """Accumulate a micro-batch's token losses [N]. `groups` [N] gives the batch position of each token's group."""
+        """Add a micro-batch's token losses to the total. `groups` gives the batch index of each token's prompt."""
         self._loss += losses.double().sum()
         self._num_bad.index_add_(0, groups, (~losses.isfinite()).double())
 
     def add(self, sums: Mapping[str, Tensor]) -> None:
-        """Accumulate scalar statistics, keyed by the names in `SUMS`."""
+        """Add a micro-batch's statistics, such as {"entropy": ..., "kl": ...}, to the totals."""
         for name, value in sums.items():
             self._sums[SUMS.index(name)] += value
 
     def reduced(self, group_ids: tuple[int, ...]) -> tuple[float, dict[str, float]]:
-        """Sum the loss and statistics across the data-parallel ranks and return both. All ranks must call this.
+        """Return (loss, statistics by name), both summed over the data-parallel ranks. All ranks must call this.
+
+        `group_ids` holds one ID per prompt in the batch, and is used only in error messages.
 
         Raises:
             LearnerError: the samplers reported log-probabilities that are not finite.

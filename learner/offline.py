@@ -146,7 +146,10 @@ class PreferenceTrainer(DPOTrainer):
 
 
 class WeightedTrainer(PreferenceTrainer):
-    """A DPO trainer that uses `scpo_loss` (self-consistency preference optimization), which weights pairs by votes."""
+    """A DPO trainer for self-consistency preference optimization (ScPO).
+
+    Each pair of completions is weighted by how many more votes the chosen answer got than the rejected one.
+    """
 
     nll_weight = 1.0
 
@@ -161,7 +164,7 @@ class WeightedTrainer(PreferenceTrainer):
 
 
 def _summed_logprobs(model: Any, inputs: Mapping[str, Tensor], mask: Tensor) -> Tensor:
-    """Return the summed token log-probabilities of each completion, with shape [2B] for B pairs."""
+    """Return the log-probability of each completion in the batch `inputs`. `mask` marks the completion tokens."""
     logits = model(input_ids=inputs["input_ids"], attention_mask=inputs["attention_mask"], use_cache=False).logits
     targets = inputs["input_ids"][:, 1:]
     losses = functional.cross_entropy(logits[:, :-1].float().transpose(1, 2), targets, reduction="none")

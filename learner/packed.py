@@ -33,11 +33,10 @@ from .batching import MicroBatch, RowKey
 logger = logging.getLogger(__name__)
 
 EXACT = "quorum_exact"
-"""Name under which a float32 version of eager attention is registered with transformers.
+"""The name under which transformers knows Quorum's float32 version of eager attention.
 
-`choose_attention` tests faster attention functions by comparing their output with this one's. Eager attention in
-bfloat16 would be too inaccurate for that comparison. In Qwen2, for example, all attention logits of a query contain the
-same large offset, so bfloat16 rounds away the differences between them.
+Its output is the ground truth against which faster attention functions are tested at startup. Eager attention in
+bfloat16 is too inaccurate for that test on some models, such as Qwen2.
 """
 
 
@@ -104,7 +103,10 @@ def _run(module: Any, input_ids: Tensor, lengths: Sequence[int], continues: Sequ
 
 
 def _with_prefixes(tokens: Tensor, lengths: Sequence[int], continues: Sequence[int]) -> list[Tensor]:
-    """Split a packed row [T] into its sequences and prepend each sequence's shared prefix, if it has one."""
+    """Split the concatenated `tokens` into sequences of the given `lengths`, and put each one's prefix in front of it.
+
+    `continues[i]` is the index of the sequence that is the prefix of sequence i, or -1 if there is none.
+    """
     parts = tokens.split(list(lengths))
     parents = continues or (-1,) * len(parts)
     return [part if i < 0 else torch.cat([parts[i], part]) for part, i in zip(parts, parents, strict=True)]
@@ -166,9 +168,9 @@ def choose_attention(model: Any) -> None:
 
 
 def _expected_states(model: Any, tokens: Tensor) -> Tensor:
-    """Compute the last hidden states [T, H] of the test input `tokens` without packing, to compare packed results with.
+    """Run the model on each test sequence separately, and return the concatenated last hidden states.
 
-    Each sequence is run separately, preceded by its shared prefix if it has one.
+    `choose_attention` compares this result with the output for the same `tokens` packed into one row.
     """
 
     def under(name: str) -> Tensor:
@@ -206,7 +208,7 @@ def _matches_expected(model: Any, name: str, tokens: Tensor, expected: Tensor) -
 # ---- Collating a micro-batch into the input arrays of a forward pass, and splitting outputs by completion.
 
 TokenArrays = dict[RowKey, NDArray[np.float32]]
-"""Maps each completion on this rank to an array with one value per completion token."""
+"""Per-token values, such as log-probabilities, for each completion. Keys are (prompt index, completion index)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,16 +225,22 @@ class Collated:
     """[1, T] the packed tokens, each prompt followed by its completion. If prompts are shared, all prompts come first
     and the completions follow."""
     lengths: tuple[int, ...]
-    """[S] length of each sequence, with shared prompts first. The lengths sum to T."""
+    """The length of each sequence in `input_ids`. A prompt that completions share counts as a separate sequence."""
     positions: NDArray[np.int64]
-    """[N] for each completion token, the position in `input_ids` whose output predicts it. The last position of a
-    shared prompt appears once for each of its completions."""
+    """For each completion token, the index in `input_ids` at which the model predicts it.
+
+    This is normally the preceding index. If completions share a prompt, the prompt's last token predicts the first
+    token of each of them.
+    """
     targets: NDArray[np.int64]
     """[N] token IDs of the completions."""
     rows: NDArray[np.int64]
     """[N] for each completion token, the index of its completion in the micro-batch."""
     continues: tuple[int, ...] = ()
-    """[S] for each sequence, the index of its shared prompt, or -1 if it has none. Empty if no prompt is shared."""
+    """For each sequence in `input_ids`, the index of the sequence that holds its prompt, or -1 if it needs none.
+
+    For example, [prompt, completion, completion] gives (-1, 0, 0). The tuple is empty if no prompt is shared.
+    """
 
     def split(self, values: NDArray[np.float32]) -> TokenArrays:
         """Split per-token values [N] into one array per completion."""
@@ -242,8 +250,7 @@ class Collated:
         }
 
     def joined(self, arrays: TokenArrays) -> NDArray[np.float32]:
-        """Concatenate the per-completion arrays of this micro-batch into one array [N]. This is the inverse of
-        `split`."""
+        """Concatenate the per-token values of this micro-batch's completions, taken from `arrays`, into one array."""
         return _join([arrays[row.key] for row in self.micro_batch], np.float32)
 
 

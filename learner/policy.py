@@ -239,21 +239,22 @@ class Policy(nn.Module):
             return tuple(torch.cat(pieces) for pieces in zip(*parts, strict=True))
 
     def _score_chunk(self, index: int, hidden: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
-        """Apply the output layer to a chunk of hidden states, and return the targets' log-probabilities and entropies.
+        """Return the log-probabilities of `targets` and the entropies, for chunk number `index` of the hidden states.
 
-        This method also tells ZeRO-3 when it may reduce the output layer's gradient across ranks. Under reentrant
-        checkpointing, each chunk has its own backward pass, and the reduction must wait for all of them. The backward
-        passes run in reverse order, so only the chunk with `index` 0 may allow the reduction.
+        `options` are the flags `want_entropy_gradient` and `want_self_certainty` of `forward`.
         """
         if self.use_reentrant and torch.is_grad_enabled():
+            # Each chunk has its own backward pass, and ZeRO-3 must wait for all of them before it reduces the output
+            # layer's gradient. The passes run in reverse order, so only chunk 0 may allow the reduction.
             head = self.model.get_output_embeddings().weight
             self._set_head_gradient_ready(index == 0 and head is not self.model.get_input_embeddings().weight)
         return self._score(self.model.get_output_embeddings()(hidden), targets, *options)
 
     def _set_head_gradient_ready(self, is_complete: bool) -> None:
-        """Mark whether the output layer's gradient is complete, so that ZeRO-3 may reduce it.
+        """Tell ZeRO-3 whether it may now reduce the output layer's gradient across ranks.
 
-        With tied weights, the gradient is complete only after the input embedding has added its part.
+        It must wait until every chunk of logits has added to the gradient. With tied weights, it must also wait for the
+        input embedding.
         """
         for weight in self.model.get_output_embeddings().parameters():
             weight.ds_grad_is_ready = is_complete
@@ -328,7 +329,10 @@ def _has_plain_head(model: Any) -> bool:
 
 
 class Forward:
-    """Runs a policy, reference or critic model on collated micro-batches, handling devices and sequence parallelism."""
+    """Calls a model (policy, reference or critic) on a micro-batch, after moving the inputs to the model's device.
+
+    Under sequence parallelism, it also splits the inputs across ranks and gathers the outputs.
+    """
 
     def __init__(self, module: Any, policy: Policy, device: Any) -> None:
         self._module, self._policy, self._device = module, policy, device
@@ -361,7 +365,10 @@ def run_passes(
     forwards: Mapping[str, Forward],
     on_progress: Callable[[str], None],
 ) -> dict[str, TokenArrays]:
-    """Run each model in `forwards` over this rank's completions, without gradients, before a step's first update.
+    """Compute log-probabilities or critic values for this rank's completions, before the step updates any weights.
+
+    `orders` lists the micro-batches, and `groups` holds their prompts and completions by batch index. `forwards` maps a
+    name such as "reference" to the model to run. `on_progress` is called after each micro-batch.
 
     Under ZeRO-3, all ranks must call this together.
 

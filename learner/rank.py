@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from .models import LearnerModels
 
 WeightsOf = Literal["policy", "average"]
-"""Selects the weights to send: those of the policy or of its moving average."""
+"""Selects which weights the learner sends to samplers: the policy's, or an exponential moving average of them."""
 
 CONCURRENCY_GROUPS = {"probe": 1, "storage": 1}
 """The actor's additional Ray concurrency groups, with their thread counts."""
@@ -69,7 +69,7 @@ class RankSettings:
 
 
 class Progress(NamedTuple):
-    """A rank's current phase, and a counter that increases with every finished micro-batch or phase."""
+    """What a learner rank is doing, and a counter of its finished work. The driver polls this to detect a hang."""
 
     num_done: int
     phase: str
@@ -87,13 +87,11 @@ class Rank:
         self.settings = settings
         self._progress = Progress(0, "created")
         self._weights: dict[WeightsOf, PolicyWeights] = {}
+        # The version numbers that `describe_version` gave to the current weights. Every optimizer step clears them,
+        # because it changes the weights.
         self._published: dict[WeightsOf, int] = {}
-        """The version number of the current weights, keyed by "policy" or "average" (the policy's moving average).
-
-        `describe_version` adds an entry. Every optimizer step removes all entries, because it changes the weights.
-        """
+        # Open connections to the samplers, keyed by ("policy" or "average", name of the transfer backend).
         self._connections: dict[tuple[WeightsOf, str], Connection] = {}
-        """Open connections to the samplers, keyed by ("policy" or "average", name of the transfer backend)."""
         self._offloader: CpuOffloader | None = None
         self._has_loaded_checkpoint = False
         self._prepare_environment()
@@ -211,7 +209,10 @@ class Rank:
         trim_heap()  # Otherwise glibc would keep the loading buffers, which are as large as the model.
 
     def update(self, orders: RankBatchPlan) -> StepSums:
-        """Fetch this rank's groups from Ray's object store and call `step` on them. This is a collective call."""
+        """Fetch the completions that the plan `orders` refers to, train on them, and return the step's statistics.
+
+        All ranks must call this together.
+        """
         import ray
 
         self._report("fetching")
@@ -220,10 +221,10 @@ class Rank:
         return self.step(orders, dict(zip(positions, groups, strict=True)))
 
     def step(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
-        """Run the optimizer updates of one training step. This is a collective call.
+        """Run the optimizer updates of one training step, and return statistics that cover all ranks.
 
-        `groups` maps positions in the step's batch to the groups that this rank trains on. The returned statistics
-        cover all ranks.
+        `orders` lists this rank's micro-batches. `groups` holds their prompts and completions, keyed by the prompt's
+        index in the batch. All ranks must call this together.
 
         Raises:
             NonFiniteLoss: the optimizer step was skipped. All ranks raise this together.
@@ -266,9 +267,9 @@ class Rank:
             self._offloader.restore()
 
     def score(self, groups: Sequence[Any]) -> list[GroupScores]:
-        """Compute the mean entropy and self-certainty of each completion in this rank's groups.
+        """Measure the policy's confidence in each completion, as mean entropy and mean KL(uniform || policy).
 
-        `groups` holds Ray object references. This is a collective call.
+        Each item of `groups` is a Ray reference to one prompt's completions. All ranks must call this together.
         """
         import ray
 
@@ -289,10 +290,11 @@ class Rank:
             self.release_gpu_memory(offload=False)
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
-        """Assign the number `version` to the current weights, and list the tensors that samplers will receive.
+        """Label the current weights with the number `version`, and return the list of tensors that samplers will get.
 
-        `of` selects the policy or its moving average. `send` can transfer this version until the next training update
-        changes the weights. With `sync.lora=adapters`, the list contains only the LoRA matrices.
+        `send` can then transfer the weights until the next optimizer update changes them. `incarnation` is the run's
+        attempt number, which is copied into the result. `of` selects the policy or its moving average. With
+        `sync.lora=adapters`, only the LoRA matrices are listed.
         """
         config = self.settings.config
         if of not in self._weights:
@@ -312,7 +314,7 @@ class Rank:
         return self._weights[of].manifest(version, incarnation)
 
     def checksums(self, version: int) -> dict[str, str]:
-        """Return the checksum of each policy tensor, by name. `version` must be the current policy version."""
+        """Return the checksum of each policy tensor, by name. `version` must be the number of the current weights."""
         return self._held(version, "policy").read_checksums()
 
     def send(self, sending: TransferRequest) -> TransferResult | None:
@@ -340,6 +342,8 @@ class Rank:
 
     def save(self, path: str, client_state: dict[str, Any]) -> dict[str, Any]:
         """Write this rank's shard of a checkpoint into the staging directory. This is a collective call.
+
+        `client_state` is extra data from the driver. It is stored in the checkpoint, and `load` returns it.
 
         Returns:
             The metadata for the checkpoint's manifest, without the file hashes.

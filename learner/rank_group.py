@@ -25,14 +25,14 @@ from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
 from .transfer import TransferRequest, TransferResult
 
 PAUSE_SECONDS = 10.0
-"""If a wait for the ranks overruns its timeout by more than this, the driver assumes that the machine was suspended.
+"""If a short wait returns more than this many seconds late, the driver assumes that the machine was suspended.
 
-The ranks could not work while the machine was suspended, so the driver extends their timeout by the overrun.
+The driver then extends the learner's timeout by the delay, because the ranks could not work during that time.
 """
 POLL_SECONDS = 2.0
 """Interval at which the driver asks busy learner ranks for their progress."""
 CALLBACK_SECONDS = 0.02
-"""While the ranks train, the driver does other work in a `while_waiting` callback. Each call may take this long."""
+"""While waiting for the learner, the driver does other work in slices of this many seconds."""
 GRACE_SECONDS = 5.0
 """After one rank fails, the driver waits this long for the other ranks' errors.
 
@@ -56,11 +56,11 @@ class RankTimeout(NamedTuple):
     setting: str
     error: type[QuorumError] = RankFailure
     progress: Callable[[], object] | None = None
-    """If set, the timeout restarts whenever this function returns a new value."""
+    """An optional function that reports progress, such as bytes written. The timeout restarts when it changes."""
 
 
 class PendingSave(NamedTuple):
-    """A checkpoint that the ranks have written and are still hashing."""
+    """A checkpoint whose files are written, but which is not complete until the ranks have hashed them."""
 
     path: str
     description: dict[str, Any]
@@ -224,12 +224,10 @@ class LearnerRanks:
         return shown
 
     def score(self, groups: Sequence[Any]) -> list[GroupScores]:
-        """Compute the mean entropy and self-certainty of each completion under the current policy.
+        """Measure the policy's confidence in each completion, as mean entropy and mean KL(uniform || policy).
 
-        The call blocks until the ranks finish, and returns one result per group, in the order of `groups`.
-
-        Args:
-            groups: Ray references to RolloutGroups, which only the ranks fetch.
+        Each item of `groups` is a Ray reference to one prompt's completions. The call blocks until the ranks finish,
+        and returns one result per item, in the same order.
 
         Raises:
             LearnerError: a rank died or failed, or made no progress for `deadlines.learn_seconds`.
@@ -249,9 +247,10 @@ class LearnerRanks:
         self._call_all("release_gpu_memory", offload, limit=self._update_timeout())
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
-        """Assign the number `version` to the current weights, and list the tensors that samplers will receive.
+        """Label the current weights with the number `version`, and return the list of tensors that samplers will get.
 
-        `send` can transfer this version until the next training update changes the weights.
+        `send` can then transfer the weights until the next optimizer update changes them. `incarnation` is the run's
+        attempt number, which is copied into the result. `of` selects the policy or its moving average.
         """
         manifest = self._call_all("describe_version", version, incarnation, of, limit=self._sync_timeout())[0]
         if of == "policy":
@@ -259,7 +258,7 @@ class LearnerRanks:
         return manifest
 
     def checksums(self, version: int) -> dict[str, str]:
-        """Return the checksum of every tensor of the current weight version, by name."""
+        """Return the checksum of each policy tensor, by name. `version` must be the number of the current weights."""
         return self._call_all("checksums", version, limit=self._sync_timeout())[0]
 
     def send(self, sending: TransferRequest) -> Callable[[float], TransferResult | None]:
@@ -307,7 +306,7 @@ class LearnerRanks:
         return PendingSave(path, description, hashes)
 
     def has_hashed(self, saving: PendingSave) -> bool:
-        """Return whether all ranks have finished hashing, so that `finish_save` would not wait for them."""
+        """Return whether all ranks have hashed the checkpoint's files, so that `finish_save` will not block on them."""
         import ray
 
         return not ray.wait(saving.hashes, num_returns=len(saving.hashes), timeout=0)[1]
@@ -326,7 +325,9 @@ class LearnerRanks:
         publish_checkpoint(Path(saving.path), hashes, saving.description)
 
     def load(self, path: str) -> dict[str, Any]:
-        """Load the checkpoint under `path` and return its `client_state`. Call this directly after `start`.
+        """Load the checkpoint at `path`, and return the extra data that was passed to `save` as `client_state`.
+
+        Call this directly after `start`.
 
         Raises:
             LearnerError: the checkpoint is missing or damaged, or cannot be converted to this rank count and ZeRO
@@ -492,7 +493,7 @@ def _error_of(ref: Any) -> Exception | None:
 
 
 def _references(batch: TrainingBatch, orders: RankBatchPlan) -> dict[int, Any]:
-    """Return Ray references to the groups that one rank needs, keyed by position in the batch."""
+    """Return Ray references to the completions that one rank's plan, `orders`, needs. Keys are indices in `batch`."""
     import ray
 
     needed = sorted({row.group for share in orders.updates for row in share.rows})

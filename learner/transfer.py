@@ -47,12 +47,12 @@ class Member(NamedTuple):
     num_workers: int
     actor: Any
     shared_ranks: tuple[int, ...] = ()
-    """The learner ranks that share a GPU with this sampler. Empty if there are none, or if they are unknown."""
+    """The learner ranks that run on this sampler's GPUs. Empty if there are none, or if placement is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransferRequest:
-    """A request to send one policy version to a set of samplers that all use the same backend."""
+    """A request to send the current weights to samplers that all use one transport (Gloo, NCCL or CUDA IPC)."""
 
     members: tuple[Member, ...]
     backend: WeightBackend
@@ -65,9 +65,9 @@ class TransferRequest:
 
     @property
     def stall_seconds(self) -> float:
-        """The longest time that a healthy learner rank 0 may go without reporting progress during this transfer.
+        """How long this transfer may go without progress before the driver treats the learner as hung.
 
-        The time allows for the samplers to join the process group and for one bucket of weights to be sent.
+        This leaves time for the samplers to connect and for one batch of tensors to be sent.
         """
         return self.update.timeout_seconds + 2 * (self.join_seconds + REPLY_SECONDS)
 
@@ -80,9 +80,9 @@ class TransferResult(NamedTuple):
 
     receipts: dict[str, WeightReceipt]
     failed: dict[str, str]
-    """Error message by sampler ID, for samplers that reported an error and can try again."""
+    """Maps the ID of each sampler that reported an error to its message. These samplers are alive and can retry."""
     lost: dict[str, str]
-    """Reason by sampler ID, for samplers that died or did not answer and must be replaced."""
+    """Maps the ID of each sampler that died or timed out to an error message. These samplers must be replaced."""
     checksums: dict[str, str]
     """Checksum of each sent tensor, by name. Empty if the transfer was not verified."""
 
@@ -100,13 +100,13 @@ class SamplerClient:
     def __init__(
         self, sending: TransferRequest, first_epoch: int, on_progress: Callable[[], None] = lambda: None
     ) -> None:
-        """Assign the samplers to the process groups over which they will receive weights.
+        """Assign each sampler in the request `sending` to a process group over which it will receive weights.
 
-        With Gloo, each sampler has a separate process group with the learner, so that its failure affects no other
+        With Gloo, each sampler gets a separate process group with the learner, so that its failure affects no other
         sampler. With NCCL, all samplers share one process group.
 
-        The process groups are numbered consecutively, starting at `first_epoch`. These numbers have nothing to do with
-        training epochs. `on_progress` is called whenever the transfer advances.
+        `first_epoch` is the ID of the first process group (not a training epoch), and further groups count up from it.
+        `on_progress` is called whenever the transfer advances.
         """
         self._on_progress = on_progress
         self._abort_reason: str | None = None
@@ -128,21 +128,21 @@ class SamplerClient:
         self.begin(sending)
 
     def begin(self, sending: TransferRequest) -> None:
-        """Clear the previous outcome, to send another version to the same samplers."""
+        """Start a new weight transfer to the same samplers, and forget the results of the previous transfer."""
         self.sending = sending
         self._updates: dict[str, Any] = {}
         self.receipts: dict[str, WeightReceipt] = {}
         self.failed: dict[str, str] = {}
         self.lost: dict[str, str] = {}
+        # Error message by sampler ID, for samplers whose transfer was aborted through no fault of their own.
         self._interrupted: dict[str, str] = {}
-        """Error message by sampler ID, for samplers whose transfer was aborted through no fault of their own."""
+        # For each sampler ID whose connection has failed, the monotonic time at which to stop waiting for a reply.
         self._hurried: dict[str, float] = {}
-        """For each sampler ID whose connection has failed, the monotonic time at which to stop waiting for a reply."""
         self._last_progress = time.monotonic()
 
     @property
     def members(self) -> Sequence[Member]:
-        """The samplers that still take part in the transfer."""
+        """The samplers that have not failed or dropped out of this transfer. Empty if the transfer was aborted."""
         out = self.failed | self.lost | self._interrupted
         return [] if self.is_aborted else [one for one in self.sending.members if one.sampler_id not in out]
 
@@ -196,12 +196,12 @@ class SamplerClient:
             self._wait_for_receipts()
 
     def report_progress(self) -> None:
-        """Restart the timeout for the samplers' answers, because the transfer has advanced."""
+        """Record that the weight transfer has advanced, which restarts the timeout for the samplers' replies."""
         self._last_progress = time.monotonic()
         self._on_progress()
 
     def hurry(self, name: str) -> None:
-        """Shorten the wait for the sampler `name` to `REPLY_SECONDS` from now, because its connection has failed."""
+        """Give the sampler `name` at most `REPLY_SECONDS` more to reply. Call this when its connection has failed."""
         self._hurried.setdefault(name, time.monotonic() + REPLY_SECONDS)
 
     def abort(self, why: str) -> None:
@@ -215,10 +215,10 @@ class SamplerClient:
                 self.hurry(member.sampler_id)
 
     def delivery(self, checksums: dict[str, str]) -> TransferResult:
-        """Return the outcome of the finished transfer, with the `checksums` of the tensors that were sent.
+        """Return which samplers loaded the weights, which failed and which died. `checksums` is copied to the result.
 
-        If a transfer broke and no sampler was at fault, every sampler that did not confirm the weights is reported as
-        failed. The driver limits retries by counting each sampler's failures, so it would otherwise retry forever.
+        If the transfer broke without any sampler being at fault, all samplers that lack the weights count as failed.
+        Otherwise the driver would retry forever, because its retry limit counts failures per sampler.
         """
         failed = self.failed
         if not failed and not self.lost:
@@ -322,7 +322,10 @@ class PolicyWeights:
         """Called after each tensor is read, to report progress."""
 
     def manifest(self, version: int, incarnation: int) -> WeightManifest:
-        """Return the list of tensors and buckets that the samplers receive for a policy version."""
+        """Describe the tensors that the samplers will receive, and how they are batched for sending.
+
+        The result is labeled with the weights' `version` number and with `incarnation`, the run's attempt number.
+        """
         metas = [meta for part in self._parts for meta in part.tensors]
         buckets = plan_buckets(metas, self.max_bytes)
         return WeightManifest(version=version, incarnation=incarnation, buckets=buckets, merges=self._merges)
@@ -361,7 +364,10 @@ class GlooTrainer:
         """The Gloo process group of each connected sampler, by sampler ID."""
 
     def connect(self, host: str, port: int, seconds: float) -> None:
-        """Create a group with each sampler. Samplers that do not join within `seconds` are recorded as failed."""
+        """Listen on `host`:`port` and form a process group with each sampler.
+
+        Samplers that do not join within `seconds` are recorded as failed.
+        """
         self._store, port = serve_store(host, port, None, seconds)
         names = [member.sampler_id for member in self.client.members]
         threads = ThreadPoolExecutor(len(names) + 1)  # All samplers join concurrently.
@@ -398,7 +404,10 @@ class GlooTrainer:
         self.client.finish_weight_update()
 
     def _send(self) -> None:
-        """Broadcast the buckets in order. Each bucket is packed while the previous one is in flight."""
+        """Broadcast the weights in batches of tensors.
+
+        The next batch is copied into a buffer while the current one is being sent.
+        """
         import torch
 
         update = self.client.sending.update
@@ -546,7 +555,7 @@ def serve_store(host: str, port: int, world_size: int | None, seconds: float) ->
 
 
 def open_store(listener: socket.socket, host: str, world_size: int | None, seconds: float, *, wait: bool) -> TCPStore:
-    """Start a rendezvous store that takes over a listening socket.
+    """Start a torch.distributed `TCPStore` server on a socket that is already listening.
 
     Args:
         listener: the socket, bound to `host`.

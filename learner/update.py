@@ -145,7 +145,7 @@ class _Step:
     orders: RankBatchPlan
     groups: Mapping[int, RolloutGroup]
     arrays: Mapping[str, TokenArrays]
-    """Per-token arrays for this rank's completions, keyed by name. Only those that the configuration needs are set.
+    """Per-token values, such as log-probabilities, for this rank's completions. The possible keys are:
 
     - "rollout", "policy" and "reference": log-probabilities from the sampler, the learner and the reference model.
     - "values" and "returns": the critic's predictions and its training targets.
@@ -258,7 +258,12 @@ class Updater:
     def _update(
         self, step: _Step, share: UpdateShare, rate: float, critic_rate: float
     ) -> tuple[float, float, dict[str, float]] | None:
-        """Run one optimizer update. Return (loss, gradient norm, named sums), or None if the update was skipped."""
+        """Run one optimizer update on the micro-batches in `share`.
+
+        `rate` and `critic_rate` are the learning rates of the policy and the critic. The result is (loss, gradient
+        norm, summed token statistics by name), or None if a non-finite loss or gradient made the learner skip the
+        update.
+        """
         table = step.orders.table
         weights = token_weights(table, self.section, self.config.rollout.max_completion_tokens, share)
         local = LocalSums(len(table.group_ids), self.device)
@@ -282,6 +287,8 @@ class Updater:
         """Apply the optimizer steps of the policy and the critic, and return the policy's gradient norm.
 
         If either gradient is not finite, neither model is updated.
+
+        `rate` and `critic_rate` are the learning rates of the two models.
         """
         critic = self.models.critic_engine
         if critic is not None:
@@ -351,7 +358,6 @@ class Updater:
         local.add({"value_loss": losses.detach().double().sum(), "value_clipped": is_clipped.double().sum()})
 
     def _joined(self, step: _Step, batch: Collated, name: str) -> Tensor:
-        """Return the values of `step.arrays[name]` for a micro-batch, as a float32 tensor [N] on the device."""
         return self._on_device(batch.joined(step.arrays[name]))
 
     def _on_device(self, array: NDArray[Any]) -> Tensor:
@@ -359,11 +365,11 @@ class Updater:
 
 
 def learning_rate(section: LearnerSection, num_updates: int, peak: float) -> float:
-    """Return the learning rate of the next update, given that `num_updates` updates have been applied.
+    """Return the scheduled learning rate for the next optimizer update, after `num_updates` earlier ones.
 
-    Let i = num_updates, W = warmup_steps and D = decay_updates. During warm-up (i < W), the rate is peak * (i + 1) / W.
-    The linear and cosine schedules then decay from the peak at i = W to min_learning_rate at i = D, and stay there. The
-    rate can be below min_learning_rate during warm-up, or if `peak` is below min_learning_rate.
+    The rate rises linearly to `peak` over the first `section.warmup_steps` updates. A linear or cosine schedule then
+    moves it to `section.min_learning_rate`, which it reaches after `section.decay_updates` updates in total and then
+    keeps. That minimum does not apply during warm-up.
     """
     lowest = section.min_learning_rate
     if num_updates < section.warmup_steps:

@@ -185,11 +185,8 @@ class ZeroEngine:
         is_float32 = weights_dtype(section) == torch.float32
         if is_float32 and section.stage and section.offload == "none":
             self._drop_masters()
+        # With one rank and ZeRO off, DeepSpeed's gradient reduction would only copy every gradient needlessly.
         self._skips_reduction = section.stage == 0 and self.world_size == 1
-        """Whether to skip gradient reduction, because there is only one rank and ZeRO is off.
-
-        DeepSpeed's reduction would needlessly copy every gradient in that case.
-        """
         self._coalesces = section.stage == 2 and is_float32 and gradient_bytes <= MAX_COALESCED_BYTES
 
     def _drop_masters(self) -> None:
@@ -205,7 +202,7 @@ class ZeroEngine:
             optimizer._link_all_hp_params()
 
     def _masters(self) -> list[Tensor]:
-        """Return the tensors that Adam updates: the flat float32 shards, or the parameters themselves at stage 0."""
+        """Return the float32 master weights that Adam updates on this rank. Without ZeRO, these are the parameters."""
         optimizer, stage = self._engine.optimizer, self.section.stage
         if stage == 0:
             return list(self.trained().values())
@@ -308,7 +305,10 @@ class ZeroEngine:
 
     @contextlib.contextmanager
     def gathered(self, parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-        """Make the full parameters readable on every rank. Under ZeRO-3 this is a collective call."""
+        """Gather the ZeRO-3 shards of `parameters`, so that the full tensors can be read inside the `with` block.
+
+        All ranks must enter the block together. At lower ZeRO stages, this does nothing.
+        """
         if self.section.stage < 3:
             yield
             return
@@ -354,9 +354,10 @@ class ZeroEngine:
         return (num_ranks, zero_stage) == (self.world_size, self.section.stage)
 
     def save(self, directory: Path, client_state: dict[str, Any], *, omits_frozen: bool = False) -> None:
-        """Write this rank's shard of the checkpoint. This is a collective call.
+        """Write this rank's shard of the weights and optimizer state to `directory`. All ranks must call this.
 
-        With `omits_frozen`, the checkpoint lacks the parameters that are not trained.
+        `client_state` is extra data to store, which `load` returns. With `omits_frozen`, parameters that are not
+        trained are left out.
         """
         state = {"quorum": client_state, "universal_checkpoint_info": {"universal_checkpoint_version": 0.2}}
         omitted = self._frozen_names() if omits_frozen else set()
@@ -372,9 +373,10 @@ class ZeroEngine:
 
     @contextlib.contextmanager
     def _separate_masters(self) -> Iterator[None]:
-        """Temporarily replace master weights that are views of the whole model's weights with CPU copies.
+        """Give this rank's master weights their own CPU storage while a checkpoint is saved inside the `with` block.
 
-        `torch.save` writes the whole storage of a view, so every rank would otherwise save all of the weights.
+        The master weights can be a view into a buffer that holds the whole model. `torch.save` would write that entire
+        buffer on every rank.
         """
         masters = self._masters() if self.section.stage in (1, 2) else []
         views = [(master, master.data) for master in masters if master.untyped_storage().nbytes() > master.nbytes]
@@ -391,6 +393,8 @@ class ZeroEngine:
 
         Frozen parameters that the checkpoint omits keep their values.
 
+        The result is the extra data that was passed to `save` as `client_state`.
+
         Raises:
             LearnerError: DeepSpeed found no checkpoint there, or the checkpoint has other parameters than the module.
         """
@@ -406,7 +410,8 @@ class ZeroEngine:
         path, state = self._engine.load_checkpoint(str(directory), tag=CHECKPOINT_TAG, custom_load_fn=load_weights)
         if path is None or state is None:
             raise LearnerError(
-                f"{directory} holds no learner checkpoint of {self.world_size} ranks. Resume from another checkpoint."
+                f"DeepSpeed found no checkpoint for {self.world_size} learner ranks in {directory}. "
+                "Resume from another checkpoint."
             )
         return state["quorum"]
 
@@ -563,7 +568,10 @@ class FrozenModule:
         self._call, *_ = deepspeed.initialize(model=module, config=config)
 
     def release(self) -> None:
-        """Free the full parameters that ZeRO-3 has cached. Call this before modifying the shards."""
+        """Drop the gathered parameters that ZeRO-3 has cached.
+
+        Call this before changing the weights, or the cache would keep their old values.
+        """
         if self.is_partitioned:
             self._call.empty_partition_cache()
 

@@ -30,7 +30,7 @@ class Algorithm:
     """
     level: Literal["completion", "token"] = "completion"
     is_relative: bool = True
-    """Whether the estimator compares completions within a group, so that equal rewards give advantages of 0."""
+    """Whether the estimator compares a prompt's completions with each other, so equal rewards give advantages of 0."""
     is_standardized: bool = False
     """Whether the learner standardizes advantages to mean 0 and standard deviation 1 over all tokens of the step."""
     needs_critic: bool = False
@@ -41,7 +41,7 @@ def _estimate_if_rewards_differ(
     train_mask: NDArray[np.bool_],
     estimate: Callable[[NDArray[np.float64]], NDArray[np.float64]],
 ) -> NDArray[np.float64]:
-    """Apply `estimate` to the rewards that `train_mask` selects, and return the advantages [k] of the group.
+    """Compute the advantages of one prompt's k completions by calling `estimate` on the rewards in `train_mask`.
 
     Completions outside `train_mask` get an advantage of 0. All advantages are 0 if the selected rewards are equal, or
     if only one completion is selected.
@@ -92,9 +92,10 @@ def grpo_advantages(
 def rloo_advantages(
     rewards: NDArray[np.float64], train_mask: NDArray[np.bool_], options: Options
 ) -> NDArray[np.float64]:
-    """Compute RLOO advantages: each reward minus the mean reward of the other completions (arXiv 2402.14740).
+    """Compute RLOO advantages: each reward minus the mean reward of the prompt's other completions.
 
-    With n trained completions, this equals A_i = n / (n - 1) * (r_i - mean).
+    Only the n completions that `train_mask` selects take part. The result is A_i = n / (n - 1) * (r_i - mean) (arXiv
+    2402.14740).
     """
 
     def over_others(trained: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -109,7 +110,8 @@ def reinforce_advantages(
 ) -> NDArray[np.float64]:
     """Compute REINFORCE advantages without a baseline, A_i = r_i (Williams 1992).
 
-    The estimate is unbiased but has high variance. Unlike group-relative estimators, it trains on unanimous groups too.
+    The estimate is unbiased but has high variance. Unlike RLOO and GRPO, it also trains on a prompt whose completions
+    all have the same reward.
     """
     return np.where(train_mask, np.asarray(rewards, dtype=np.float64), 0.0)
 

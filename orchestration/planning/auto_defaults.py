@@ -78,7 +78,7 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
 
 
 def _on_job_cluster(config: RunConfig) -> RunConfig:
-    """Inside a Ray job, point an unset `cluster.address` at the job's cluster."""
+    """Return `config` with `cluster.address` set to "auto", if it is unset and this process runs as a Ray job."""
     if is_ray_job() and _unset_settings(config, ("cluster.address",)):
         return changed(config, {"cluster.address": "auto"})
     return config
@@ -92,11 +92,13 @@ def with_gpu_layout(config: RunConfig, num_gpus: int) -> RunConfig:
 
 
 def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> dict[str, Any]:
-    """Return the settings that divide `num_gpus` GPUs between samplers and learner ranks.
+    """Divide `num_gpus` GPUs between samplers and learner ranks, and return the result as setting overrides.
 
-    At most `MAX_AUTO_GPUS` are used. Samplers and ranks share all GPUs, unless the run is asynchronous, autoscales or
-    syncs weights with NCCL. In those cases the samplers get a quarter of the GPUs. With `may_share=False`, the
-    configured `cluster.colocate` decides whether GPUs are shared.
+    The keys are "cluster.colocate", "rollout.num_samplers" and "learner.num_ranks". At most `MAX_AUTO_GPUS` are used.
+
+    Samplers and ranks normally share all GPUs. If the run is asynchronous, autoscales or syncs weights with NCCL, the
+    samplers instead get a quarter of the GPUs to themselves. Pass `may_share=False` to keep the configured value of
+    `cluster.colocate`.
     """
     rollout, width, part = config.rollout, config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
     generates, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
@@ -186,7 +188,7 @@ def _emulates_bfloat16(config: RunConfig) -> bool:
 
 
 def _cores_per_actor(config: RunConfig) -> dict[str, int]:
-    """Return the CPU cores per sampler worker and per learner rank, by setting name."""
+    """Return default values for the settings `cluster.cpus_per_sampler` and `cluster.cpus_per_rank`, by name."""
     rollout, teacher = config.rollout, started_teacher(config)
     is_local_synchronous = config.cluster.address == "local" and not rollout.max_off_policy_steps
     if not is_local_synchronous or rollout.engine.name != "vllm":

@@ -74,7 +74,10 @@ def check_disk_space(config: RunConfig, model: ModelFacts | None) -> list[str]:
 
 
 def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
-    """Describe the checkpoints' disk space. Return no lines if nothing is trained or the size is unknown."""
+    """Return a line for the user about the size and number of checkpoints and the free disk space.
+
+    The list is empty if the run trains nothing or the model's size is unknown.
+    """
     sizes = None if config.run.mode == "rollout_only" else _sizes_on_disk(config, model)
     if sizes is None:
         return []
@@ -160,10 +163,10 @@ def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> t
 
 
 def _with_mode_of(config: RunConfig, plan: ResourcePlan) -> RunConfig:
-    """Return the configuration with `run.mode` set to match the processes that the plan actually starts.
+    """Return `config` with `run.mode` changed to say whether `plan` starts samplers, a learner or both.
 
-    Memory estimates depend on `run.mode`. A standalone evaluation starts no learner even with `run.mode=train`, so its
-    estimate must not include one.
+    Memory estimates depend on `run.mode`, but the configured value can mislead. For example, a standalone evaluation
+    starts no learner even if the mode is "train".
     """
     mode = "train" if plan.num_ranks and plan.num_samplers else "rollout_only" if plan.num_samplers else "train_only"
     return changed(config, {"run.mode": mode})
@@ -192,17 +195,17 @@ def _largest(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tupl
 
 
 def _size(gpu: Gpu) -> float:
-    """Return a GPU's memory in bytes: the reported size, or else the data sheet's, or infinity if neither is known."""
+    """Return a GPU's memory in bytes, as reported or else as looked up by its name. Return infinity if unknown."""
     device = known_device(gpu.name)
     return gpu.num_bytes or (math.inf if device is None else device.memory_gb * GB)
 
 
 def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> ResourcePlan:
-    """Return the plan with a GPU memory limit for each inference engine.
+    """Return `plan` with each sampler's GPU memory fraction and KV cache size filled in.
 
-    The result also says whether the learner must offload its state to the host. A limit consists of a fraction of the
-    GPU and a KV cache size in bytes. The cache size is left out if Ray could place the engine on a smaller GPU than
-    expected, where that cache might not fit. The plan is returned unchanged if the GPU or model size is unknown.
+    The result also says whether the learner must offload its state to the CPU while the samplers generate. The cache
+    size stays unset if a sampler might be placed on a smaller GPU than expected. `plan` is returned unchanged if the
+    size of the GPUs or of the model is unknown.
     """
     known = _largest(config, plan, gpus) if plan.device == "cuda" and plan.samplers else None
     if known is None:
@@ -301,9 +304,10 @@ def total_bytes(found: list[ProcessMemory]) -> float:
 
 
 def largest_step_micro_batch(config: RunConfig, longest_prompt: int) -> MicroBatchSize:
-    """Return the largest micro-batch of a CPU run in which no prompt has more than `longest_prompt` tokens.
+    """Estimate the token counts of the largest micro-batch that a learner rank on a CPU will process.
 
-    A micro-batch never holds more tokens than one learner rank trains on in a whole step.
+    `longest_prompt` is the length in tokens of the longest prompt in the data. The estimate is capped at the number of
+    tokens that one rank trains on in a whole step.
     """
     prompt, rollout = max(1, min(longest_prompt, config.data.max_prompt_tokens)), config.rollout
     load = largest_micro_batch(changed(config, {"data.max_prompt_tokens": prompt}), "cpu")

@@ -47,11 +47,14 @@ PREFILL_EFFICIENCY = 0.5
 LEARNER_EFFICIENCY = 0.4
 """The fraction of the GPU's peak FLOPS that an update is assumed to reach."""
 FP8_SPEEDUP = 2.0
-"""The best case for FP8 samplers: weights are read and multiplied twice as fast. The KV cache is unchanged."""
+"""The assumed best-case speedup of weight reads and matrix products in FP8. It does not apply to the KV cache."""
 NETWORK = 50e9
 """The assumed bandwidth between nodes in bytes per second (400 Gbit/s per GPU)."""
 TENSOR_SECONDS = 0.7e-3
-"""The fixed time that vLLM needs to load one tensor of any size. It was measured on a CPU with an MoE model."""
+"""The time that vLLM spends per tensor when it loads new weights, regardless of the tensor's size.
+
+It was measured on a CPU with a mixture-of-experts model.
+"""
 PUBLISH_SECONDS = 0.1
 """The assumed fixed overhead of one weight sync, for the Ray calls to the learner ranks and the samplers."""
 
@@ -74,7 +77,9 @@ class Rates(Section):
 
 
 def estimate_rates(config: RunConfig, shape: ModelShape, hardware: Hardware, mean: float) -> Rates:
-    """Estimate the rates from the GPU's data sheet, for completions of `mean` tokens on average.
+    """Estimate the tokens per second of one sampler and of one learner rank from the GPU's specifications.
+
+    `mean` is the mean completion length in tokens.
 
     A decoding pass reads the weights once, plus the KV cache of every running completion. An update takes 6 FLOPs per
     parameter and token (2 forward, 4 backward; arXiv 2001.08361), plus any extra forward passes.
@@ -105,7 +110,9 @@ def _is_fp8(config: RunConfig) -> bool:
 
 
 def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float) -> float:
-    """Return the learner's FLOPs per completion token, with the cost of the prompt spread over those tokens.
+    """Estimate the learner's FLOPs per completion token, including that token's share of the prompt's cost.
+
+    `mean` is the mean completion length in tokens.
 
     The cost is counted in forward passes, each of about 2 FLOPs per parameter:
 
@@ -146,7 +153,7 @@ def sync_seconds(config: RunConfig, shape: ModelShape, hardware: Hardware) -> fl
 
 
 def read_rates(source: str) -> Rates:
-    """Read rates from a JSON file with the fields of `Rates`, or from a run's metrics.
+    """Read measured sampler and learner throughput from `source`, which names a JSON file of `Rates` or a past run.
 
     Raises:
         ConfigError: the source is neither of these, or a value is missing.
@@ -164,7 +171,9 @@ def read_rates(source: str) -> Rates:
 
 
 def rates_of_run(path: Path) -> Rates:
-    """Return a run's median rates, leaving out its first step. Sampler rates exclude idle time if it was recorded.
+    """Return the median sampler and learner throughput of the run at `path`, from its logged metrics.
+
+    The first step is ignored. The samplers' idle time is excluded if the run recorded it.
 
     Raises:
         ConfigError: the run has too few steps.
@@ -191,7 +200,10 @@ def rates_of_run(path: Path) -> Rates:
 
 
 def busy_rate(row: dict[str, Any], *, overlaps: bool) -> float:
-    """Return the tokens per second of one sampler, not counting its idle time. `row` holds one step's metrics."""
+    """Return the tokens per second that one sampler generates while it is busy.
+
+    `row` holds the logged metrics of one step. `overlaps` says whether the run was asynchronous.
+    """
     counted = row["time/step_seconds" if overlaps else "time/rollout_seconds"]
     tokens, idle = row["rollout/tokens_per_second"] * counted, row.get("rollout/idle_share")
     busy = counted if idle is None else row["time/step_seconds"] * max(1e-3, 1.0 - idle)
@@ -214,12 +226,12 @@ MIN_SUGGESTED_SPEEDUP = 4 / 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """The GPU split and the estimated times of one training step."""
+    """The estimated duration of one training step, for given numbers of samplers and learner ranks."""
 
     num_samplers: int
     num_ranks: int
     gpus: int
-    """The number of GPUs that this split uses. Cost estimates also charge for available GPUs that it leaves idle."""
+    """The number of GPUs that the run occupies, which can be fewer than are available."""
     rollout_seconds: float
     learn_seconds: float
     sync_seconds: float
@@ -237,7 +249,7 @@ class Step:
 
     @property
     def limited_by(self) -> str:
-        """The slower side, "samplers" or "learner"."""
+        """Which takes longer per step: "samplers" (generation) or "learner" (training)."""
         return "samplers" if self.rollout_seconds >= self.learn_seconds else "learner"
 
 
@@ -246,6 +258,9 @@ def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
 
     The rollout time is the step's tokens divided by the combined rate of all samplers. No extra time is added for
     waiting on the longest completions. Voting overlaps with generation and is ignored.
+
+    `rates` gives the throughput of one sampler and of one rank. `sync` is the duration of a weight sync in seconds, and
+    is used only if `rates` has none.
     """
     rollout, num_ranks = config.rollout, config.learner.num_ranks
     tokens = rollout.prompts_per_step * rollout.completions_per_prompt * rates.mean_completion_tokens
@@ -263,7 +278,7 @@ def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
 
 
 Layout = tuple[dict[str, Any], Step]
-"""A way to use the GPUs: the setting overrides that select it, and the estimated step time with those overrides."""
+"""A division of the GPUs between samplers and learner, as (setting overrides, estimated step times)."""
 
 
 def splits(config: RunConfig, most_gpus: int, gpus_per_node: int) -> Iterator[tuple[int, int]]:
@@ -293,7 +308,7 @@ class Planner:
     shape: ModelShape
     hardware: Hardware
     given: Rates | None = None
-    """Measured rates. If None, the rates are estimated from the GPU's data sheet."""
+    """Measured sampler and learner throughput. If None, throughput is estimated from the GPU's specifications."""
     mean_tokens: float | None = None
     """The expected mean completion length. If None, the measured mean or half of the maximum length is used."""
 
@@ -306,11 +321,15 @@ class Planner:
         return estimate_rates(config, self.shape, self.hardware, mean)
 
     def step(self, config: RunConfig) -> Step:
-        """Estimate a step of exactly this configuration."""
+        """Estimate the duration of one training step, with the numbers of samplers and ranks that `config` sets."""
         return expected_step(config, self.rates(config), sync_seconds(config, self.shape, self.hardware))
 
     def best_split(self, config: RunConfig) -> Step | None:
-        """Return the fastest split into samplers and ranks that fits in memory. Ties go to fewer ranks."""
+        """Find the numbers of samplers and learner ranks that give the shortest step and fit in memory.
+
+        Return the estimate for that choice, or None if nothing fits. Of equally fast choices, the one with fewer ranks
+        wins.
+        """
         most = config.rollout.prompts_per_step * config.rollout.completions_per_prompt
         candidates = [
             changed(config, {"rollout.num_samplers": samplers, "rollout.fleet": (), "learner.num_ranks": ranks})
@@ -337,7 +356,10 @@ class Planner:
         return min(found, key=lambda one: one[1].seconds, default=None)
 
     def overlapped(self, config: RunConfig) -> Layout | None:
-        """Return the best asynchronous layout, or None if the run is already asynchronous or cannot be."""
+        """Return the setting overrides and step time of the fastest asynchronous version of a synchronous run.
+
+        Return None if the run is already asynchronous, or if no asynchronous version is valid and fits in memory.
+        """
         is_strict = not config.rollout.max_off_policy_steps
         best = self.best_split(changed(config, OVERLAPPED)) if is_strict else None
         if best is None:
@@ -390,11 +412,11 @@ class Estimate:
     rates: Rates
     configured: Step
     recommended: Step | None
-    """The fastest split that fits, or None if no split fits."""
+    """The fastest division of the GPUs between samplers and learner that fits in memory, or None if none fits."""
     problems: tuple[str, ...]
-    """One message for each thing that does not fit, with its fix."""
+    """Messages that say why the run does not fit on the hardware and how to fix that. Empty if it fits."""
     alternatives: tuple[tuple[str, Step], ...]
-    """Faster ways to use the same GPUs, as pairs of overrides and the resulting step."""
+    """Configurations that are faster than `recommended`, as pairs (command-line overrides, estimated step times)."""
 
     fp8_note: str | None = None
 

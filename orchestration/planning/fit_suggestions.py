@@ -40,7 +40,7 @@ class Hardware:
     """The memory of each GPU."""
     gpus_per_node: int = 8
     device: Device | None = None
-    """The GPUs' data sheet. Only time estimates need it."""
+    """The GPU type's specifications, such as FLOPS and bandwidth. They are needed only to estimate speed."""
     price: float | None = None
     """The price of one GPU-hour."""
     host_bytes: float = math.inf
@@ -53,7 +53,7 @@ class Hardware:
 
 
 def memory_shortfalls(config: RunConfig, shape: ModelShape, room: Hardware) -> list[str]:
-    """Return one sentence for each phase of the run that does not fit in GPU or host memory."""
+    """Return a message for each way in which the run exceeds the GPU or host memory of the hardware `room`."""
     problems = list(_learner_problems(config, shape, room)) if config.run.mode != "rollout_only" else []
     if config.run.mode != "train_only":
         sizes = {one.tensor_parallel_size for one in config.rollout.fleet if one.device != "cpu"}
@@ -81,7 +81,7 @@ def _learner_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 
 
 def _host_bytes(config: RunConfig, shape: ModelShape, room: Hardware) -> float:
-    """Return the host memory that each learner node must have."""
+    """Return the CPU memory, in bytes, that a node needs for its learner ranks, including a safety margin."""
     return host_bytes_per_node(config, shape, room.gpu_bytes, room.gpus_per_node) / HOST_HEADROOM
 
 
@@ -109,7 +109,7 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 
 
 def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
-    """Return a message that explains what does not fit and ends with the settings to change. None if the run fits."""
+    """Return a message that says why the run does not fit in memory and what to change, or None if it fits."""
     problems = " ".join(memory_shortfalls(config, shape, room))
     if not problems:
         return None
@@ -153,10 +153,10 @@ def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dic
 
 
 def layouts(config: RunConfig, shape: ModelShape, most_gpus: int) -> Iterator[dict[str, Any]]:
-    """Yield the setting overrides for each candidate division of the GPUs between samplers and learner ranks.
+    """Yield possible ways to divide `most_gpus` GPUs between samplers and learner ranks, as setting overrides.
 
-    The default layouts, which share GPUs where possible, come first. Layouts with dedicated GPUs follow. Within each of
-    the two sets, smaller tensor parallel sizes come first.
+    There are two candidates for each tensor parallel size: one in which samplers and ranks share GPUs if the run allows
+    it, and one in which they do not. All candidates of the first kind come first, smallest size first.
     """
     widths = [{"rollout.tensor_parallel_size": width, "rollout.fleet": ()} for width in _tensor_parallel_sizes(shape)]
     yield from (usual | layout_for(changed(config, usual), most_gpus) for usual in widths)
@@ -169,7 +169,7 @@ def _tensor_parallel_sizes(shape: ModelShape) -> list[int]:
 
 
 def _engine_overrides(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> Iterator[dict[str, Any]]:
-    """Yield engine settings that may fit: smaller memory limits, or more GPUs per sampler."""
+    """Yield setting overrides that may make a sampler fit on its GPUs: a new memory limit, or more GPUs per sampler."""
     options = config.rollout.engine.options
     cleared = {**options, **dict.fromkeys(options.keys() & _ENGINE_LIMITS)}
 

@@ -30,7 +30,7 @@ Every sequence occupies a whole number of blocks, and vLLM reserves one more blo
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplerMemory:
-    """The memory of one engine worker on its GPU."""
+    """The estimated memory use and limits of a sampler's vLLM engine on one GPU."""
 
     memory: Memory
     limit_bytes: float
@@ -40,7 +40,7 @@ class SamplerMemory:
     kv_cache_bytes: int | None
     """The KV cache size to request from vLLM. If None, vLLM fills the free part of `gpu_share` with its cache."""
     offloads_learner: bool
-    """Whether the colocated rank must move its optimizer state to the host while this engine generates."""
+    """Whether the learner rank on the same GPU must move its optimizer state to the CPU during generation."""
     kv_bytes_per_token: float
     cached_tokens: int
     concurrent_full: int
@@ -110,7 +110,10 @@ def sampler_memory(
 
 
 def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens: int, sequences: int) -> list[Part]:
-    """Return what an engine worker holds besides its KV cache."""
+    """Return a sampler's GPU allocations other than the KV cache: weights, activations, logits and runtime overhead.
+
+    `width` is the bytes per element. `batch_tokens` and `sequences` are vLLM's limits for one forward pass.
+    """
     workers = config.rollout.tensor_parallel_size
     return [
         Part("weights", width * shape.num_parameters / workers),
@@ -121,13 +124,11 @@ def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens:
 
 
 def _concurrent_sequences(config: RunConfig, max_sequences: int) -> tuple[int, int]:
-    """Return how many sequences one engine generates at once in a normal training step, and how many at most.
+    """Return how many sequences one sampler generates concurrently, as (in a normal training step, at most).
 
-    The first number assumes that a step is divided evenly among the samplers. The second number equals the first,
-    except in two cases where an engine can fill up to its concurrency limit:
-
-    - The run has evaluations, which can be larger than a step.
-    - The samplers have dedicated GPUs, so one sampler may take over the work of others that leave.
+    Neither number exceeds vLLM's limit, `max_sequences`. The maximum can be higher than the normal number for two
+    reasons. An evaluation can be larger than a training step, and a sampler with its own GPU can take over the work of
+    samplers that leave.
     """
     rollout = config.rollout
     most = min(max_sequences, max(rollout.dispatch.max_completions_per_sampler, rollout.completions_per_prompt))
@@ -146,10 +147,11 @@ def share_left(config: RunConfig, shape: ModelShape, gpu_bytes: float, *, offloa
 
 
 def bytes_beside_engine(config: RunConfig, shape: ModelShape, *, offloads: bool) -> float:
-    """Return the peak memory that is needed on a running engine's GPU in addition to the engine's own.
+    """Return the bytes that a sampler's GPU must have available for uses other than vLLM.
 
-    It covers a learner rank that shares the GPU, and the buffers for weight transfers. The buffers count because a
-    transfer to a replacement sampler takes place while all KV caches are allocated.
+    These uses are a learner rank on the same GPU and the buffers for weight transfers. `offloads` says whether that
+    rank moves its optimizer state to the CPU during generation. The buffers count because a replacement sampler
+    receives weights while all KV caches are allocated.
     """
     receiving = transfer_bytes(config, shape).receiver if config.run.mode == "train" else 0.0
     if not is_colocated(config):
@@ -160,7 +162,7 @@ def bytes_beside_engine(config: RunConfig, shape: ModelShape, *, offloads: bool)
 
 
 def learner_gpu_bytes(config: RunConfig, shape: ModelShape) -> float:
-    """Return the peak memory on a learner rank's GPU, including what a sleeping engine on the same GPU keeps."""
+    """Return the peak bytes on a learner rank's GPU, including the overhead of any idle sampler on that GPU."""
     return learner_memory(config, shape, on_gpu=True).peak("device") + (RUNTIME_BYTES if is_colocated(config) else 0.0)
 
 

@@ -33,6 +33,7 @@ Phase = Literal["always", "passes", "forward", "backward", "step", "sync", "scor
 "passes" covers both the forward and the backward pass. "step" is the optimizer step, and "sync" is the weight transfer.
 "score" is the extra forward pass in which the learner computes confidence scores for some vote rules.
 """
+# For each part of a training step, the `Phase` tags of all allocations that exist during that part.
 PHASES = {
     "forward": ("always", "passes", "forward"),
     "backward": ("always", "passes", "backward"),
@@ -40,10 +41,6 @@ PHASES = {
     "sync": ("always", "sync"),
     "score": ("always", "score"),
 }
-"""Maps each part of a training step to the `Phase` tags of all allocations that exist during that part.
-
-For example, the allocations tagged "always", "passes" and "backward" all exist during the backward pass.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,18 +80,18 @@ class Memory:
         return _total(self.at_peak(*places)[1])
 
     def without(self, *names: str) -> Memory:
-        """Return a copy without the parts that have these names."""
+        """Return a copy of this estimate without the named allocations, such as "weights"."""
         return Memory(tuple(part for part in self.parts if part.name not in names))
 
     def during(self, phase: Phase) -> float:
-        """Return the device bytes of the allocations tagged with exactly this phase.
+        """Return the GPU bytes (or main memory in a CPU run) of the allocations whose `phase` field equals `phase`.
 
-        For example, `during("sync")` does not include the allocations tagged "always".
+        For example, `during("sync")` counts the weight transfer buffers, but not the weights, whose phase is "always".
         """
         return _total(part for part in self.parts if part.place == "device" and part.phase == phase)
 
     def bytes_of_part(self, name: str) -> float:
-        """Return the total bytes of the parts with this name."""
+        """Return the total bytes of the allocations called `name`, such as "KV cache"."""
         return _total(part for part in self.parts if part.name == name)
 
 
@@ -168,7 +165,11 @@ def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
 
 
 def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize, *, on_gpu: bool) -> Iterator[Part]:
-    """Yield the activation memory of one micro-batch: saved tensors, and the temporary peak of each pass."""
+    """Yield estimates of the activation memory for a micro-batch whose token counts are `load`.
+
+    There are three: the tensors saved for the backward pass, and the temporary peaks of the forward and backward
+    passes.
+    """
     kind, tokens = _precision_mode(section), load.num_tokens
     size, inner = HALF if kind == "bfloat16" else FLOAT, FLOAT if kind == "float32" else HALF
     copies = 2 * inner * shape.kv_size * load.num_repeated_tokens
@@ -187,7 +188,10 @@ def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize
 
 
 def _logits(shape: ModelShape, num_tokens: int, inner: int, on_gpu: bool) -> tuple[float, float]:
-    """Return two sizes of the logits in bytes: while log-probabilities are computed, and during the backward pass."""
+    """Estimate the memory for the logits of `num_tokens` tokens, as (forward pass bytes, backward pass bytes).
+
+    `inner` is the bytes per element in matrix products: 2 for bfloat16 and 4 for float32.
+    """
     device = DEVICES["cuda" if on_gpu else "cpu"]
     chunk = max(1, device.max_logits // shape.vocabulary)
     num_chunks = -(-num_tokens // chunk)
@@ -210,7 +214,7 @@ BUCKETS = "reduction buckets"
 
 @dataclass(frozen=True, slots=True)
 class _Sharded:
-    """One rank's shard of a trained model (the policy or the critic)."""
+    """Estimates the memory that one rank needs for a model that is trained with ZeRO (the policy or the critic)."""
 
     section: LearnerSection
     trained: int
@@ -237,7 +241,7 @@ class _Sharded:
         return self.section.stage == 1 or (self.section.stage == 2 and is_small)
 
     def state(self) -> Iterator[Part]:
-        """Yield the weights, gradients and optimizer state, sharded according to the ZeRO stage."""
+        """Yield the memory that one rank needs for the weights, the gradients and the optimizer state."""
         stage, offload = self.section.stage, self.section.offload
         whole = FLOAT * self.trained
         share = whole / self.section.num_ranks if stage else float(whole)
@@ -252,7 +256,7 @@ class _Sharded:
         yield Part("Adam's moments", 2 * share, place)
 
     def gathered(self) -> Iterator[Part]:
-        """Yield the parameters that ZeRO-3 has gathered on a rank, and its prefetch buffer."""
+        """Yield the memory for the full parameters that ZeRO-3 temporarily gathers or prefetches on a rank."""
         if self.section.stage == 3:
             there = self.frozen or self.trained
             yield Part("gathered", min(LIVE_ELEMENTS, there) * self.weight, phase="passes")
@@ -265,10 +269,10 @@ def _policy(section: LearnerSection, shape: ModelShape) -> _Sharded:
 
 
 def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: MicroBatchSize | None = None) -> Memory:
-    """Estimate the memory of the rank that needs the most.
+    """Estimate the memory of the most heavily loaded learner rank.
 
-    `load` is the micro-batch and defaults to `largest_micro_batch`. The reference model, the critic and the moving
-    average are assumed to have the policy's shape.
+    `load` gives the token counts of a micro-batch, and defaults to the largest that the configuration allows. Any
+    reference model, critic or moving average is assumed to be as large as the policy.
     """
     section, whole = config.learner, shape.num_parameters
     policy = _policy(section, shape)
@@ -285,7 +289,7 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
 
 
 def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: MicroBatchSize, on_gpu: bool) -> float:
-    """Return the peak of a forward pass without gradients, which holds one layer's activations at a time."""
+    """Estimate the peak bytes of the gradient-free forward pass that computes confidence scores for voting."""
     kind = _precision_mode(policy.section)
     layer = _layer_bytes(shape, kind, on_gpu) * load.num_tokens
     logits, _ = _logits(shape, load.num_completion_tokens, FLOAT if kind == "float32" else HALF, on_gpu)
@@ -293,7 +297,10 @@ def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: MicroBatchSize, on
 
 
 def offloadable_bytes(memory: Memory, section: LearnerSection) -> float:
-    """Return the GPU bytes that only an update needs. A colocated rank can keep them on the host between updates."""
+    """Return how many bytes of a rank's GPU `memory` can move to the CPU between updates, to make room for a sampler.
+
+    This covers the optimizer state, the reference model and, under ZeRO-3, the gradient buffer.
+    """
     names = {"master weights", "Adam's moments", "reference model", *(["gradients"] if section.stage == 3 else [])}
     return _total(p for p in memory.parts if p.place == "device" and p.name.removeprefix("critic: ") in names)
 
@@ -351,6 +358,8 @@ def _other_models(config: RunConfig, policy: _Sharded, whole: int) -> Iterator[P
     """Yield the memory of the KL reference model, the policy's moving average and the critic, if the run has them.
 
     With ZeRO-3, each of these models also needs room for its gathered parameters.
+
+    `whole` is the number of parameters in the full model.
     """
     section, held = config.learner, whole * policy.weight_share
     live = min(LIVE_ELEMENTS, whole) if section.stage == 3 else 0
@@ -388,10 +397,13 @@ def checkpoint_bytes(config: RunConfig, num_parameters: int, num_trained: int) -
 
 
 def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:
-    """Return the bytes of the policy's checkpoint that one rank reads: its weights, master weights and moments."""
+    """Return the bytes of policy weights and optimizer state that one rank reads when it loads a checkpoint."""
     return sum(part.num_bytes for part in _policy(config.learner, shape).state() if "gradients" not in part.name)
 
 
 def max_checkpoints_on_disk(config: RunConfig) -> int:
-    """Return the most checkpoints on disk at once: those kept, plus a new one before the oldest is deleted."""
+    """Return the largest number of checkpoints that can be on disk at once.
+
+    This is one more than the run keeps, because a new checkpoint is written before an old one is deleted.
+    """
     return config.checkpoint.keep + config.checkpoint.keep_best + 1

@@ -24,19 +24,28 @@ from .memory import HALF
 from .shape import DEVICES, PUBLISHED, ModelShape, make_shape
 
 SIZES = (8, 64, 256, 1000)
-"""The numbers of GPUs in the study."""
+"""The cluster sizes, in GPUs, for which bottlenecks are projected."""
 GROUPS_PER_GPU, COMPLETIONS = 4, 32
 MAX_PROMPT, MAX_COMPLETION, MEAN_COMPLETION = 1024, 3072, 1000
 ANSWERS_PER_WORKER = 4500.0
-"""Answers that one voting worker checks per second with math-verify and a cold cache (`quorum bench vote`)."""
+"""How many answers one voting worker compares per second with math-verify, as measured by `quorum bench vote`.
+
+The measurement started with an empty cache.
+"""
 LOG_BYTES_PER_TOKEN = 12.3
-"""Measured log size per token: 4 bytes each for the ID and the log-probability, and about 4 characters of text."""
+"""Measured bytes per generated token in the rollout log.
+
+The token ID and its log-probability take 4 bytes each, and the text takes the rest.
+"""
 LOG_BYTES_PER_SECOND = 4e8
 """The assumed disk throughput of one log writer with fsync. Real disks vary widely."""
 FSYNC_SECONDS = 5e-3
-"""The assumed time of one fsync on an SSD. Up to `MAX_GROUPS_PER_RECORD` waiting groups share one fsync."""
+"""The assumed time of one fsync on an SSD.
+
+The log writer needs only one fsync for the completions of up to `MAX_GROUPS_PER_RECORD` prompts.
+"""
 RECORD_SECONDS = 0.7e-3
-"""The measured CPU time that the log writer needs to store one group of 32 completions of 1,000 tokens each."""
+"""The measured CPU time to write one prompt's 32 completions, of 1,000 tokens each, to the rollout log."""
 CALL_SECONDS = 0.2e-3
 """The assumed driver time per actor call. Each weight sync makes two calls per sampler."""
 MODELS = {"1.5B": 1, "7B": 1, "32B": 4, "72B": 8}
@@ -44,7 +53,7 @@ MODELS = {"1.5B": 1, "7B": 1, "32B": 4, "72B": 8}
 
 
 class DriverCost(NamedTuple):
-    """The driver's CPU milliseconds per group, as a linear function of the number of samplers."""
+    """The CPU milliseconds that the driver process spends per prompt, modeled as `base + slope * num_samplers`."""
 
     base: float
     slope: float
@@ -54,14 +63,14 @@ class DriverCost(NamedTuple):
 
 
 MEASURED = DriverCost(0.65, 0.0)
-"""The driver's CPU time per group, as `quorum bench scale` measured it with 1,024 simulated samplers."""
+"""The driver's CPU time per prompt, as measured by `quorum bench scale` with 1,024 simulated samplers."""
 
 
 def fit_driver(costs: Mapping[int, float]) -> DriverCost:
-    """Fit a non-decreasing line to `costs`, which maps a number of samplers to the driver's CPU ms per group.
+    """Fit a line to `costs`, which maps a number of samplers to the driver's measured CPU milliseconds per prompt.
 
-    With few samplers, the driver is mostly idle and its cost per group is misleadingly high. Points below 64 samplers
-    are therefore ignored, provided that at least two points remain.
+    A negative slope is replaced by 0. Measurements with fewer than 64 samplers are ignored if at least two others
+    remain, because a mostly idle driver has a misleadingly high cost per prompt.
     """
     large = {size: cost for size, cost in costs.items() if size >= 64}
     points = large if len(large) > 1 else costs
@@ -70,7 +79,7 @@ def fit_driver(costs: Mapping[int, float]) -> DriverCost:
 
 
 def fit_of_file(path: Path) -> DriverCost:
-    """Fit the driver's CPU time per group to the measurements in a saved output of `quorum bench scale`.
+    """Read the saved output of `quorum bench scale`, and fit a linear model of the driver's CPU time per prompt.
 
     The measurements are in the JSON line, starting with RESULT, that the command prints last.
 
@@ -123,7 +132,10 @@ def _row(name: str, gpus: int, cost: DriverCost) -> str:
 def _resources(
     shape: ModelShape, cost: DriverCost, groups: int, num_samplers: int, gpus: int
 ) -> Iterator[tuple[str, float]]:
-    """Yield the name and the seconds per step of each shared resource."""
+    """Yield (name, busy seconds per step) for each possible bottleneck, such as the driver or the log writer.
+
+    `groups` is the number of prompts per step.
+    """
     logged = groups * COMPLETIONS * MEAN_COMPLETION * LOG_BYTES_PER_TOKEN
     yield "driver", groups * cost.at(num_samplers) / 1e3
     yield "driver calls for weight sync", 2 * num_samplers * CALL_SECONDS

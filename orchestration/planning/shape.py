@@ -18,7 +18,7 @@ KV_CACHE_LAYER_TYPES = ("full_attention", "sliding_attention", "chunked_attentio
 """The transformers layer types that have a KV cache. Other types, such as linear attention, have a fixed-size state."""
 
 _EXPERTS = ".experts."
-"""The substring that marks the parameters of MoE experts."""
+"""A parameter belongs to the experts of a mixture-of-experts model if its name contains this string."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +40,7 @@ class ModelShape:
     kv_layers: int
     """The number of layers with a KV cache. Sliding-window layers are counted as if they cached every token."""
     used_experts: float = 1.0
-    """The fraction of the MoE experts that process each token."""
+    """In a mixture-of-experts model, the fraction of the experts that each token is routed to. Otherwise 1."""
 
     @property
     def num_parameters(self) -> int:
@@ -166,7 +166,7 @@ PUBLISHED = {
 
 
 def make_shape(name: str, sizes: Sizes) -> ModelShape:
-    """Build a shape from configuration fields, without any model files."""
+    """Return the dimensions of a model that is described by `sizes`, the fields of a transformers config.json."""
     from transformers import AutoConfig
 
     return shape_of(AutoConfig.for_model(**sizes), name)
@@ -179,7 +179,7 @@ def _num_saved_tensors(name: str, shape: tuple[int, ...]) -> int:
 
 
 def _used_experts(text: Any) -> float:
-    """Return the fraction of experts used per token. Model families name the number of experts differently."""
+    """Return the fraction of experts that each token is routed to. `text` is the language model's configuration."""
     counts = (getattr(text, name, None) for name in ("num_experts", "num_local_experts", "n_routed_experts"))
     num_experts, used = next(filter(None, counts), None), getattr(text, "num_experts_per_tok", None)
     return min(1.0, used / num_experts) if num_experts and used else 1.0
