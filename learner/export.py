@@ -30,7 +30,7 @@ from .zero import ZeroEngine, shape_of
 
 @dataclass(frozen=True, eq=False)
 class Part:
-    """One unit of a weight transfer or export: a few model weights, and the checkpoint tensors that are made from them.
+    """The smallest set of model weights that can be converted to checkpoint format independently of the others.
 
     Usually a part holds one weight. If transformers combines several weights into one tensor when it saves the model,
     those weights form one part.
@@ -38,7 +38,7 @@ class Part:
 
     tensors: tuple[TensorMeta, ...]
     weights: tuple[Weight, ...]
-    """The weights as the model holds them. There are several if one checkpoint tensor combines them."""
+    """The in-memory weights from which this part's checkpoint tensors are made. Usually there is just one."""
     model: nn.Module | None = None
     """The model that owns these weights. It is set only if transformers must rename or reshape them for saving."""
 
@@ -58,7 +58,7 @@ class Part:
 
 
 def published_parts(model: nn.Module, dtype: str) -> list[Part]:
-    """List the tensors that samplers need, in the model's order, grouped into parts that can be read separately.
+    """List the tensors to send to the samplers, divided into parts that can each be gathered and converted separately.
 
     Tied weights appear once, and LoRA adapters are merged into their base weights.
 
@@ -146,7 +146,10 @@ def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Ite
 
 
 def _record_current_stream(named: tuple[str, Tensor]) -> tuple[str, Tensor]:
-    """Keep the allocator from reusing a tensor's memory until the current CUDA stream has finished reading it."""
+    """Return the (name, tensor) pair unchanged, after marking the tensor as in use by the current CUDA stream.
+
+    The mark keeps torch from reusing the tensor's memory before the stream has finished reading it.
+    """
     named[1].record_stream(torch.cuda.current_stream())
     return named
 
@@ -194,7 +197,7 @@ _RENAMED = {
     "gpt_neox_japanese": _NEOX,
     "modernbert-decoder": {"rope_theta": "global_rope_theta", "rope_local_base_freq": "local_rope_theta"},
 }
-"""The RoPE settings that some model types name differently in transformers 4, by model type."""
+"""For each model type with nonstandard RoPE setting names, maps the usual name to its name in transformers 4."""
 _BY_LAYER_TYPE = ("gemma3_text", "gemma3n_text", "olmo3", "modernbert-decoder")
 """Model types whose RoPE settings depend on the layer type in transformers 4.
 
@@ -276,9 +279,10 @@ PROCESSOR_FILES = (
 
 
 def collect_state(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:
-    """Return a CPU copy of the model's checkpoint tensors, by name. Under ZeRO-3, all ranks must call this.
+    """Return the model's weights on the CPU, with the names and shapes that a Hugging Face checkpoint uses.
 
-    A rank that passes `keep=False` only takes part in the gathers and gets an empty dictionary.
+    Under ZeRO-3, all ranks must call this together to gather the shards. Ranks that do not need the result pass
+    `keep=False` and get an empty dictionary.
     """
     read = read_parts(published_parts(model, dtype), engine, GATHER_BYTES)
     return {name: tensor.to("cpu", copy=True) for name, tensor in read if keep}
@@ -336,10 +340,10 @@ def write_model(
 
 
 def copy_processor_files(section: ModelSection, directory: Path, chat_template: object) -> None:
-    """Copy those of `PROCESSOR_FILES` that the base model has into `directory`.
+    """Copy a multimodal base model's preprocessing files, such as preprocessor_config.json, into `directory`.
 
-    The processor's chat template is left out if it equals `chat_template`, the tokenizer's template. Such a copy would
-    take precedence over the exported template, which also holds the run's prompt format.
+    The file chat_template.json is skipped if it only repeats `chat_template`, the tokenizer's template. It would
+    otherwise override the exported template, which includes the run's prompt format.
     """
     from transformers.utils import cached_file
 
