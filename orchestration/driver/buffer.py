@@ -18,7 +18,9 @@ from ..records.group_state import Group, Groups, GroupState
 
 @dataclass
 class Buffer:
-    """Decides when each training group may start generating and which step trains on it.
+    """Limits how far generation runs ahead of training, and assigns the generated prompts to training steps.
+
+    A group is one prompt with its completions.
 
     The buffer has (max_off_policy_steps + 1) * prompts_per_step slots. A group needs a free slot to start generating.
     It holds the slot until it is dropped, or until the samplers have the weights that were trained on it.
@@ -35,13 +37,25 @@ class Buffer:
     prompts_per_step: int
     max_off_policy_steps: int = 0
     num_carried: int = 0
-    """How many slow groups may be deferred to a later step. With 0, steps take groups in starting order."""
+    """How many prompts with slow completions may be deferred to a later step.
+
+    With 0, steps take prompts in the order in which their generation started.
+    """
     next_group_id: int = 0
-    """The ID of the next group to start. A resumed run begins at the lowest ID not yet trained on or dropped."""
+    """The ID of the next group (one prompt's completions) to generate.
+
+    A resumed run begins at the lowest ID that has been neither trained on nor dropped.
+    """
     ended_ahead: frozenset[int] = frozenset()
-    """IDs above `next_group_id` whose groups were trained on or dropped before a resume. The buffer skips them."""
+    """The IDs to skip after a resume, because the run has already trained on or dropped their completions.
+
+    IDs below `next_group_id` are skipped anyway, so only higher IDs are listed.
+    """
     groups: Groups = field(default_factory=Groups)
-    """The driver's table of active groups. A training group stays in the table until its slot is freed."""
+    """The progress of each prompt that is being generated, voted on or trained on.
+
+    A training prompt is removed when `release` frees its place in the buffer.
+    """
     _ended: set[int] = field(default_factory=set)
 
     @property
@@ -53,12 +67,16 @@ class Buffer:
         return (self.max_off_policy_steps + 1) * self.prompts_per_step - self.num_carried
 
     def num_free(self, steps_left: int) -> int:
-        """Return how many groups may start now, without exceeding what the remaining steps can train on."""
+        """Return how many more prompts may start generating now.
+
+        The result is limited by the free space in the buffer, and by what the run's last `steps_left` steps can train
+        on.
+        """
         return min(self.capacity, steps_left * self.prompts_per_step) - len(self._held)
 
     @property
     def first_unended(self) -> int:
-        """The lowest group ID that has been neither trained on nor dropped. A resumed run continues from this ID."""
+        """The ID of the oldest group (one prompt's completions) that still needs training. A resume starts there."""
         first = min((key.group_id for key in self._held), default=self.next_group_id)
         while first in self.ended_ahead:
             first += 1
@@ -66,15 +84,16 @@ class Buffer:
 
     @property
     def ended_beyond(self) -> tuple[int, ...]:
-        """The IDs of groups that were trained on or dropped out of order, while a lower ID is still outstanding.
+        """The IDs of groups (one prompt's completions each) that were trained on or dropped ahead of their turn.
 
-        A checkpoint stores these IDs so that a resumed run does not repeat the groups.
+        For example, if groups 0, 1 and 3 are done but group 2 is not, the result is `(3,)`. A checkpoint stores these
+        IDs so that a resumed run does not repeat the groups.
         """
         first = self.first_unended
         return tuple(sorted(group_id for group_id in self._ended | self.ended_ahead if group_id > first))
 
     def admit(self, branch: int, step: int) -> Group:
-        """Reserve a slot for the next training group and return the group's record.
+        """Reserve space for the next training prompt, and return a new record that tracks its completions.
 
         `branch` is the number of rollbacks so far, and `step` is the number of completed steps.
         """
@@ -88,7 +107,7 @@ class Buffer:
         return group
 
     def pending_groups(self, count: int, step: int) -> list[GroupKey]:
-        """Return the unfinished groups that `step` must wait for before it can take `count` groups.
+        """Return the keys of the prompts that must finish generating before `step` can take `count` prompts.
 
         An empty list means that the step does not have to wait.
         """
@@ -100,10 +119,10 @@ class Buffer:
         return [group.key for group in late]
 
     def take(self, count: int, step: int) -> list[Group]:
-        """Assign up to `count` groups to the step and return them in ID order.
+        """Assign up to `count` groups (one prompt's completions each) to `step`, and return them in ID order.
 
-        Call this only when `pending_groups` returns an empty list. The result can include groups without completions,
-        which were dropped after repeated sampler failures.
+        Call this only when `pending_groups` returns an empty list. A returned group is empty if the samplers repeatedly
+        failed to generate it.
         """
         assert not (late := self.pending_groups(count, step)), f"Groups {late} have not finished yet."
         taken = self._choose(count, step)[0] if self.num_carried else self.in_flight[:count]
@@ -113,10 +132,12 @@ class Buffer:
         return sorted(taken, key=lambda group: group.key)
 
     def _choose(self, count: int, step: int) -> tuple[list[Group], list[Group]]:
-        """Choose finished groups for this step, starting with those that would be too stale for later steps.
+        """Choose up to `count` prompts with finished completions for `step` to train on.
+
+        Prompts that would be too stale for a later step are chosen first.
 
         Returns:
-            The chosen groups, and the unfinished groups that the step must wait for to keep the staleness bound.
+            (the chosen prompts, the unfinished prompts that `step` must wait for because they cannot be deferred).
         """
         bound, per_step = self.max_off_policy_steps, self.prompts_per_step
         finished = sorted(
@@ -134,9 +155,10 @@ class Buffer:
         return chosen, []
 
     def release(self, keys: Sequence[GroupKey]) -> None:
-        """Free the buffer slots of these groups, so that new groups can start.
+        """Remove the given prompts from the buffer, so that new prompts can start generating.
 
-        Call this for a dropped group at once. For a trained group, call it after the new weights have been synced.
+        Call this at once for a dropped prompt. For a prompt that was trained on, call it after the samplers have
+        received the new weights.
         """
         self.groups.forget(keys)
         self._ended |= {key.group_id for key in keys}
@@ -145,5 +167,5 @@ class Buffer:
 
     @property
     def in_flight(self) -> list[Group]:
-        """The groups that hold a slot but are not yet assigned to a step, whether or not they have finished."""
+        """The prompts in the buffer that no step has taken yet, whether or not their completions are finished."""
         return [group for group in self._held.values() if group.state is not GroupState.TAKEN]

@@ -1,4 +1,4 @@
-"""Checks the SQLite databases of the `sql` equivalence before a run starts."""
+"""Checks before a run that the SQLite databases for comparing SQL answers (`voting.equivalence=sql`) can be opened."""
 
 from __future__ import annotations
 

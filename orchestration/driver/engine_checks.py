@@ -39,7 +39,10 @@ def _problems(config: RunConfig, *, syncs_weights: bool) -> Iterator[str]:
 
 
 def early_stop_notes(stop: Sequence[str], prompt: str) -> list[str]:
-    """Return a warning for each stop string that introduces the answer in a format that `prompt` asks for."""
+    """Return a warning for each stop string that would end a completion just before its answer.
+
+    For example, if `prompt` asks for the answer after "####", the stop string "####" would cut off every answer.
+    """
     return [
         f"rollout.stop contains {one!r}, but the prompts ask for an answer as {form.name}. Completions would stop "
         "before they give the answer. Remove this stop string, or stop at the text that follows the answer."

@@ -1,8 +1,8 @@
-"""Generates, votes on and stores evaluation groups, using the same samplers and voting workers as training.
+"""Evaluates the policy on held-out prompts, using the same samplers and voting workers as training.
 
-The driver never sees ground truth, so the metrics computed here only compare the model's answers with each other and
-with earlier evaluations. A separate process, the audit, compares the stored groups with ground truth and writes the
-accuracy to `audit/eval.jsonl`.
+The metrics computed here need no ground truth. They only compare the model's answers with each other and with earlier
+evaluations. A separate process scores the stored completions against ground truth and writes the accuracy to
+`audit/eval.jsonl`.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from ..records.run_dir import record_evaluation_settings
 from .evaluation_passes import EvaluationPasses, evaluation_passes, main_sampling
 from .rollout_manager import RolloutManager
 
+# These sampling settings are always part of an evaluation's settings hash, even at their defaults.
 _ALWAYS_RECORDED = ("num_completions", "temperature", "top_p", "max_completion_tokens", "top_k", "stop")
-"""The sampling settings that every release has included in the hash of an evaluation's settings."""
 
 
 class Evaluator:
@@ -43,7 +43,12 @@ class Evaluator:
     ) -> None:
         """Prepare to evaluate on `prompts`.
 
-        With `is_compared`, each evaluation's answers are stored in the run directory and compared with earlier ones.
+        Args:
+            rollout: generates the completions and counts their answers.
+            log: stores the completions on disk.
+            branch: the number of rollbacks so far.
+            incarnation: the number of restarts so far, including rollbacks.
+            is_compared: whether to save each evaluation's answers and compare them with those of earlier evaluations.
 
         Raises:
             StorageError: the evaluation setup could not be recorded in the run directory.
@@ -61,7 +66,11 @@ class Evaluator:
 
     @property
     def roles(self) -> tuple[Role, ...]:
-        """The passes that an evaluation makes over its prompts (see `EvaluationPasses`)."""
+        """The kinds of sampling pass that each evaluation runs over its prompts.
+
+        The main pass measures accuracy. Optional passes sample at a second temperature, or collect more answers for
+        estimating accuracy without labels.
+        """
         return tuple(self._passes.sampling)
 
     def is_due(self, step: int, *, is_suspect: bool = False) -> bool:
@@ -82,10 +91,13 @@ class Evaluator:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         show_progress: Callable[[int], None] = lambda done: None,
     ) -> dict[str, float]:
-        """Evaluate policy `version`, write the groups to disk and return the metrics that need no ground truth.
+        """Evaluate the policy, save its completions and return the metrics that need no ground truth.
 
-        `step` is the number of completed steps. `recovered` holds groups that were generated before a restart and can
-        be reused. `show_progress` is called with the number of finished groups.
+        Args:
+            step: the number of completed training steps.
+            version: the version number of the weights that the samplers must use.
+            recovered: completions that were saved before a restart and need not be generated again.
+            show_progress: called with the number of finished prompts.
         """
         drawn = {role: self._draw(role, step, version, recovered, show_progress) for role in self.roles}
         tallies, health_role = drawn[Role.EVAL], self._passes.health_role
@@ -108,7 +120,6 @@ class Evaluator:
         return values
 
     def _with_prompt_ids(self, tallies: Mapping[int, Tally]) -> tuple[list[Tally], list[str]]:
-        """Convert vote counts by prompt index to (vote counts, prompt IDs), both in the same order."""
         return list(tallies.values()), [self._prompts[index].prompt_id for index in tallies]
 
     def _draw(
@@ -119,7 +130,10 @@ class Evaluator:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None,
         show_progress: Callable[[int], None],
     ) -> dict[int, Tally]:
-        """Generate one group per prompt and write the groups to disk. Return their vote counts by prompt index."""
+        """Sample and save completions for every evaluation prompt. Return the vote counts by prompt index.
+
+        `role` selects the sampling settings. The other arguments are those of `run`.
+        """
         requests = [
             self._rollout.request(GroupKey(self._branch, role, index), prompt, self._passes.sampling[role], version)
             for index, prompt in enumerate(self._prompts)
@@ -131,6 +145,9 @@ class Evaluator:
 
 
 def _recorded(sampling: SamplingSettings) -> dict[str, Any]:
-    """Return sampling settings as JSON values. Newer settings are omitted at their defaults, to keep old hashes."""
+    """Return the sampling settings as a dictionary, for the hash that identifies an evaluation's setup.
+
+    A setting that was added in a later release is omitted while it has its default, so that old runs keep their hash.
+    """
     defaults = {field.name: field.default for field in fields(sampling) if field.name not in _ALWAYS_RECORDED}
     return {name: value for name, value in asdict(sampling).items() if name not in defaults or value != defaults[name]}

@@ -1,8 +1,11 @@
-"""Decides which data sets an evaluation uses, and with which sampling settings it generates completions for them.
+"""Chooses the data sets and the sampling settings of an evaluation.
 
-The label-free accuracy estimate `eval/health` compares the policy's answers with the range of answers that the baseline
-evaluation gave. Greedy decoding shows only one answer per prompt, so every corrected answer would count as a loss. If
-the run acts on the estimate, such an evaluation gets an extra pass that samples. Otherwise the estimate is omitted.
+An evaluation can sample its prompts several times with different settings. Each time is called a pass.
+
+One pass serves `eval/health`, which estimates accuracy without labels. The estimate trusts a majority answer if the
+run's first evaluation also produced that answer. It therefore needs several different answers per prompt, which greedy
+decoding does not give. If evaluation is greedy and a setting depends on the estimate, a sampling pass is added. If no
+setting depends on it, the estimate is omitted.
 """
 
 from __future__ import annotations
@@ -20,29 +23,43 @@ from ..records.run_dir import readers_of
 from .sampling import evaluation_sampling, train_sampling
 
 MIN_COMPLETIONS = 4
-"""The fewest completions per prompt for an `eval/health` on which the run acts. Two suffice to log the metric."""
+"""The fewest completions per prompt for a label-free accuracy estimate (`eval/health`) that the run acts on.
+
+If the estimate is only logged, two completions suffice.
+"""
 EXTRA_COMPLETIONS = 8
-"""The number of completions per prompt in the extra pass for `eval/health`."""
+"""The number of extra completions sampled per prompt to estimate accuracy without labels (`eval/health`).
+
+They are needed only if the regular evaluation gives too few different answers, for example because it is greedy.
+"""
 NEARLY_GREEDY = 0.3
-"""A temperature, `top_p` or `1 - min_p` below this value counts as greedy, unless training's value is as low."""
+"""The threshold below which an evaluation's sampling counts as greedy.
+
+It applies to the temperature, to `top_p` and to `1 - min_p`. If training uses a value below this threshold, the
+threshold for that setting is training's value.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class EvaluationPasses:
-    """The passes that one evaluation makes over its prompts."""
+    """The sampling settings of one evaluation, which may sample all its prompts several times (passes)."""
 
     sampling: dict[Role, SamplingSettings]
-    """The sampling settings of each pass.
+    """The sampling settings of each pass over the evaluation prompts.
 
-    Accuracy is measured on `Role.EVAL`. `Role.PROBE` uses `evaluation.second_temperature`. `Role.HEALTH` is the extra
-    pass for `eval/health`.
+    `Role.EVAL` is the main pass, which measures accuracy. The optional `Role.PROBE` pass samples at
+    `evaluation.second_temperature`. The optional `Role.HEALTH` pass collects answers for estimating accuracy without
+    labels.
     """
     health_role: Role | None = None
-    """The pass from which `eval/health` is computed, or None if the metric is omitted."""
+    """The pass whose answers are used to estimate accuracy without labels, or None if no estimate is made."""
 
 
 def evaluation_sources(config: RunConfig) -> Sequence[DataSource]:
-    """Return the evaluation sets, each with a different name. A run from an earlier release keeps its old names."""
+    """Return the data sources in `evaluation.data`, renamed where needed so that no two have the same name.
+
+    Nothing is renamed in a run that was started by a release without this renaming.
+    """
     sources = config.evaluation.data
     return with_distinct_names(sources) if readers_of(config.run_path) >= DISTINCT_SOURCES_VERSION else sources
 
@@ -53,7 +70,7 @@ def main_sampling(config: RunConfig) -> SamplingSettings:
 
 
 def evaluation_passes(config: RunConfig) -> EvaluationPasses:
-    """Return the passes of each evaluation in a training run."""
+    """Return the sampling settings for each of the passes that an evaluation makes over its prompts."""
     passes = {Role.EVAL: main_sampling(config)}
     limit, second = config.evaluation_completion_tokens, config.evaluation.second_temperature
     if second is not None:
@@ -67,7 +84,11 @@ def evaluation_passes(config: RunConfig) -> EvaluationPasses:
 
 
 def _why_unsuitable(sampling: SamplingSettings, config: RunConfig) -> str | None:
-    """Return the setting that makes an evaluation's answers too uniform for `eval/health`, or None if there is none."""
+    """Check whether `sampling` gives enough different answers per prompt to estimate accuracy without labels.
+
+    Return None if it does. Otherwise return the setting at fault, such as "evaluation.temperature=0". Sampling is not
+    considered too greedy if training is just as greedy.
+    """
     training = train_sampling(config)
     if sampling.temperature < min(NEARLY_GREEDY, training.temperature):
         return f"evaluation.temperature={sampling.temperature:g}"
@@ -81,7 +102,7 @@ def _why_unsuitable(sampling: SamplingSettings, config: RunConfig) -> str | None
 
 
 def _settings_that_need_health(config: RunConfig) -> list[str]:
-    """Return the names of the settings that make the run use the label-free metrics of its evaluations."""
+    """Return the settings in use that depend on the label-free accuracy estimate, such as `guard.on_alarm`."""
     checkpoint, guard = config.checkpoint, config.guard
     is_used = {
         "checkpoint.keep_best": checkpoint.keep_best and not needs_reference(checkpoint.best_metric),
@@ -93,7 +114,10 @@ def _settings_that_need_health(config: RunConfig) -> list[str]:
 
 
 def health_notes(config: RunConfig) -> list[str]:
-    """Return a note for the user if a training run cannot compute `eval/health` from its main evaluation pass."""
+    """Return a note for the user if evaluation gives too few different answers to estimate accuracy without labels.
+
+    The note says whether the estimate (`eval/health`) will use other completions or be omitted.
+    """
     passes = evaluation_passes(config)
     if passes.health_role is Role.EVAL or config.run.mode != "train" or not config.evaluation.data:
         return []

@@ -2,7 +2,7 @@
 
 The guard sees every row of metrics before it is written, and acts only between steps. It can log an alarm, or scale the
 learning rate or the KL coefficient. It can also end the training loop by raising `RollbackOrdered` or `StoppedByGuard`.
-An "attempt" is the part of a run between two starts, learner restarts or rollbacks.
+A new "attempt" begins whenever the run starts, restarts its learner or rolls back.
 """
 
 from __future__ import annotations
@@ -58,25 +58,23 @@ class GuardActions:
 
         `finish_checkpoint` must wait until any checkpoint in progress is complete. The guard calls it before choosing a
         checkpoint to roll back to, so that the choice does not depend on disk speed.
+
+        `branch` is the number of rollbacks so far, and `incarnation` is the number of restarts, including rollbacks.
         """
         self._section, self._run_path, self._branch, self._incarnation = section, run_path, branch, incarnation
         self._finish_checkpoint = finish_checkpoint
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
+        # Maps "warning" or "alarm" to (step of the last action, number of the newest metrics row at that time). An
+        # action is repeated only after `patience_steps` more steps, and only if newer metrics support it.
         self._active_alerts: dict[str, tuple[int, int]] = {}
-        """Records when the guard last acted on each active alert ("warning" or "alarm").
-
-        Each value holds the step of that action and the position of the newest metrics row behind the alert. The guard
-        repeats the action only after `patience_steps` more steps, and only if newer metrics support the alert.
-        """
         self._verdict: Verdict | None = None
         self._kl, self._has_jumped = Drift(KL_JUMP), False
         self._evaluated_at = 0
-        """The step of the latest evaluation."""
         rows = rows_of_run(run_path, branch)
         self._replay([(at, row) for at, row in rows if at < step])
+        # The stored evaluation of the step from which the run resumes, if there is one.
         self._evaluation_here = next((row for at, row in rows if at == step and is_evaluation(row)), None)
-        """The stored metrics of the evaluation at the step from which the run resumes, or None if there are none."""
 
     def _replay(self, rows: Rows) -> None:
         """Feed stored metrics to the detectors to restore their state after a restart. No action is taken."""
@@ -103,10 +101,10 @@ class GuardActions:
         return self._verdict.score
 
     def replay_evaluation(self, step: int) -> None:
-        """Show the detectors an evaluation that ran at `step` just before a restart, if there was one.
+        """Feed the stored evaluation metrics of `step` to the collapse detectors, if there are any.
 
-        The detectors normally see such an evaluation when the restarted run repeats it. Call this method if the run
-        will not repeat it, for example when a finished run is extended.
+        A run that resumes at `step` normally repeats that evaluation, so the detectors get fresh metrics. Call this
+        method if the run skips the evaluation instead, for example when a finished run is extended.
         """
         if self._evaluation_here is not None:
             self.see(step, self._evaluation_here)
@@ -132,16 +130,17 @@ class GuardActions:
 
     @property
     def first_reusable_attempt(self) -> int:
-        """The number of the earliest attempt whose stored groups may be reused. Each restart begins a new attempt.
+        """The number of the earliest attempt whose saved completions are still valid. Each restart is a new attempt.
 
-        When the guard changes the learning rate or the KL coefficient, later steps produce a different policy. Groups
-        that earlier attempts stored for those steps are then invalid. The result is therefore the last attempt with
-        such a change, or 0 if there was none.
+        It is the last attempt in which the guard changed the learning rate or the KL coefficient, or 0 if there was no
+        change. Completions that earlier attempts saved for later steps came from a policy trained without that change.
         """
         return self._record.first_reusable_attempt(self._branch)
 
     def act(self, step: int) -> None:
-        """Log, record and carry out the actions for any warning or alarm that is due once `step` steps are complete.
+        """Respond to an active collapse warning or alarm with the configured actions, and log and record them.
+
+        `step` is the number of completed steps.
 
         Raises:
             RollbackOrdered: the run must continue from an earlier step. The rollback is already recorded.
@@ -219,7 +218,6 @@ class GuardActions:
 
     @property
     def _has_no_rollbacks_left(self) -> bool:
-        """Whether the run has used all of its `guard.max_rollbacks` rollbacks."""
         return self._record.branch >= self._section.max_rollbacks
 
     def _intervention(self, kind: str, step: int, verdict: Verdict, wanted: Sequence[str]) -> Intervention:
@@ -243,9 +241,10 @@ class GuardActions:
         )
 
     def _healthiest(self, step: int, verdict: Verdict) -> int:
-        """Return the step of the earlier checkpoint with the highest estimated accuracy, where 0 is the base model.
+        """Choose the best checkpoint from before `step` and return its step. The result 0 means the base model.
 
-        Without evaluations, return the last checkpoint from before the first sign of collapse.
+        The best checkpoint has the highest estimated accuracy. If no estimates exist, it is the last checkpoint before
+        the first sign of collapse that `verdict` reports.
         """
         self._finish_checkpoint()
         health = health_of_run(self._run_path, self._branch)
@@ -254,11 +253,8 @@ class GuardActions:
             return max(one for one in kept if one <= max(verdict.healthy_until, 0))
 
         def rank(one: int) -> tuple[float, bool, int]:
-            """Return a sort key that ranks the checkpoint of step `one` by its estimated accuracy.
-
-            The estimate comes from the last evaluation at or before that step. In a tie, a checkpoint that was
-            evaluated at its own step ranks higher. After that, the later checkpoint ranks higher.
-            """
+            # Rank by the last estimate at or before the checkpoint. In a tie, prefer a checkpoint that was itself
+            # evaluated, and then the later one.
             measured = max((at for at in health if at <= one), default=None)
             return (0.0 if measured is None else health[measured], measured == one, one)
 
@@ -290,15 +286,15 @@ def complete_rollback(run_path: Path) -> None:
 
 
 def with_safe_labels(config: RunConfig, run_path: Path) -> RunConfig:
-    """Return the configuration with the label source that the run currently uses.
+    """Return `config`, with `voting.labels` replaced if the collapse guard has switched the run to fallback labels.
 
-    The source is `guard.safe_labels` if the guard has taken its `switch_vote` action. Otherwise it is unchanged.
+    The guard's `switch_vote` action makes this switch. The fallback is set in `guard.safe_labels`.
     """
     return switched(config) if GuardRecord(run_path).is_vote_switched else config
 
 
 def switched(config: RunConfig) -> RunConfig:
-    """Return a copy of the configuration that uses `guard.safe_labels` as its label source."""
+    """Return a copy of `config` with `voting.labels` set to the collapse guard's fallback, `guard.safe_labels`."""
     return config.model_copy(update={"voting": config.voting.model_copy(update={"labels": config.guard.safe_labels})})
 
 

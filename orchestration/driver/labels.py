@@ -1,4 +1,4 @@
-"""Checks and loads what a vote needs besides the completions of the prompt itself.
+"""Checks and loads the sources of training labels other than a prompt's own majority vote.
 
 Depending on `voting.labels`, a vote can need the answers to a paraphrase of the prompt, a table of precomputed labels,
 or ground truth.

@@ -1,5 +1,7 @@
 """The training loop. It runs the stages of each step and contains no algorithm-specific code.
 
+A group is one prompt with the completions sampled for it.
+
 A step generates groups, selects pseudo-labels, computes rewards, updates the policy and syncs the weights. It then
 writes the groups to a Parquet file, each group's outcome to `ledger.jsonl`, and one row of metrics. Every wait for a
 sampler, voting worker or learner rank has a timeout.
@@ -56,8 +58,8 @@ class TrainingLoop:
         self.log = WriteAheadLog.start(run_dir.path, incarnation, config.deadlines.save_seconds)
         cleanup.callback(self.log.close)
         self.ledger = Ledger(run_dir.path, incarnation)
+        # `history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them.
         self.state, self.history, recovered = restore(config, run_dir, actors, self.log)
-        """`history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them."""
         branch, self._first_step = self.state.branch, self.state.step
         run.display.steps_done = self._first_step
         self.clock = StepClock()
@@ -97,13 +99,13 @@ class TrainingLoop:
             config, self.rollout, order, self.weights, branch, buffer, available, run.teacher
         )
         self.can_checkpoint = True
-        """Whether a checkpoint would be consistent now.
+        """Whether a checkpoint can safely be saved now.
 
-        It is False from the start of a weight update until the step has been recorded, because the weights are then one
-        step ahead of `state`.
+        It is False from the start of a weight update until the step counter has advanced. In between, the weights are
+        one step ahead of the loop's state.
         """
+        # Empty unless the policy was evaluated at the current step.
         self._eval_metrics: Mapping[str, float] = {}
-        """The metrics of the evaluation at the current step, or an empty mapping if there was none."""
 
     def train(self) -> None:
         """Train until `run.num_steps` steps are complete, evaluating and checkpointing between steps.
@@ -137,7 +139,7 @@ class TrainingLoop:
             self.checkpoints.finish_pending()
 
     def _record_startup_times(self, *, has_updated: bool) -> None:
-        """Add this step's phases to the startup timings. Startup ends with the first policy update."""
+        """Record how long the run took to reach its first vote and, if `has_updated`, its first policy update."""
         ended = {span.name: span.ended for span in self.clock.spans}
         self.run.times.mark(GROUPS, ended["vote"])
         if has_updated:
@@ -153,10 +155,10 @@ class TrainingLoop:
         return self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
 
     def _generate_and_score(self) -> StepVote:
-        """Collect one step's groups with their pseudo-labels and rewards.
+        """Generate the completions of one training step, vote on them and compute their rewards.
 
-        If groups are dropped from the batch, another round of generation replaces them with groups for new prompts. A
-        step has at most `voting.batch.max_rounds` rounds.
+        If filters drop prompts from the batch, new prompts replace them in another round of generation. A step has at
+        most `voting.batch.max_rounds` rounds.
         """
         step, pool, vote = self.state.step, self.actors.pool, StepVote()
         if pool is not None:
@@ -180,9 +182,10 @@ class TrainingLoop:
         return vote
 
     def _select_labels_and_reward(self, groups: Sequence[Group]) -> None:
-        """Select each group's pseudo-label, then compute rewards for the groups that pass filtering.
+        """Select each prompt's pseudo-label, then compute rewards for the prompts that pass filtering.
 
-        Labels are selected for a whole round together, in group order, because filters compare groups with each other.
+        The results are stored in `groups`. All labels are selected together, because filters compare prompts with each
+        other.
 
         Raises:
             VotingError: a voting worker failed or timed out.
@@ -213,7 +216,7 @@ class TrainingLoop:
     def _abort_if_answers_unparsed(self, vote: StepVote) -> None:
         """Raise `NothingToLearn` if almost no completion of the run's first step has an extractable answer.
 
-        Stopping early avoids wasted generation. The step's groups are saved first, so that the user can vote on them
+        Stopping early avoids wasted generation. The completions are saved first, so that the user can vote on them
         again with other settings. A resumed run skips this check.
         """
         is_first = self.state.step == self.run_dir.info.incarnation == 0
@@ -224,7 +227,7 @@ class TrainingLoop:
             raise unread(self.config, vote, self.log)
 
     def _learn(self, vote: StepVote) -> UpdateStats:
-        """Update the policy on the groups that passed filtering.
+        """Update the policy on the step's rewarded completions.
 
         Raise an error if `run.max_empty_steps` steps in a row have made no update.
         """
@@ -257,7 +260,10 @@ class TrainingLoop:
         return stats
 
     def _give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
-        """Free the shared GPUs for the learner: finish any weight transfer, then put colocated samplers to sleep."""
+        """Free the shared GPUs for the learner: finish any weight transfer, then put colocated samplers to sleep.
+
+        `check` is called while waiting and may raise to abort the wait.
+        """
         for sync in self.weights.syncs:
             sync.finish_joining()
         self.actors.give_gpus_to_learner(check)
@@ -268,12 +274,12 @@ class TrainingLoop:
             return self.weights.publish(self.weights.version + 1) if stats.num_updates else {}
 
     def _commit_step(self, vote: StepVote, stats: UpdateStats) -> list[Visit]:
-        """Write the step to disk and advance the loop state and label history, so that a checkpoint can be saved.
+        """Save a finished step's results and advance the step counter, so that a checkpoint can be taken.
 
-        This also frees the buffer slots of the step's groups. In asynchronous training, new groups start immediately.
+        The step's prompts leave the buffer. In asynchronous training, new prompts start generating immediately.
 
         Returns:
-            For each group, how its vote compares with the earlier votes on the same prompt.
+            For each prompt of the step, how its vote compares with earlier votes on the same prompt.
         """
         step, buffer = self.state.step, self.scheduler.buffer
         self._write_step(vote, has_learner=self.actors.learner is not None, left_out=stats.left_out)
@@ -334,9 +340,9 @@ class TrainingLoop:
         self._eval_metrics = self.reporter.report_evaluation(step, values)
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
-        """Return the groups of this step's evaluation that were generated before a restart and can be reused.
+        """Return any evaluation completions for the current step that were saved before a restart.
 
-        Groups can be reused only if neither the policy nor the evaluation settings have changed.
+        They are reused only if neither the policy nor the evaluation settings have changed.
         """
         since = max(first_comparable_attempt(self.run_dir.path), self.guard.first_reusable_attempt)
         # With deferred groups, a repeated step may train on other groups and so produce a different policy.
@@ -356,7 +362,7 @@ class TrainingLoop:
     def save(self) -> None:
         """Checkpoint the completed steps of a run that is stopping, and wait until the checkpoint is complete.
 
-        An incomplete step needs no saving, because its finished groups are already in the write-ahead log.
+        An incomplete step needs no saving, because its finished completions are already on disk.
         """
         if self.state.step:
             if self._saving_needs_gpus and self.actors.pool is not None:

@@ -64,7 +64,10 @@ from .votes import load_base_agreements
 
 
 def check_weights(config: RunConfig, mode: str) -> None:
-    """Raise `DataError` if a model that the learner must load is quantized. Only samplers can load such models."""
+    """Raise `DataError` if a model that the learner must load is quantized. Only samplers can load such models.
+
+    `mode` is the run mode. Nothing is checked for "rollout_only", which has no learner.
+    """
     if mode == "rollout_only":
         return
     check_trainable(config.model)
@@ -143,10 +146,10 @@ class Preflight:
     train: PromptSet
     evaluation: PromptSet | None
     dispenser: Dispenser | None = None
-    """Provides the ground-truth or table labels used in training, if any."""
+    """Looks up a prompt's training label in the ground truth or a label file. None if the run uses neither."""
     teacher: Teacher | None = None
     source: GroupSource | None = None
-    """The stored groups to train on in `train_only` mode."""
+    """The completions of another run to train on, if `run.mode` is `train_only`. Otherwise None."""
     base_agreements: Mapping[str, float] = field(default_factory=dict)
     """Maps each prompt ID to the fraction of the base model's answers that agreed with their majority.
 
@@ -255,7 +258,10 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
 
 
 def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -> list[str]:
-    """Check the LoRA settings and the disk space for checkpoints, and return notes. Do nothing if `model` is None."""
+    """Check the LoRA settings and the disk space for checkpoints, and return warnings for the user.
+
+    `model` is None if the run has no learner or the model could not be read. Nothing is checked then.
+    """
     if model is None:
         return []
     return check_lora(config, is_resumed=not new_run and config.run_path.exists()) + check_disk_space(config, model)
@@ -359,8 +365,8 @@ def _teacher(config: RunConfig) -> Teacher | None:
     teacher, mode, labels = teacher_of(config), config.run.mode, config.voting.labels.name
     if mode == "train_only" and (teacher is not None or needs_pairs(config)):
         raise ConfigError(
-            f"voting.labels={labels} needs extra generated answers, but run.mode=train_only has no samplers. Use "
-            "voting.labels=vote, table or ground_truth."
+            f"voting.labels={labels} needs answers from a teacher model or to paraphrased prompts, but "
+            "run.mode=train_only has no samplers to generate them. Set voting.labels to vote, table or ground_truth."
         )
     if mode == "rollout_only" and teacher is not None and teacher.is_average:
         raise ConfigError(
@@ -370,23 +376,24 @@ def _teacher(config: RunConfig) -> Teacher | None:
     if mode == "rollout_only" and needs_scores(config):
         raise ConfigError(
             "The vote needs scores from the learner (entropy or self-certainty), but run.mode=rollout_only has no "
-            f"learner. The cause is voting.rule={config.voting.rule.name} or voting.train.entropy_iqr, or the "
-            "term self_certainty in voting.rewards. Remove that setting, or use run.mode=train."
+            "learner. Use run.mode=train, or remove the setting that needs the scores. It is one of these: "
+            f"voting.rule={config.voting.rule.name}, voting.train.entropy_iqr, or self_certainty in voting.rewards."
         )
     may_switch = "switch_vote" in config.guard.actions or GuardRecord(config.run_path).is_vote_switched
     return _safe_teacher(config, teacher) if may_switch else teacher
 
 
 def _safe_teacher(config: RunConfig, teacher: Teacher | None) -> Teacher:
-    """Return the teacher that will supply the labels if the collapse guard takes its `switch_vote` action.
+    """Return the teacher model that the collapse guard can fall back on for labels (`guard.safe_labels`).
 
-    Raise `ConfigError` if the voting settings would be invalid after that switch.
+    `teacher` is the run's regular teacher, if any. Raise `ConfigError` if the run cannot switch to the fallback.
     """
     labels, safe = config.voting.labels.name, config.guard.safe_labels.name
     if teacher is not None or needs_pairs(config):
         raise ConfigError(
-            f"voting.labels={labels} already uses external votes. Remove switch_vote from guard.on_warning and "
-            "guard.on_alarm. That action cannot replace labels that come from a teacher or from a paraphrased prompt."
+            f"voting.labels={labels} already uses external votes (from a teacher model or a paraphrased prompt), so "
+            "the collapse guard cannot switch to a teacher's labels. Remove switch_vote from guard.on_warning and "
+            "guard.on_alarm."
         )
     after, rollout = switched(config), config.rollout
     found = teacher_of(after)
@@ -403,7 +410,10 @@ def _safe_teacher(config: RunConfig, teacher: Teacher | None) -> Teacher:
 
 
 def _training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet, GroupSource | None]:
-    """Load the training prompts. In `train_only` mode, they come from the stored groups, which are also returned."""
+    """Return the training prompts and an index of the saved completions to train on.
+
+    The index is None unless `run.mode` is `train_only`. In that mode, the prompts also come from the saved completions.
+    """
     if config.run.mode == "train_only":
         source = find_groups(config, tokenizer)
         return source.prompts, source
@@ -592,7 +602,10 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
 
 
 def sample_lines(sample: PromptSample, most_tokens: int) -> Iterator[str]:
-    """Yield the plan's lines about the prompt sources, the first prompt and the stop conditions."""
+    """Yield the `--dry-run` lines that show the data sources, the first prompt and when generation stops.
+
+    `most_tokens` is the maximum completion length.
+    """
     if len(sample.sources) > 1:
         yield "by source        " + ", ".join(
             f"{count:,} from {escape_control_characters(path)}" for path, count in sample.sources

@@ -1,4 +1,4 @@
-"""Warnings about the prompts, and the check that the answer extractor can read the format that they ask for."""
+"""Checks the prompts before a run, and tests that answers in the format that they request can be extracted."""
 
 from __future__ import annotations
 
@@ -70,24 +70,21 @@ def _notes_on(prompts: PromptSet, kind: str) -> list[str]:
 
 # ---- Checks that the extractor can read the answer format that the prompts request
 
+# The reasoning in the example completions. An extractor that returns it has failed to isolate the final answer.
 _REASONING = "3 + 4"
-"""The working shown in the example completions with which the answer extractor is tested before a run.
-
-An extractor that returns this text as part of the answer has failed to isolate the final answer.
-"""
+# The answers in the example completions. Some extractors accept only numbers, and others only letters.
 _EXAMPLE_ANSWERS = ("7", "B")
-"""The answers in the example completions. Some extractors accept only numbers, and others only letters."""
 
 
 class FormatCheck(NamedTuple):
-    """Whether the answer extractor reads the format that the first prompt of a data source asks for."""
+    """The result of testing whether answers in a prompt's requested format can be extracted from completions."""
 
     formats: tuple[str, ...]
     """Names of the answer formats that the prompt asks for. There may be none."""
     is_read: bool | None
-    """Whether the extractor reads at least one of them. None if the test could not tell."""
+    """Whether the answer extractor can read at least one of the requested formats. None if the test could not tell."""
     setting: str
-    """Name of the setting that selects the source's extractor."""
+    """The name of the setting that selects the answer extractor, such as `voting.extractor`."""
     note: str | None
     """A warning if the extractor cannot read the requested format."""
 
@@ -95,7 +92,7 @@ class FormatCheck(NamedTuple):
 def check_formats(
     config: RunConfig, prompts: PromptSet, sources: Sequence[DataSource], section: str
 ) -> list[FormatCheck]:
-    """Test the answer extractor on example completions for the first prompt of each data source that has prompts.
+    """Test, for each data source, that answers in the format that its first prompt requests can be extracted.
 
     `section` names the setting that lists `sources`, such as `data.train`, for use in the warnings.
     """
@@ -119,10 +116,11 @@ def check_formats(
 
 
 def _test_extractor(voting: Voting, prompt: Prompt, source: DataSource) -> tuple[tuple[str, ...], bool | None]:
-    """Return the formats that a prompt asks for, and whether the source's extractor reads one of them.
+    """Test whether the data source's answer extractor can read the answer format that `prompt` requests.
 
-    The second value is None if the extractor reads no example in any format. It may then accept only other answers,
-    such as class names, so the examples say nothing about the format.
+    Returns:
+        (names of the requested formats, whether one of them was read). The second value is None if no example in any
+        format was read. The extractor may then expect other answers, such as class names, so the test proves nothing.
     """
     # With tools, the chat template asks for JSON inside a tool call, which is not the format of the answer.
     forms = [form for form in requested_formats(prompt.text) if not (source.columns.tools and form.name == "JSON")]

@@ -1,4 +1,4 @@
-"""Schedules training prompts for generation and hands finished groups to the training loop."""
+"""Sends training prompts to the samplers and hands their finished completions to the training loop."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from .weight_sync import Weights
 
 @dataclass
 class PromptScheduler:
-    """Submits the next training prompt whenever the buffer has a free slot, and collects each step's groups.
+    """Starts generation for new training prompts and collects the completions of each step.
 
-    The training loop calls `next_groups`, which blocks until the samplers have finished the groups. Slots become free
-    when the loop commits a step or drops a group.
+    A prompt starts whenever the buffer, which limits how far generation runs ahead of training, has space. Space
+    becomes free when a step finishes or a prompt is dropped.
     """
 
     config: RunConfig
@@ -40,18 +40,21 @@ class PromptScheduler:
     branch: int
     buffer: Buffer
     recovered: Mapping[GroupKey, RecoveredGroup | None]
-    """Stored groups that need no generation: those finished before a restart, or all groups in `train_only` mode."""
+    """Saved completions that are used instead of generating new ones.
+
+    They come from before a restart, or from another run in `train_only` mode. None marks a prompt that was dropped.
+    """
     teacher: Teacher | None = None
+    # A voting error that occurred during a learner update. The next `next_groups` call raises it.
     _failure: VotingError | None = None
-    """A voting error that occurred during a learner update. The next `next_groups` call raises it."""
 
     @property
     def is_async(self) -> bool:
-        """Whether groups for later steps are generated while the learner updates the policy."""
+        """Whether completions for later steps are generated while the learner updates the policy."""
         return self.buffer.max_off_policy_steps > 0
 
     def admit(self, step: int) -> None:
-        """Submit a group for every free slot of the buffer. `step` is the number of completed steps."""
+        """Start generating for as many new prompts as the buffer has space for. `step` counts the completed steps."""
         free, ahead = self.buffer.num_free(self.config.run.num_steps - step), len(self.buffer.in_flight)
         requests = [request for _ in range(max(0, free)) for request in self._admit_next_group(step)]
         # Log each group under the last step that may take it, because a resume searches from its own step onwards.
@@ -62,10 +65,10 @@ class PromptScheduler:
                 group.admitted_at -= self._staleness(group.receipt)
 
     def next_groups(self, count: int, step: int, show_progress: Callable[[int], None]) -> list[Group]:
-        """Wait for the next `count` groups of the step and return them.
+        """Wait until `count` prompts for `step` have their completions, and return one group of completions per prompt.
 
-        The call first starts a new group for each free buffer slot. Before it returns, it starts counting the votes of
-        the finished groups. `show_progress` is called with the number of groups that are still pending.
+        The call first starts as many new prompts as the buffer allows. Before it returns, it starts counting the votes.
+        `show_progress` is called with the number of prompts that are still pending.
 
         Returns:
             The groups in ID order. Each is finished, or was dropped after repeated failures.
@@ -86,12 +89,12 @@ class PromptScheduler:
         return groups
 
     def teacher_groups(self, groups: Iterable[Group]) -> list[Group]:
-        """Return the teacher model's completions for the prompts of these training groups, as one group per prompt."""
+        """Return the teacher model's completions for the prompts in `groups`. Prompts without any are skipped."""
         judges = (self.buffer.groups.get(group.key._replace(role=Role.TEACHER)) for group in groups)
         return [group for group in judges if group is not None and group.is_generated]
 
     def poll_during_update(self, seconds: float) -> None:
-        """Poll rollouts for up to `seconds` during a learner update.
+        """Collect finished completions from the samplers while the learner is updating. Wait for at most `seconds`.
 
         Sampler and voting errors are deferred to the next `next_groups` call, so that they do not interrupt the update.
         """
@@ -105,11 +108,11 @@ class PromptScheduler:
             self._failure = error
 
     def _oldest_versions(self, requests: list[GroupRequest], ahead: int) -> dict[GroupKey, int]:
-        """Return, for each request, the oldest policy version from which a stored group may be reused.
+        """Return, for each request, the oldest version of the weights whose saved completions may be reused.
 
-        A group from an older version would exceed `rollout.max_off_policy_steps` by the time that it is trained on.
-        `ahead` is the number of groups that will be trained on before the first request. In `train_only` mode there is
-        no limit, and the result is empty.
+        Older completions would exceed `rollout.max_off_policy_steps` when they are trained on. `ahead` is the number of
+        prompts queued for training before these requests. In `train_only` mode there is no limit, and the result is
+        empty.
         """
         if self.config.run.mode == "train_only":
             return {}
@@ -136,7 +139,7 @@ class PromptScheduler:
         return [replace(request, allows_newer=self.is_async) for request in requests]
 
     def _staleness(self, receipt: RolloutMetadata) -> int:
-        """Return the number of policy versions between a group's oldest token and the current policy."""
+        """Return how many weight versions behind the current policy the oldest token of a prompt's completions is."""
         return max(0, self.weights.version - min(receipt.versions, default=self.weights.version))
 
     def _check_staleness(self, group: Group) -> None:

@@ -45,7 +45,16 @@ _LOG = logging.getLogger(__name__)
 def config_of_run(
     config: str | Path | RunConfig | None, overrides: Sequence[str], resume: str | Path | None
 ) -> tuple[RunConfig, Path | None]:
-    """Return the resolved configuration, and the run directory if this resumes a run (otherwise None)."""
+    """Load the configuration of a new or resumed run.
+
+    Args:
+        config: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
+        overrides: settings in the form `section.field=value`.
+        resume: the name, directory or URL of the run to resume, or None for a new run.
+
+    Returns:
+        (the configuration, the directory of the resumed run). The directory is None for a new run.
+    """
     if resume is None:
         if config is None and not overrides:
             raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
@@ -83,7 +92,7 @@ class _Change(NamedTuple):
     old: Any
     new: Any
     is_explicit: bool
-    """Whether a file or an override gives the new value. Otherwise the new value is the setting's default."""
+    """True if the user set the new value in a file or an override. False if it is just the setting's default."""
 
 
 def _changes(old: Section, new: Section, prefix: str = "") -> Iterator[_Change]:
@@ -97,9 +106,10 @@ def _changes(old: Section, new: Section, prefix: str = "") -> Iterator[_Change]:
 
 
 def _with_saved_settings(path: Path, saved: RunConfig, given: RunConfig) -> RunConfig:
-    """Return `given` with the run's `saved` value for each setting that `given` leaves unset.
+    """Fill the unset settings of `given`, the configuration of a resume, from the run's `saved` configuration.
 
-    Early releases did not record a run's command line, so only the saved configuration has the settings given there.
+    This is needed for runs from early releases. They did not record their command-line overrides, so those values exist
+    only in the saved configuration.
 
     Raises:
         ConfigError: the saved configuration needs the user's approval, or uses a plug-in that is unavailable.
@@ -166,9 +176,10 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
 
 
 def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]:
-    """Raise `ConfigError` if the run to be resumed has already finished.
+    """Raise `ConfigError` if the run to be resumed has already finished. `step` is the step of its last checkpoint.
 
-    A run that completed its steps but ended before exporting its model may be resumed. A note then tells the user so.
+    A run that completed all `num_steps` steps but did not export its model may still be resumed. The result is then a
+    note that tells the user so. Otherwise the result is empty.
     """
     if step < num_steps:
         return []
@@ -191,7 +202,12 @@ def checkpoint_to_load(run_dir: RunDir) -> Path | None:
 def restore(
     config: RunConfig, run_dir: RunDir, actors: RunActors, log: WriteAheadLog
 ) -> tuple[LoopState, LabelHistory, Mapping[GroupKey, RecoveredGroup | None]]:
-    """Return the loop state and label history of the latest checkpoint, and the groups that were finished after it."""
+    """Restore the training loop's state from the latest checkpoint, or create the initial state.
+
+    Returns:
+        (the step counters, each prompt's earlier pseudo-labels, the saved completions that are not yet trained on). In
+        the last item, None marks a prompt that was dropped after repeated sampler failures.
+    """
     made_of = config_identity_hash(config)
     state = LoopState(
         step=0, next_group_id=0, version=0, branch=0, num_empty_steps=0, num_updates=0, identity_hash=made_of
@@ -208,7 +224,7 @@ def restore(
     given_up = quarantined_groups(run_dir.path, state.branch, config.rollout.prompts_per_step)
     recovered = log.recover(state.branch, roles, state.step, record.first_reusable_attempt(state.branch), given_up)
     num_own = sum(key.role is Role.TRAIN for key in recovered.keys() - set(given_up))
-    _LOG.info(f"Resumed after step {state.step}, with {num_own} finished groups recovered from the log.")
+    _LOG.info(f"Resumed after step {state.step}. The saved completions of {num_own} prompts were recovered.")
     return state, history, recovered
 
 

@@ -1,4 +1,6 @@
-"""Moves groups through the samplers, the write-ahead log and the voting workers.
+"""Generates completions, saves them to disk and starts counting their votes.
+
+The unit of work is a group: one prompt with its completions.
 
 A group passes through these methods of `RolloutManager`, in order:
 
@@ -46,18 +48,18 @@ from .weight_sync import Weights
 _LOG = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
-"""How often the driver checks for a stop signal while it waits for groups."""
+"""The seconds between checks for a stop signal while the driver waits for completions."""
 SHARED_POLL_SECONDS = 0.05
-"""The poll interval while the driver has several things to watch: multiple sampler pools, or writes to the log."""
+"""The shorter poll interval, used when the driver waits on several sampler pools or on a disk write at once."""
 STALL_SECONDS = 60.0
-"""If no group finishes for this long, the driver logs what each sampler is doing."""
+"""If no prompt finishes generating for this many seconds, the driver logs what each sampler is doing."""
 
 
 class RolloutManager:
-    """Generates training and evaluation groups, writes them to the write-ahead log and starts counting their votes.
+    """Has the samplers generate completions, saves them to disk and starts counting their votes.
 
-    Groups advance only while the driver calls `poll` or `wait`. The manager holds each group's metadata and a Ray
-    reference to its tokens, but never reads the tokens.
+    It serves both training and evaluation. Work advances only while the driver calls `poll` or `wait`. The manager
+    holds metadata and Ray references, but never reads the tokens.
     """
 
     def __init__(
@@ -95,19 +97,22 @@ class RolloutManager:
         )
         self._last_finished = self._last_stall_log = time.monotonic()
         self._scoring_seconds = 0.0
+        # Whether to generate a group again if its node fails before the group is written to the log.
         self._retries_lost_groups = True
-        """Whether to generate a group again if its node fails before the group is written to the log."""
 
     def request(self, key: GroupKey, prompt: Prompt, sampling: SamplingSettings, version: int) -> GroupRequest:
-        """Build the request for one group. Its seed depends only on the run's seed and the group's key."""
+        """Build the request for one prompt's completions. The sampler must hold policy `version` to serve it.
+
+        The random seed depends only on the run's seed and on `key`.
+        """
         seed = group_seed(self._config.run.seed, key)
         sampling = for_prompt(sampling, prompt, self._config)
         return GroupRequest(key=key, prompt=prompt, sampling=sampling, seed=seed, required_version=version)
 
     def voter(self) -> Any:
-        """Return a ready voting worker, or None.
+        """Return the Ray handle of any running voting worker, or None if none is ready.
 
-        Samplers ask that worker whether a vote is already decided, so that they can stop generating early.
+        A sampler asks this worker whether a prompt's majority is already certain, so that it can stop generating early.
         """
         return self._actors.voting.any_replica()
 
@@ -118,7 +123,9 @@ class RolloutManager:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         oldest: Mapping[GroupKey, int] | None = None,
     ) -> None:
-        """Send requests to the samplers without waiting. Recovered groups are loaded instead and finish immediately.
+        """Send generation requests to the samplers without waiting, or load their results if they are already saved.
+
+        Each request is for one group, that is, one prompt's completions.
 
         Args:
             requests: the requests in group order, including those for a teacher.
@@ -158,10 +165,16 @@ class RolloutManager:
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         show_progress: Callable[[int], None] = lambda done: None,
     ) -> list[Group]:
-        """Generate groups and block until they and their vote counts are on disk. Return the groups that succeeded.
+        """Generate completions for `requests`, count their votes and wait until both are saved to disk.
 
-        `show_progress` is called with the number of finished groups. See `submit` for the other arguments and `wait`
-        for the errors.
+        Args:
+            step: the step number under which the results are saved.
+            recovered: completions saved before a restart, which are reused. None marks a prompt that was dropped.
+            show_progress: called with the number of finished prompts.
+
+        Returns:
+            One group of completions per request, except for requests that the samplers repeatedly failed on. The call
+            raises the same errors as `wait`.
         """
         groups = [self.groups.add(request.key) for request in requests]
         self.submit(requests, step, recovered)
@@ -181,9 +194,10 @@ class RolloutManager:
         list_pending: Callable[[], Sequence[GroupKey]],
         show_progress: Callable[[int], None] = lambda num_pending: None,
     ) -> None:
-        """Call `poll` until `list_pending` returns no groups. Log the pending groups if none finishes for a long time.
+        """Keep generation running until `list_pending`, which lists the unfinished prompts, returns an empty list.
 
-        `show_progress` is called with the number of pending groups whenever that number changes.
+        `show_progress` is called with the number of unfinished prompts whenever that number changes. If none finishes
+        for a long time, the samplers' status is logged.
 
         Raises:
             RolloutError: too few samplers are left.
@@ -213,9 +227,9 @@ class RolloutManager:
         _LOG.info(f"No group has finished for {since:.0f} s. Pending groups: {ids}. Status: {'; '.join(activity)}")
 
     def poll(self, seconds: float) -> None:
-        """Poll the sampler pools, the log writer, the voting workers and the weight sync once.
+        """Handle any new results from the samplers, the disk writer, the voting workers and weight transfers.
 
-        The call blocks until a group finishes, for at most `seconds`. It raises the same errors as `wait`.
+        The call waits up to `seconds` for a prompt to finish generating. It raises the same errors as `wait`.
         """
         busy = [pool for pool in self._actors.pools if pool.num_unfinished]
         is_alone = len(busy) == 1 and not self._log_queue
@@ -231,15 +245,15 @@ class RolloutManager:
 
     @property
     def num_on_the_way(self) -> int:
-        """The number of groups that are queued, being generated or being written to the log."""
+        """The number of prompts whose completions are queued, being generated or being saved to disk."""
         return len(self._log_queue) + sum(pool.num_unfinished for pool in self._actors.pools)
 
     def prepare_votes(self, groups: Sequence[Group]) -> None:
-        """Start counting the votes of the given groups, unless counting has already begun.
+        """Start counting the votes in each prompt's completions, unless counting has already begun.
 
-        If the vote rule needs each completion's entropy or self-certainty, the learner computes those values first. The
-        call does not wait for answers from a teacher or a paraphrase. If they are missing, the vote goes ahead without
-        them.
+        If the vote rule needs each completion's entropy or self-certainty, the learner computes those values first. If
+        a vote should include answers from a teacher model or a paraphrased prompt and they are missing, it goes ahead
+        without them.
 
         Raises:
             LearnerError: the learner could not score the groups.
@@ -257,14 +271,14 @@ class RolloutManager:
         self._votes.close(groups)
 
     def take_scoring_seconds(self) -> float:
-        """Return the seconds that the learner spent on entropy and self-certainty scores since the previous call."""
+        """Return the seconds that the learner spent on the vote's confidence scores since the previous call."""
         seconds, self._scoring_seconds = self._scoring_seconds, 0.0
         return seconds
 
     def collect_tallies(self, groups: Sequence[Group], step: int) -> list[Tally]:
-        """Wait for each group's tally (its clustered and counted answers) and return the tallies in the given order.
+        """Wait for the vote counts of each prompt's completions, and return them in the order of `groups`.
 
-        New tallies are also queued for the write-ahead log. They are on disk only after the log has been flushed.
+        New counts are also queued for saving under `step`. They are on disk only after the write-ahead log is flushed.
 
         Raises:
             VotingError: a voting worker failed or timed out.
@@ -280,7 +294,7 @@ class RolloutManager:
         return [group.collected_tally for group in groups]
 
     def flush_finished_groups(self) -> None:
-        """Write all generated groups to the log before the run ends or the learner restarts.
+        """Save all finished completions to disk before the run ends or the learner restarts.
 
         The call waits for at most deadlines.save_seconds. It suppresses any `QuorumError`, which would otherwise hide
         the failure that interrupted training.
@@ -297,14 +311,14 @@ class RolloutManager:
     def _submit_to_pool(self, role: Role, requests: Iterable[GroupRequest]) -> None:
         if not self._actors.pools:
             raise StageError(
-                f"All stored groups in data.groups={self._config.data.groups} have been used before the last step. "
-                "Steps used extra groups, because voting.batch.max_rounds replaces filtered groups with new ones. "
+                f"The saved completions in data.groups={self._config.data.groups} ran out before the last step. "
+                "With voting.batch.max_rounds above 1, a step uses extra prompts to replace those that filters drop. "
                 "Lower run.num_steps or set voting.batch.max_rounds=1."
             )
         self._actors.pool_of(role).submit(*requests)
 
     def _queue_for_log(self, done: FinishedGroup) -> None:
-        """Queue a generated group for the write-ahead log. If generation kept failing, mark the group as dropped."""
+        """Queue a prompt's completions for saving to disk. If the samplers failed to generate them, drop the prompt."""
         group = self.groups[done.request.key]
         self._last_finished = time.monotonic()
         if done.receipt is None:
@@ -316,23 +330,26 @@ class RolloutManager:
         self._log_queue.add(group)
 
     def _on_log_write(self, group: Group, error: BaseException | None) -> None:
-        """Handle the result of writing a group to the write-ahead log.
+        """Handle the result of saving a prompt's completions to disk. `error` is None on success.
 
-        After a successful write, the group's vote starts. If the group was lost because the node that held it failed,
-        the group is generated again. Any other error is raised as a `StorageError`.
+        After a successful write, the vote starts. If the node that held the completions has failed, they are generated
+        again. Any other error is raised as a `StorageError`.
         """
         if error is None:
             self._finish_and_start_vote(group)
         elif is_lost(error):
             group.receipt = None
-            _LOG.info(f"Group {group.key.group_id} was lost with its node before it was saved. Generating it again.")
+            _LOG.info(
+                f"A node failed before the completions of one prompt (group {group.key.group_id}) were saved. "
+                "They will be generated again."
+            )
             if self._retries_lost_groups and group.request is not None:
                 self._submit_to_pool(group.key.role, [group.request])
         else:
             raise storage_error(error, "append to the durable log") from error
 
     def _finish_and_start_vote(self, group: Group) -> None:
-        """Mark a group as finished once it is on disk, and schedule the counting of its votes.
+        """Mark a prompt's saved completions as finished, and schedule the counting of their votes.
 
         The completions are also cached as drafts for speculative decoding of the same prompt.
         """
@@ -341,9 +358,9 @@ class RolloutManager:
         self._votes.add(group)
 
     def _restore_recovered(self, recovered: Mapping[GroupKey, RecoveredGroup], oldest: Mapping[GroupKey, int]) -> None:
-        """Load the groups and vote counts that were stored before a restart.
+        """Load the completions and vote counts that were saved before a restart.
 
-        A group is generated again instead if it contains a policy version older than its entry in `oldest`.
+        `oldest` gives the oldest acceptable policy version for each prompt. Older completions are generated again.
         """
         what = "load recovered groups from the log"
         receipts = self._log.values([group.receipt for group in recovered.values()], what)
@@ -358,7 +375,7 @@ class RolloutManager:
 
 
 MAX_DRAFT_TOKENS = 1 << 24
-"""The token limit of the cache of earlier completions that serve as drafts for speculative decoding.
+"""The most tokens of earlier completions that are cached as drafts for speculative decoding.
 
 Prompt tokens count too. A full cache takes about 0.2 GB of Ray's object store.
 """
@@ -373,12 +390,12 @@ class DraftCache:
     def __init__(self, *, is_enabled: bool) -> None:
         """Create an empty cache. It stores nothing unless `is_enabled` is true."""
         self._is_enabled = is_enabled
+        # Prompt ID -> (Ray reference to the prompt's latest completions, their token count).
         self._drafts: OrderedDict[str, tuple[Any, int]] = OrderedDict()
-        """Maps each prompt ID to a Ray reference to the prompt's latest group, and that group's token count."""
         self._num_tokens = 0
 
     def add(self, group: Group) -> None:
-        """Store a generated group as its prompt's latest one. Teacher groups are ignored."""
+        """Cache a prompt's completions in place of its previous ones. A teacher model's completions are ignored."""
         if not self._is_enabled or group.key.role is Role.TEACHER or group.receipt is None:
             return
         self._forget(group.prompt.prompt_id)

@@ -16,7 +16,7 @@ from quorum.voting.extract import make_extractor
 
 
 def train_sampling(config: RunConfig) -> SamplingSettings:
-    """Return the sampling settings for training groups."""
+    """Return the sampling settings for training prompts."""
     section = config.rollout
     return SamplingSettings(
         num_completions=section.completions_per_prompt,
@@ -46,7 +46,10 @@ def evaluation_sampling(
 
 
 def for_prompt(sampling: SamplingSettings, prompt: Prompt, config: RunConfig) -> SamplingSettings:
-    """Return `sampling`, adjusted so that its stop strings do not remove text that the prompt's extractor needs."""
+    """Adjust `sampling` for one prompt, so that a stop string does not cut off part of the answer.
+
+    For example, if `</answer>` is a stop string and the answer extractor looks for that tag, the tag is kept.
+    """
     if not sampling.stop:
         return sampling
     configured, own = config.voting.extractor, prompt.extractor

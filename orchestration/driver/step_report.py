@@ -1,4 +1,4 @@
-"""Reporting of finished steps: metrics, alarms, the timeline, the progress line, and the records on disk."""
+"""Reports each finished step: computes its metrics, raises alarms, shows progress and saves its results."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class StepClock:
 
 
 class StepReporter:
-    """Computes, writes and displays the metrics of steps and evaluations, from one start or restart to the next."""
+    """Computes, saves and displays the metrics of training steps and evaluations. A restart creates a new reporter."""
 
     def __init__(
         self, run: Run, state: LoopState, guard: GuardActions, rollout: RolloutManager, tracer: Tracer | None
@@ -103,8 +103,8 @@ class StepReporter:
         self._num_done = self._next_audited = state.step
         pool = run.actors.pool
         self._num_lost, self._num_requeued = (0, 0) if pool is None else (pool.supervisor.num_lost, pool.num_requeued)
+        # Totals over all steps reported so far.
         self._completions = self._tokens = 0
-        """The completions and completion tokens of all steps reported so far."""
         self._has_warned = False
         self._split_numbers = SplitNumberWarning()
         self._constant_terms = ConstantTermWarning()
@@ -113,7 +113,10 @@ class StepReporter:
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
     def close(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Close the metrics file and the experiment trackers. If `error` is set, trackers mark the run as failed."""
+        """Close the metrics file and the experiment trackers. If `error` is set, trackers mark the run as failed.
+
+        The arguments are those of a context manager's `__exit__`. Only `error` is used.
+        """
         self._metrics.close(is_failed=error is not None)
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
@@ -131,10 +134,10 @@ class StepReporter:
     ) -> dict[str, float]:
         """Compute, write and display the metrics of a step, and return them.
 
-        Ground-truth metrics for earlier steps are written too, if the audit process has delivered any in the meantime.
+        Accuracy against ground truth is computed in the background. Any new results for earlier steps are written too.
 
         Args:
-            visits: For each group of the vote, how its label compares with earlier occurrences of its prompt.
+            visits: For each prompt of the step, how its pseudo-label compares with its earlier pseudo-labels.
             synced: The metrics of the step's weight sync, or an empty dictionary if no weights were sent.
         """
         self._num_done = step + 1
@@ -194,12 +197,12 @@ class StepReporter:
         return values
 
     def write_audited(self, seconds: float = 0.0) -> dict[str, float]:
-        """Write the ground-truth metrics that the audit process has computed, each under the step that it describes.
+        """Log the accuracy of finished steps against ground truth, which a background process computes.
 
-        The call waits up to `seconds` for results that are still outstanding.
+        Each result is logged under the step that it describes. The call waits up to `seconds` for missing results.
 
         Returns:
-            The metrics of the latest newly audited step, or an empty dictionary if there is none.
+            The metrics of the latest step logged by this call, or an empty dictionary if there were no new results.
         """
         newest: dict[str, float] = {}
         audit, deadline = self._run.audit, time.monotonic() + seconds
@@ -216,7 +219,10 @@ class StepReporter:
     def _sampler_metrics(
         self, step: int, vote: StepVote, drawn: Sequence[RolloutMetadata], times: Mapping[str, float]
     ) -> dict[str, float]:
-        """Return the samplers' metrics for a step, and pass the step's waiting times to the autoscaler."""
+        """Return the samplers' metrics for a step, and pass the step's waiting times to the autoscaler.
+
+        `drawn` holds the generation metadata of each prompt, and `times` holds the step's `time/` metrics.
+        """
         pool, scaling = self._run.actors.pool, self._run.scaling
         if pool is None:
             return {}
@@ -245,9 +251,9 @@ class StepReporter:
         }
 
     def _warn_of_many_answers(self, step: int, vote: StepVote) -> None:
-        """Warn, only once, if a group has more than `MAX_COMPARED` distinct answers.
+        """Warn if a prompt has too many different answers (over `MAX_COMPARED`) to check them all for equivalence.
 
-        In such a group, the rarer answers are not checked for equivalence with the others.
+        The warning is logged only once.
         """
         num_answers = max((len(set(tally.answers)) for tally in vote.tallies), default=0)
         if num_answers > MAX_COMPARED and not self._has_warned:
@@ -260,7 +266,11 @@ class StepReporter:
     def _write_details(
         self, step: int, vote: StepVote, rates: Mapping[str, float], transfer: float | None, clock: StepClock
     ) -> None:
-        """Send per-sampler values to the experiment trackers, and write the step's timeline."""
+        """Send per-sampler values to the experiment trackers, and write the step's timeline.
+
+        `rates` holds each sampler's tokens per second. `transfer` is the seconds spent sending weights, if any were
+        sent.
+        """
         pool = self._run.actors.pool
         samplers = [] if pool is None else pool.samplers
         running = {sampler.sampler_id: len(sampler.calls) for sampler in samplers}
@@ -287,7 +297,7 @@ def _num_completions(drawn: Iterable[RolloutMetadata]) -> int:
 def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[str, float]:
     """Compute the `rollout/` metrics of a step.
 
-    `drawn` describes all groups of the step, including those that filters dropped. `seconds` is the generation time.
+    `drawn` holds the generation metadata of each prompt, even if a filter dropped it. `seconds` is the generation time.
     """
     if not drawn:
         return {"rollout/num_groups": 0.0}
@@ -305,7 +315,10 @@ def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[st
 
 
 def tokens_per_second(drawn: Iterable[RolloutMetadata], seconds: float) -> dict[str, float]:
-    """Return the completion tokens per second of each sampler."""
+    """Return each sampler's completion tokens per second, by sampler ID.
+
+    `drawn` holds the generation metadata of each prompt of a step, and `seconds` is the step's generation time.
+    """
     tokens: Counter[str] = Counter()
     for receipt in drawn:
         tokens[receipt.sampler_id] += receipt.num_tokens
@@ -313,7 +326,7 @@ def tokens_per_second(drawn: Iterable[RolloutMetadata], seconds: float) -> dict[
 
 
 def learn_metrics(stats: UpdateStats, has_kl: bool) -> dict[str, float]:
-    """Convert the statistics of a step's update to metrics."""
+    """Convert the statistics of a policy update to named metrics. The KL divergence is included only if `has_kl`."""
     if not stats.num_updates:
         skipped = stats.extra.get("learn/num_skipped_updates", 0.0)
         return {"learn/num_updates": 0.0, "learn/num_tokens": 0.0, "learn/num_skipped_updates": skipped}
@@ -346,11 +359,14 @@ def format_evaluation(step: int, values: Mapping[str, float], scores: Mapping[st
 # ---- Hardware utilization: idle time, device counts and MFU
 
 PEAK_FLOPS = {"B200": 2250e12, "L40S": 362e12, "L4": 121e12, "A10G": 70e12}
-"""Peak dense bfloat16 FLOP/s of the GPUs that `planning.shape.DEVICES` lacks, keyed by Ray's name for the GPU type."""
+"""The peak dense bfloat16 FLOP/s of GPU types, by Ray's name for the type, for computing FLOPs utilization.
+
+More types are listed in `planning.shape.DEVICES`.
+"""
 FORWARD_FLOPS = 2
 """FLOP per parameter and token of a forward pass."""
 NODE_QUERY_SECONDS = 60.0
-"""The timeout for the learner ranks to report their nodes."""
+"""The seconds to wait for the learner ranks to report which cluster nodes they run on."""
 
 
 def training_flops(config: RunConfig) -> int:
@@ -445,8 +461,8 @@ def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed:
 def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float:
     """Count the tokens of an update, for computing the model FLOPs utilization (MFU).
 
-    The prompt's tokens are counted once per completion. A group that produces no gradient needs no backward pass, so
-    its tokens count only in part: one third each, or one half with LoRA.
+    The prompt's tokens are counted once per completion. If a prompt's completions produce no gradient, they need no
+    backward pass, so each of their tokens counts as one third of a token, or one half with LoRA.
     """
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
     shares = np.where(table.groups_with_gradient(config.learner), 1.0, FORWARD_FLOPS / training_flops(config))
@@ -457,13 +473,13 @@ def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float
 
 
 def write_step(log: WriteAheadLog, ledger: Ledger, state: LoopState, vote: StepVote, kept: Iterable[EndState]) -> None:
-    """Write a step's groups with their votes, and record each group's outcome in `ledger.jsonl`.
+    """Save a step's completions and votes, and record in `ledger.jsonl` whether each prompt was trained on or dropped.
 
-    The group files are written in the background and are complete once `log` has been flushed.
+    The completions are written in the background. Their files are complete once `log` has been flushed.
 
     Args:
         state: The state of the loop before the step.
-        kept: The outcome of each group that stayed in the batch.
+        kept: The outcome, such as trained or too long, of each prompt that passed filtering.
     """
     log.flush()
     for group, end in zip(vote.kept, kept, strict=True):

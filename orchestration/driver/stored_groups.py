@@ -1,8 +1,7 @@
-"""Supplies another run's stored groups to a run that has no samplers (`run.mode=train_only`).
+"""Lets a run train on the completions that another run has saved (`run.mode=train_only`).
 
-The training loop treats these groups like those that it recovers after a restart. An actor reads each group on demand,
-so the driver never holds completion tokens. The stored votes are ignored, and every group is voted on again. No ground
-truth is read.
+A group is one prompt with its completions. An actor reads each group on demand, so the driver never holds completion
+tokens. The stored votes are ignored, and every group is voted on again. No ground truth is read.
 """
 
 from __future__ import annotations
@@ -34,24 +33,26 @@ _COLUMNS = ("prompt_id", "data_source", "prompt_text", "prompt_token_ids")
 
 @dataclass(frozen=True, slots=True)
 class GroupSource:
-    """An index of the stored groups that a `train_only` run uses. Group i of the run is the i-th stored group."""
+    """An index of the completions that another run has saved, for training on them without samplers.
+
+    Each entry is a group: one prompt with its completions. Groups are used in the order in which they were saved.
+    """
 
     path: Path
-    """The directory of the run that generated the groups."""
+    """The directory of the run that generated the completions."""
     places: tuple[tuple[str, int], ...]
-    """The file and row of every group, in step order."""
+    """The (file path, row number) at which each prompt's completions are stored, in step order."""
     prompts: PromptSet
-    """The prompt of every group, in the same order. A prompt that was used twice appears twice."""
+    """The prompts of the stored completions, in step order. A prompt that was used twice appears twice."""
     content_hash: str
-    """A hash of the stored prompts, with which a resume checks that it still reads the same groups.
+    """A hash of the stored prompts. A resumed run uses it to check that its training data has not changed.
 
-    It covers only the prompts of the first stored step. The run that generates the groups can therefore add more steps
-    without changing the hash.
+    Only the first step's prompts are hashed, so the run that generates the completions can keep adding steps.
     """
 
 
 def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
-    """Index the groups in `data.groups`, and check that they match this run's tokenizer and sampling settings.
+    """Index the completions saved by the run that `data.groups` names, and check that this run can train on them.
 
     Raises:
         DataError: there are no groups, a file cannot be read, or another tokenizer produced the tokens.
@@ -123,18 +124,19 @@ def _check_origin(config: RunConfig, path: Path, prompt: Prompt, tokenizer: Any)
 
 
 class StoredGroupReader:
-    """A Ray actor that reads stored groups on demand. It caches the most recently read file."""
+    """A Ray actor that reads another run's saved completions on demand. It caches the most recently read file."""
 
     def __init__(self, places: Sequence[tuple[str, int]]) -> None:
-        """Create a reader for `places`, which gives the file and row of every group."""
+        """Create a reader. `places` gives the (file path, row number) of each prompt's saved completions."""
         self._places = places
         self._last: tuple[str, pa.Table] | None = None
 
     def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, None]:
-        """Load the stored group that this run uses for `key`. Return (its metadata, the group, None).
+        """Load one prompt's saved completions. `key.group_id` is their position in the saved order.
 
-        The group's ID is replaced with the ID in `key`. The None stands for the vote counts, which are not loaded
-        because the group is voted on again.
+        Returns:
+            (metadata, the completions relabeled with `key`, None). None takes the place of the vote counts, which are
+            computed anew.
 
         Raises:
             DataError: the file cannot be read.
@@ -150,9 +152,12 @@ class StoredGroupReader:
 def with_stored_groups(
     source: GroupSource | None, recovered: Mapping[GroupKey, RecoveredGroup | None], branch: int
 ) -> Mapping[GroupKey, RecoveredGroup | None]:
-    """Merge the groups of another run (`source`) with the groups that this run recovered after a restart.
+    """Return all saved completions that the run can use instead of generating new ones.
 
-    None of these groups needs generating. If a group is in both, the one in `recovered` is used.
+    Args:
+        source: another run's completions in `train_only` mode, or None.
+        recovered: this run's completions from before a restart. They take precedence over `source`.
+        branch: the number of rollbacks so far, which is part of each key.
     """
     if source is None:
         return recovered

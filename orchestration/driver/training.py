@@ -84,9 +84,17 @@ def run_training(
     times: StartTimes | None,
     open_stack: OpenActors,
 ) -> Iterator[FinishedRun]:
-    """Train to the last step, then yield the finished run. `quorum.train` documents the arguments and errors.
+    """Train to the last step, then yield the finished run.
 
     The final upload to `run.copy_to` happens on exit, so it includes any files that the caller adds to the run.
+
+    Args:
+        config: a preset name, a YAML file or a configuration object.
+        overrides: settings in the form `section.field=value`.
+        resume: the run to resume, or None for a new run.
+        live: whether to show a live progress panel. None chooses automatically.
+        times: collects the duration of each startup phase.
+        open_stack: starts the run's Ray actors.
     """
     times = times or StartTimes()
     times.mark(IMPORTS)
@@ -150,7 +158,7 @@ def _attempt(attempts: Attempts) -> int:
                 if loop.can_checkpoint:
                     loop.save()
                 else:  # A second signal interrupted the step.
-                    _LOG.info("Stopped during an update. The last checkpoint and all logged groups are kept.")
+                    _LOG.info("Stopped during an update. The last checkpoint and all saved completions are kept.")
             raise
         with signals.ignored():
             if loop.actors.learner is not None:
@@ -176,14 +184,14 @@ class Attempts(Run):
     num_restarts: int = 0
     """The number of learner restarts since the latest checkpoint."""
     restarted_from: int = 0
-    """The step of the checkpoint from which the last restart began. Restarts are counted per checkpoint."""
+    """The step of the checkpoint that the last learner restart loaded. A newer checkpoint resets the restart count."""
 
     @contextmanager
     def open(self) -> Iterator[TrainingLoop]:
         """Yield a training loop that is restored from the latest checkpoint.
 
         If the `with` block raises an error listed below, this method cleans up before the error propagates. It saves
-        the finished groups, abandons the running groups and ends any weight transfer.
+        the finished completions, abandons the unfinished ones and ends any weight transfer.
 
         Raises:
             RankFailure, LearnerOutOfMemory: the caller should call `restart`.
@@ -274,7 +282,11 @@ def open_attempts(
     times: StartTimes | None = None,
     open_stack: OpenActors = open_run_actors,
 ) -> Iterator[Attempts]:
-    """Start all of the run's actors and stop them on exit. The duration of each startup phase is added to `times`."""
+    """Start the run's Ray actors, yield an object that creates training loops on them, and stop them on exit.
+
+    `checked` holds the results of the pre-run checks. `open_stack` is the function that starts the actors. The duration
+    of each startup phase is added to `times`.
+    """
     times, plan = times or StartTimes(), checked.plan
     display.phase(
         "start",

@@ -7,14 +7,14 @@ from quorum.data.model_files import ModelFacts
 from quorum.errors import ResourceError
 from quorum.rollout.engines import vision
 
+# Text-only model types that vLLM implements in the same module as their variants with a vision tower.
 _TEXT_MODELS_THAT_NEED_TORCHVISION = ("qwen3_5_text", "qwen3_5_moe_text")
-"""Text-only model types that vLLM implements in the same module as their variants with a vision tower."""
 
 
 def check_torchvision(config: RunConfig, model: ModelFacts) -> None:
     """Raise `ResourceError` if vLLM needs torchvision for this model and this machine lacks it.
 
-    The nodes of a Ray cluster are not checked. Neither is a run that selects vLLM's model implementation itself.
+    The nodes of a Ray cluster are not checked. The check is also skipped if the vLLM option `model_impl` is set.
     """
     engine = config.rollout.engine
     if engine.name != "vllm" or "model_impl" in engine.options or config.cluster.address != "local":

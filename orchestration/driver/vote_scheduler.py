@@ -1,4 +1,4 @@
-"""Starts the tally (clustering and counting of answers) of each group once its inputs are available."""
+"""Starts counting the votes on each prompt as soon as all the answers and scores for its vote are available."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .votes import prompt_data
 
 
 class VoteScheduler:
-    """Sends each finished group to a voting worker as soon as all inputs of its vote are available.
+    """Sends each prompt's completions to a voting worker as soon as all inputs of the vote are available.
 
     Depending on `voting.labels`, a vote can need a ground-truth or table label, the answers to a paraphrase of the
     prompt, or a teacher's answers. Some vote rules also need confidence scores from the learner. The scheduler never
@@ -29,21 +29,26 @@ class VoteScheduler:
     """
 
     def __init__(self, config: RunConfig, voting: VotingService, dispenser: Dispenser | None, groups: Groups) -> None:
-        """Create a scheduler that looks up groups in the driver's table `groups`."""
+        """Create a scheduler.
+
+        `dispenser` looks up labels in the ground truth or a label file, if the run uses them. `groups` tracks the
+        completions of all prompts in progress.
+        """
         self._config, self._voting, self._dispenser, self._groups = config, voting, dispenser, groups
         self._source, _ = make_source(config.voting.labels)
         self._needs_scores = needs_scores(config)
 
     def lacks_scores(self, group: Group) -> bool:
-        """Return whether the group's vote still needs entropy and self-certainty scores from the learner."""
+        """Return whether the vote on a prompt still needs the learner's confidence score for each completion."""
         is_voted_on = self._needs_scores and group.key.role is Role.TRAIN
         return is_voted_on and not group.has_tally_started and group.scores is None
 
     def add(self, group: Group) -> None:
-        """Start counting the votes of every group that was waiting only for `group`.
+        """Start any vote that was waiting only for `group`, the finished completions of one prompt.
 
-        Call this when `group` finishes, and again when the learner has computed its confidence scores. The waiting
-        groups are `group` itself and any group that is labeled by the answers in `group`. No group is counted twice.
+        That can be the prompt's own vote, or a vote that uses these completions as a teacher's or a paraphrase's
+        answers. Call this when generation finishes, and again when the learner has computed confidence scores. No vote
+        starts twice.
         """
         supply = self._source.supply if group.key.role in (Role.TRAIN, Role.TEACHER) else "none"
         if supply == "views":
@@ -58,18 +63,15 @@ class VoteScheduler:
             self._start(group, label.provenance if label else "", revealed=(label,) if label else ())
 
     def _reveal_label(self, group: Group) -> RevealedLabel | None:
-        """Return the prompt's label from the ground truth or a label table, or None if training may not use one.
-
-        The settings can make labels available in certain steps only. The step is derived from the group ID, not from
-        the run's progress, so that timing and restarts do not change which labels are used.
-        """
+        """Return the prompt's label from the ground truth or a label file, or None if training may not use one."""
+        # Labels can be limited to certain steps. Deriving the step from the ID keeps that independent of timing.
         step = group.key.group_id // self._config.rollout.prompts_per_step
         return None if self._dispenser is None else self._dispenser.reveal(group.prompt.prompt_id, step)
 
     def close(self, groups: Iterable[Group]) -> None:
-        """Stop waiting for answers from a teacher or a paraphrase, and count the votes of these groups without them.
+        """Start the vote on each of these prompts now, even if answers from a teacher or a paraphrase are missing.
 
-        Groups whose count has already started are skipped.
+        Votes that have already started are skipped.
         """
         for group in groups:
             if group.key.role is not Role.TEACHER and not group.has_tally_started:
@@ -83,9 +85,9 @@ class VoteScheduler:
             self._start(group, self._config.voting.labels.name, jury_refs=(judge.ref,))
 
     def _start(self, group: Group, provenance: str = "", **jury: Any) -> None:
-        """Ask a voting worker to cluster and count a group's answers.
+        """Ask a voting worker to count the equivalent answers among one prompt's completions.
 
-        `jury` holds any votes from outside the group, such as a teacher's answers. `provenance` names their source.
+        `jury` holds any additional votes, such as a teacher model's answers. `provenance` names their source.
         """
         group.tally_future = self._voting.tally(
             group.ref,

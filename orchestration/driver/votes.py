@@ -30,28 +30,31 @@ from ..records.log_client import WriteAheadLog
 
 @dataclass(slots=True)
 class StepVote:
-    """The groups of one step with their vote results.
+    """The completions of one training step with their vote results, as one group per prompt.
 
-    A step generates groups in one or more rounds. Later rounds replace the groups that filters dropped. Groups are
-    listed round by round, and in ID order within a round.
+    A step generates in one or more rounds. Later rounds replace the prompts that filters dropped. Groups are listed
+    round by round, and in ID order within a round.
     """
 
     groups: list[Group] = field(default_factory=list)
-    """All groups that were voted on, with their vote results. Those that passed filtering also have rewards."""
+    """The completions and vote result of every prompt that was voted on.
+
+    Only the prompts that passed filtering have rewards.
+    """
     teachers: list[Group] = field(default_factory=list)
-    """The teacher model's completions that were used to label `groups`, as one group per prompt."""
+    """The teacher model's completions for the step's prompts, if a teacher supplies the labels."""
     quarantined: list[Group] = field(default_factory=list)
-    """Groups that were dropped after repeated sampler failures and so were never voted on."""
+    """The prompts that have no completions, because the samplers repeatedly failed on them."""
     num_rounds: int = 0
 
     @property
     def kept(self) -> list[Group]:
-        """The groups that passed filtering and form the training batch."""
+        """The training batch: the completions of each prompt that passed filtering."""
         return [group for group in self.groups if group.rewards is not None]
 
     @property
     def receipts(self) -> list[ScoreReceipt]:
-        """The rewards of the groups that passed filtering."""
+        """The rewards of each prompt that passed filtering."""
         return [group.rewards for group in self.groups if group.rewards is not None]
 
     @property
@@ -70,15 +73,16 @@ class StepVote:
 def kept_states(
     config: RunConfig, receipts: Sequence[ScoreReceipt], *, has_learner: bool, left_out: Iterable[int] = ()
 ) -> list[EndState]:
-    """Return the outcome to record for each group in the training batch.
+    """Return what happened to each prompt of the training batch, for the run's records.
 
-    The first outcome that applies is used:
+    The outcome is normally `trained`. It is `too_long` if all the prompt's completions were excluded from the loss for
+    their length.
 
-    - `vote_only`: the run has no learner.
-    - `not_finite`: the group's index is in `left_out`, because the learner skipped it for a NaN or infinite loss or
-      gradient.
-    - `too_long`: all of the group's completions were excluded from the loss for being too long.
-    - `trained`: any other group.
+    Args:
+        receipts: the rewards of each prompt in the batch.
+        has_learner: whether the run trains at all. If not, every outcome is `vote_only`.
+        left_out: the indices of prompts that the learner skipped for a NaN or infinite loss or gradient. Their outcome
+            is `not_finite`.
     """
     if not has_learner:
         return [EndState.VOTE_ONLY] * len(receipts)
@@ -124,7 +128,7 @@ def prompt_histories(
 ) -> tuple[PromptPast, ...]:
     """Return each prompt's earlier votes, or an empty tuple if the voting settings do not use them.
 
-    `base` maps prompt IDs to the agreement stored in `voting.prompts.table`.
+    `base` maps each prompt ID to how strongly the base model's answers agreed, as read from `voting.prompts.table`.
     """
     if section.prompts.flips is None and section.prompts.table is None and not uses_past_votes(section):
         return ()
@@ -132,7 +136,7 @@ def prompt_histories(
 
 
 def prompt_data(prompt: Prompt, section: VotingSection) -> PromptData | None:
-    """Return the parts of a prompt that a voting worker needs beside the group, or None if it needs none."""
+    """Return the prompt's data columns and chat messages for a voting worker, or None if the vote needs neither."""
     messages = prompt.messages if section.functions else ()
     return PromptData(prompt.columns, messages) if prompt.columns or messages else None
 
@@ -145,9 +149,10 @@ def score_against_labels(
     voting: VotingService,
     log: WriteAheadLog,
 ) -> list[Tally]:
-    """Run the reward functions that need a pseudo-label, and return `tallies` with the functions' values added.
+    """Run the custom reward functions that compare completions with their prompt's pseudo-label.
 
-    The new tallies are queued for the write-ahead log, so that a resumed run does not call the functions again.
+    `groups` holds each prompt's completions, and `tallies` holds their vote counts. The result is `tallies` with the
+    functions' values added. It is also saved to `log`, so that a resumed run does not call the functions again.
 
     Raises:
         VotingError: a reward function or a voting worker failed or timed out.
@@ -165,22 +170,22 @@ def score_against_labels(
 # ---- Errors for steps that provide nothing to train on
 
 MIN_GROUPS, MIN_COMPLETIONS = 8, 64
-"""A step must have at least this many groups and completions before answer extraction can be judged as failing.
+"""The fewest prompts and completions that a step needs before missing answers are reported as an error.
 
 In a smaller step, missing answers could just be due to hard prompts.
 """
 ONE_IN = 20
 """Answer extraction counts as failing if fewer than one in this many completions has an answer."""
 NUM_EXAMPLES, HEAD, TAIL = 3, 60, 140
-"""The error about missing answers quotes NUM_EXAMPLES completions: the first HEAD and last TAIL characters of each."""
+"""How many completions the error about missing answers quotes, and how many characters from their start and end."""
 _FINE = (Outcome.ANSWERED, Outcome.STOPPED)
 
 
 def has_too_few_answers(config: RunConfig, vote: StepVote) -> bool:
     """Return whether almost no completion of the step has an answer that can be trained on.
 
-    With `learner.overlong.mask`, truncated completions count as having no answer. The result is False if a reward
-    term that needs no answer applies to the step.
+    With `learner.overlong.mask`, truncated completions count as having no answer. The result is False if completions
+    can earn a reward without giving an answer.
     """
     if any(earns_without_label(tally, config.voting) for tally in vote.tallies):
         return False
@@ -212,7 +217,7 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
 def _count_usable_answers(config: RunConfig, vote: StepVote) -> tuple[int, int]:
     """Return the number of completions with a usable answer, and the total number of completions.
 
-    The total omits completions that were stopped early because their group's vote was already decided.
+    The total omits completions that were stopped early because their prompt's majority was already certain.
     """
     num_read = num_drawn = 0
     for group in vote.groups:
@@ -228,9 +233,9 @@ def _num_truncated(group: Group) -> int:
 
 
 def _examples(vote: StepVote, log: WriteAheadLog) -> list[str]:
-    """Return an example completion from each of the groups with the fewest extracted answers.
+    """Return a few completions to quote in the error about missing answers.
 
-    Within a group, a completion without an answer is preferred.
+    They come from the prompts with the fewest extracted answers, one per prompt.
     """
     worst = sorted(vote.groups, key=lambda group: group.collected_tally.outcomes.count(Outcome.ANSWERED))[:NUM_EXAMPLES]
     try:

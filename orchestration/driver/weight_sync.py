@@ -34,9 +34,10 @@ _POLL_SECONDS = 0.5
 
 
 def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mapping[str, str]) -> None:
-    """Raise WeightSyncError if a sampler reports a policy version or checksums that differ from those sent to it.
+    """Raise `WeightSyncError` if a sampler's acknowledgement (`receipt`) does not match the weights sent to it.
 
-    `sent` maps tensor names to the learner's checksums. If it is empty, only the version is checked.
+    `manifest` gives the version number and the tensors that were sent. `sent` maps tensor names to the learner's
+    checksums. If `sent` is empty, only the version number is checked.
     """
     if receipt.version != manifest.version:
         raise WeightSyncError(
@@ -48,7 +49,8 @@ def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mappin
     if different:
         raise WeightSyncError(
             f"sampler {receipt.sampler_id} received corrupted weights: the checksums of {len(different)} of "
-            f"{len(manifest.tensors)} tensors differ from the learner's, starting with {different[0]}"
+            f"{len(manifest.tensors)} tensors differ from the learner's, starting with {different[0]}. Resume the "
+            "run to send the weights again."
         )
 
 
@@ -67,9 +69,10 @@ class WeightSync:
     def __init__(
         self, config: RunConfig, learner: LearnerRanks, pool: SamplerPool, incarnation: int, of: WeightsOf = "policy"
     ) -> None:
-        """Mark all samplers of `pool` as stale, so that each receives the next version.
+        """Prepare to send weights to the samplers in `pool`, and treat their current weights as outdated.
 
-        `of` selects the weights to send: those of the policy or of its moving average.
+        `incarnation` is the number of restarts so far, including rollbacks. `of` selects the weights to send: those of
+        the policy or of its moving average.
         """
         self._config, self._learner, self._pool = config, learner, pool
         self._incarnation, self._of = incarnation, of
@@ -77,8 +80,8 @@ class WeightSync:
         """Policy version that all ready samplers hold, or -1 before the first call of `publish`."""
         self._num_published = 0
         self._manifest: WeightManifest | None = None
+        # The samplers of the transfer in progress and a function that waits for its result. None between transfers.
         self._under_way: tuple[Sequence[SamplerHandle], Callable[[float], TransferResult | None]] | None = None
-        """The samplers of the transfer in progress and a function that waits for its result. None between transfers."""
         for sampler in pool.alive:
             pool.mark_stale(sampler)
             sampler.failed_transfers = 0  # Earlier learner ranks may have caused these failures.
@@ -196,7 +199,7 @@ class WeightSync:
         self._under_way = members, self._learner.send(sending)
 
     def _move_on(self, seconds: float) -> list[WeightReceipt]:
-        """Wait up to `seconds` for the transfer in progress, and handle its result if it has finished.
+        """Wait up to `seconds` for the running weight transfer. If it has finished, update each sampler's status.
 
         Returns the samplers' acknowledgements, or an empty list if the transfer is still running.
         """
@@ -226,6 +229,8 @@ class WeightSync:
     def _give_up_on(self, members: Sequence[SamplerHandle], failed: Mapping[str, str]) -> None:
         """Replace the samplers in `members` that have failed `MAX_FAILED_TRANSFERS` transfers in a row.
 
+        `failed` maps the ID of each sampler that failed the latest weight transfer to its error message.
+
         Raises:
             WeightSyncError: Several samplers reached that limit, and no sampler holds the current version.
         """
@@ -251,9 +256,9 @@ class Weights:
     """
 
     def __init__(self, run: Run) -> None:
-        """Start with no published version.
+        """Prepare to send weights to the run's samplers. Nothing is sent until `publish` is called.
 
-        In a run without a learner or without samplers, the version number still advances but no weights are sent.
+        In a run without a learner or without samplers, `publish` only advances the version number.
         """
         actors, incarnation, teacher = run.actors, run.run_dir.info.incarnation, run.teacher
         self.version, self._scaling, self._is_overwritten = -1, run.scaling, False
@@ -291,7 +296,10 @@ class Weights:
             self._is_overwritten = False
 
     def poll_membership(self) -> None:
-        """Advance transfers to new samplers and handle scaling requests. The driver calls this while it waits."""
+        """Send the current weights to samplers that have just joined, and handle requests to add or remove samplers.
+
+        The call does not wait for the transfer. The driver repeats it while waiting for completions.
+        """
         for sync in self.syncs:
             sync.catch_up(may_begin=not (self._is_overwritten or any(other.is_joining for other in self.syncs)))
         if self._scaling is not None:

@@ -1,7 +1,7 @@
-"""Evaluation metrics that compare the distribution of predicted classes with that of the baseline evaluation.
+"""Detects a collapse in classification tasks from how often the policy predicts each class.
 
-With few classes, the baseline model soon gives every class for every prompt, so eval/health cannot show a collapse. A
-policy that drifts towards one class still changes how often each class wins across the prompts.
+The usual check (eval/health) asks whether the run's first evaluation also produced the policy's answer. With few
+classes, that is nearly always true. A drift towards one class still shows in the class frequencies across prompts.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from .probe_set import Answers
 
 
 def class_metrics(prompts: Sequence[Prompt], extractor: str, now: Answers, baseline: Answers) -> dict[str, float]:
-    """Compute eval/class_overlap and its sampling noise. Return an empty dictionary if no prompt can be compared.
+    """Measure how similar the frequencies of predicted classes are now and in the run's baseline evaluation.
+
+    The result holds eval/class_overlap (1 means equal frequencies) and its sampling noise. It is empty if no prompt can
+    be compared.
 
     A prompt counts if the `label` extractor reads its answers and it has a majority class in both evaluations.
 

@@ -1,8 +1,8 @@
-"""Recognizes the meaningless `eval/health` values that earlier releases logged for greedy evaluations.
+"""Filters out invalid accuracy estimates (`eval/health`) from runs of earlier releases.
 
-With one completion per prompt, those releases counted every changed answer as a loss, including a corrected one. Such a
-curve starts at exactly 1 with a noise of 0. Current rows are never affected, because they have the metric
-`eval/health_completions`.
+The estimate needs several sampled answers per prompt, but earlier releases also computed it for greedy evaluations.
+Every changed answer then counted as wrong, even a corrected one. Such a run is recognized by its first estimate, which
+is exactly 1 with a noise of 0, and by the absence of the newer metric `eval/health_completions`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from ..records.run_reader import METRICS_FILE
 
 HEALTH, COMPLETIONS = "eval/health", "eval/health_completions"
 BASELINE_METRICS = (HEALTH, "eval/health_noise", "eval/supported_share", "eval/supported_noise")
-"""The metrics that are meaningful only if the baseline evaluation sampled several answers per prompt."""
+"""The metrics that compare answers with the run's first evaluation, and are invalid if that evaluation was greedy."""
 
 
 def without_greedy_health(rows: Iterable[Mapping[str, Any]]) -> Iterator[dict[str, Any]]:
-    """Yield a run's metric rows, without the `BASELINE_METRICS` that were computed against a greedy baseline.
+    """Yield a run's metric rows, without the accuracy estimates that are invalid because evaluation was greedy.
 
     `rows` must be in the order in which the run logged them.
     """
@@ -33,7 +33,7 @@ def without_greedy_health(rows: Iterable[Mapping[str, Any]]) -> Iterator[dict[st
 
 
 def began_with_greedy_baseline(run_path: Path) -> bool:
-    """Return whether an earlier release started the run and used a greedy evaluation as the baseline."""
+    """Return whether the run's first accuracy estimate came from a greedy evaluation, as only old releases allowed."""
     return _is_greedy_baseline(next(stream_rows(run_path / METRICS_FILE, f'"{HEALTH}"'), {}))
 
 

@@ -40,7 +40,7 @@ class Reading:
     """A detector's assessment of one row of metrics."""
 
     level: float
-    """How close the detector is to its threshold, in [0, 1]. The detector trips at 1."""
+    """How close the detector is to reporting a collapse, from 0 (no sign) to 1 (its threshold is reached)."""
     reason: str
     """An explanation with the relevant values, for the alarm message."""
     onset: int
@@ -53,7 +53,7 @@ class Detector(Protocol):
     """Watches metrics for one sign of collapse. Replaying the same rows must reproduce the same state."""
 
     def update(self, row: Row, step: int) -> Reading | None:
-        """Process the next row. Return None if the row lacks the metric or there is too little history."""
+        """Assess the next row of metrics. Return None if it lacks the watched metric or too few rows have been seen."""
         ...
 
 
@@ -81,7 +81,7 @@ class LossOptions(DetectorOptions):
 
 
 class PeakLossOptions(LossOptions):
-    """Options of the `PeakLoss` detector."""
+    """Options of the collapse detector that watches for a metric falling from its peak."""
 
     smooth: Annotated[int, Field(ge=1)] = 1
     """Number of recent values whose median is used as the current value."""
@@ -100,11 +100,10 @@ class PeakLossOptions(LossOptions):
 
 @dataclass(slots=True)
 class PeakLoss:
-    """Trips when a metric has fallen by a given fraction from its peak, which catches slow declines.
+    """Signals a collapse when a metric has fallen by a given fraction from its peak, which catches slow declines.
 
-    A peak counts only if it lasted for `persist` consecutive measurements, so shorter spikes are ignored. Such a spike
-    is normal in a metric that measures agreement with the run's first evaluation: the first value is inflated, because
-    that evaluation is compared with itself.
+    A peak counts only if it lasted for `options.persist` consecutive measurements. This ignores short spikes, such as
+    the inflated first value of a metric that compares each evaluation with the first one.
     """
 
     options: PeakLossOptions
@@ -113,7 +112,6 @@ class PeakLoss:
     _peak: float = -1.0
     _peak_step: int = 0
     _best_override: float = -math.inf
-    """The best value of the `unless_best` metric so far."""
 
     def __post_init__(self) -> None:
         self._recent, self._last = deque(maxlen=self.options.smooth), deque(maxlen=self.options.persist)
@@ -140,7 +138,7 @@ class PeakLoss:
 
 
 class DeclineOptions(LossOptions):
-    """Options of the `Decline` detector."""
+    """Options of the collapse detector that watches for a metric declining by more than its noise."""
 
     noise: str
     """Name of a second metric that reports the sampling noise (standard deviation) of the watched metric.
@@ -159,17 +157,17 @@ class DeclineOptions(LossOptions):
 
 @dataclass(slots=True)
 class Decline:
-    """Trips when a metric has fallen by a given fraction from its best level, and by more than noise can explain.
+    """Signals a collapse when a metric has fallen from its best level by a given fraction and by more than its noise.
 
     For each n up to `window`, the mean of the last n values is compared with the best earlier mean of n values. A small
     n catches a sharp fall, and a larger n catches a decline that noise hides in single values.
     """
 
     options: DeclineOptions
+    # The most recent (value, step) pairs.
     _values: deque[tuple[float, int]] = field(init=False)
-    """The most recent (value, step) pairs."""
+    # Maps each window size to the best mean over such a window and the last step of that window.
     _best: dict[int, tuple[float, int]] = field(default_factory=dict)
-    """Maps each window size to the best mean over such a window and the last step of that window."""
     _last: deque[float] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -196,7 +194,7 @@ class Decline:
 
 
 class DriftOptions(DetectorOptions):
-    """Options of the `Drift` detector."""
+    """Options of the collapse detector that watches for a metric moving away from its earlier median."""
 
     metric: str
     """Name of the metric to watch."""
@@ -226,7 +224,7 @@ class DriftOptions(DetectorOptions):
 
 @dataclass(slots=True)
 class Drift:
-    """Trips when a metric moves away from the median of its earlier values.
+    """Signals a collapse when a metric moves away from the median of its earlier values.
 
     The change must exceed both the metric's noise and a configured minimum size.
     """
@@ -262,7 +260,7 @@ class Drift:
         )
 
     def _departure(self, value: float, middle: float) -> float:
-        """Return how far `value` has moved from the baseline `middle`, scaled so that 1 trips the detector."""
+        """Return how far `value` is from `middle`, the median of earlier values, as a multiple of the threshold."""
         options = self.options
         # Consecutive differences estimate the noise without being inflated by a trend.
         steps = [abs(after - before) for before, after in pairwise(self._past)]
@@ -274,7 +272,7 @@ class Drift:
 
 
 class ScissorsOptions(DetectorOptions):
-    """Options of the `Scissors` detector."""
+    """Options of the collapse detector that watches for agreement rising while another metric gets worse."""
 
     agreement: str
     """Name of the metric that measures how much the completions agree with each other."""
@@ -294,7 +292,7 @@ class ScissorsOptions(DetectorOptions):
 
 @dataclass(slots=True)
 class Scissors:
-    """Trips when agreement between completions rises while a second metric gets worse.
+    """Signals a collapse when agreement between completions rises while a second metric gets worse.
 
     Neither change is a problem alone: training is meant to raise agreement, and rising entropy or a move away from the
     base model may be exploration. Together they suggest that the policy has found an easier way to agree than answering
@@ -305,8 +303,8 @@ class Scissors:
     _metric: deque[float] = field(init=False)
     _agreement: deque[float] = field(init=False)
     _last: deque[float] = field(init=False)
+    # The metric's best value, the agreement at that time, and the step.
     _best: tuple[float, float, int] | None = None
-    """The metric's best value, the agreement at that time, and the step."""
     _num_readings: int = 0
 
     def __post_init__(self) -> None:
@@ -345,15 +343,15 @@ def _level(amount: float, threshold: float) -> float:
 
 
 def _sustained_minimum(last: deque[float]) -> float:
-    """Return the level that a metric held throughout its recent values (`last`), which is their minimum.
-
-    Return 0 while `last` holds fewer than `last.maxlen` values.
-    """
+    """Return the minimum of the recent values in `last`, or 0 if the deque is not full yet."""
     return min(last) if len(last) == last.maxlen else 0.0
 
 
 def _reading_against_best(level: float, metric: str, now: float, best: float, at: int) -> Reading:
-    """Build a reading that compares a metric's current value with its best value, which it had at step `at`."""
+    """Build a detector's result, with a message that compares `metric` `now` with its `best` value at step `at`.
+
+    `level` says how close the detector is to its threshold, from 0 to 1.
+    """
     shown = [format_value(metric, x) for x in (now, best)]
     return Reading(level, f"{metric} is {shown[0]}, compared with its best of {shown[1]} at step {at}", at, metric)
 
@@ -511,25 +509,25 @@ class Verdict:
     - The highest partial score of a single detector, which is its weight times its closeness to tripping (0 to 1).
     """
     tripped: Mapping[str, Reading] = field(default_factory=dict)
-    """The latest reading of each tripped detector, by name, with the highest weight first."""
+    """The latest result of each detector that has reached its threshold, by name, with the highest weight first."""
     is_alarmed: bool = False
     is_new: bool = False
     """Whether the alarm started with the latest row of metrics, rather than earlier."""
     newest: int = 0
-    """The number (from 1) of the last metric row that gave new evidence for the collapse score.
+    """The position (from 1) of the latest metrics row that the collapse score is based on.
 
-    Callers use it to avoid reacting twice to the same evidence. A row gives evidence if it updates a tripped detector.
-    If no detector is tripped, the row must update the detector that contributes most to the score.
+    Callers use it to avoid reacting twice to the same measurement. Only rows read by a detector at its threshold count.
+    If there is no such detector, the rows read by the highest-scoring detector count.
     """
 
     @property
     def reason(self) -> str:
-        """The explanations of all tripped detectors, joined into one message."""
+        """A message that explains the finding of each detector that has reached its threshold."""
         return "; ".join(f"{reading.reason} ({name})" for name, reading in self.tripped.items())
 
     @property
     def healthy_until(self) -> int:
-        """The last step at which all tripped detectors looked healthy, or the current step if none is tripped."""
+        """The last step before any of the current signs of collapse began, or the current step if there are none."""
         return min((reading.onset for reading in self.tripped.values()), default=self.step)
 
 
@@ -548,8 +546,8 @@ class Guard:
         """
         self._detectors = make_detectors(detectors)
         self._alarm_at = alarm_at
+        # Detector name -> (its latest reading, the number of the row that the reading came from).
         self._readings: dict[str, tuple[Reading, int]] = {}
-        """The latest reading of each detector that has produced one, with the number of the row that it came from."""
         self._num_rows = 0
         self._is_alarmed = False
 
@@ -608,8 +606,8 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
 
     Args:
         path: the run directory. If it has no metrics.jsonl, the result is empty.
-        branch: a rollback number. Rows from later rollbacks are ignored, so 0 reads the run as it was before its first
-            rollback. None sets no limit.
+        branch: read the run as it was after this many rollbacks. For example, 0 ignores everything from the first
+            rollback on. None reads the whole run.
         names: the metrics to read. None reads all metrics.
     """
     rows = [
@@ -635,10 +633,9 @@ def _finite_metrics(row: Mapping[str, Any]) -> dict[str, float]:
 
 
 def health_of_run(path: Path, branch: int | None = None) -> dict[int, float]:
-    """Return a run's eval/health (accuracy estimated without labels) by step.
+    """Return a run's label-free accuracy estimates (eval/health) by step.
 
-    `branch` is an optional rollback number. Values from later rollbacks are ignored, so 0 reads the run as it was
-    before its first rollback.
+    If `branch` is given, the run is read as it was after that many rollbacks.
     """
     return {step: row[HEALTH] for step, row in rows_of_run(path, branch, (HEALTH,)) if HEALTH in row}
 
@@ -654,7 +651,8 @@ def pick(run: Path) -> list[tuple[int, float]]:
     found = health_of_run(run)
     if not found:
         raise DataError(
-            f"{run} has no eval/health values from sampled evaluations. Greedy evaluations cannot estimate accuracy "
-            "without labels. Train with evaluation.data, evaluation.every_steps and checkpoint.keep_best set."
+            f"Cannot rank the steps of {run}, because it has no eval/health values (accuracy estimated without "
+            "labels). The estimate needs evaluations that sample several answers per prompt. To get it, train with "
+            "evaluation.data, evaluation.every_steps and checkpoint.keep_best set."
         )
     return sorted(found.items(), key=lambda item: (-item[1], item[0]))

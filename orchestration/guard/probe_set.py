@@ -31,18 +31,21 @@ from .greedy_runs import began_with_greedy_baseline
 
 FILE_NAME = "probe.jsonl"
 MIN_ANSWER_VOTES, SMALL_GROUP_SIZE = 2, 4
-"""Thresholds for counting an answer as one that the baseline (first) evaluation gave.
+"""Thresholds that exclude accidental answers from the record of what the model answered in its first evaluation.
 
-An answer counts if at least MIN_ANSWER_VOTES completions gave it, because a single completion may give it by accident.
-There is one exception: if a prompt has at most SMALL_GROUP_SIZE completions with an answer, every answer counts.
+An answer is recorded if at least MIN_ANSWER_VOTES completions gave it. If at most SMALL_GROUP_SIZE of a prompt's
+completions have an answer, all of their answers are recorded.
 """
 MIN_ANSWERED_FRACTION = 0.5
-"""The smallest fraction of completions with an answer that an evaluation needs to serve as the baseline.
+"""The fraction of completions that must contain an answer for an evaluation to become the baseline.
 
-Later evaluations are compared with the first evaluation that reaches this fraction.
+The baseline is the evaluation that all later ones are compared with.
 """
 NUM_BOOTSTRAP_SAMPLES = 100
-"""The number of bootstrap samples from which eval/health_noise is estimated. 100 gives a relative error of about 7%."""
+"""The number of bootstrap samples for the standard deviation of the label-free accuracy estimate (eval/health).
+
+With 100 samples, the standard deviation has a relative error of about 7%.
+"""
 Answers = Mapping[str, frozenset[str]]
 """Maps a prompt ID to a set of answer texts."""
 
@@ -52,7 +55,10 @@ class Answered:
     """The answers of one evaluation, stored for comparison with later evaluations."""
 
     majorities: Answers = field(default_factory=dict)
-    """All spellings of each prompt's majority answer. Prompts without a majority are omitted."""
+    """Maps each prompt ID to the equivalent forms of its majority answer, such as "0.5" and "1/2".
+
+    Prompts without a majority are omitted.
+    """
     given: Answers = field(default_factory=dict)
     """Maps each prompt ID to all spellings of the answers that its completions gave.
 
@@ -67,8 +73,8 @@ class Answered:
 def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str], *, is_greedy: bool = False) -> Answered:
     """Collect an evaluation's answers by prompt. `tallies` holds the vote counts of each prompt in `prompt_ids`.
 
-    `is_greedy` says that the answers are too uniform to serve as the baseline of eval/health. A single completion per
-    prompt is always treated that way.
+    If `is_greedy` is true, or a prompt has only one completion, only the majority answer is kept. Such sampling does
+    not show the range of answers that the model can give.
     """
     given = {}
     for name, tally in zip(prompt_ids, tallies, strict=True):
@@ -81,13 +87,19 @@ def answered(tallies: Sequence[Tally], prompt_ids: Sequence[str], *, is_greedy: 
 
 
 def majorities(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> dict[str, frozenset[str]]:
-    """Map each prompt that has a majority answer to all spellings of that answer."""
+    """Map each prompt ID to the equivalent forms of its majority answer, such as "0.5" and "1/2".
+
+    `tallies` holds the vote counts of each prompt in `prompt_ids`. Prompts without a majority are omitted.
+    """
     found = {name: majority_texts(tally) for name, tally in zip(prompt_ids, tallies, strict=True)}
     return {name: texts for name, texts in found.items() if texts}
 
 
 def majority_texts(tally: Tally) -> frozenset[str]:
-    """Return all spellings of a group's majority answer, or an empty set if there is a tie or no answer."""
+    """Return the equivalent forms of a prompt's majority answer, such as {"0.5", "1/2"}, from its vote counts.
+
+    The set is empty if there is a tie or no answer.
+    """
     winner = largest_cluster(tally.sizes)
     return frozenset() if winner is None else _texts(tally, [winner])
 
@@ -160,10 +172,10 @@ def probe_metrics(
 
 
 def _support_metrics(tallies: Sequence[Tally], prompt_ids: Sequence[str], given: Answers) -> dict[str, float]:
-    """Compute eval/health and eval/supported_share, each with its standard deviation.
+    """Estimate accuracy without labels, from how often a majority answer also occurred in the first evaluation.
 
-    Both measure how often the policy's majority answer is one that the baseline (first) evaluation also gave. `given`
-    holds the baseline's answers by prompt ID.
+    `tallies` holds each prompt's current vote counts. `given` holds the first evaluation's answers by prompt ID. The
+    result has eval/health and eval/supported_share, each with its standard deviation.
     """
     known = [(tally, given[name]) for name, tally in zip(prompt_ids, tallies, strict=True) if name in given]
     if not known:
@@ -184,7 +196,10 @@ def _support_metrics(tallies: Sequence[Tally], prompt_ids: Sequence[str], given:
 
 
 def _health_noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
-    """Estimate the standard deviation of eval/health by resampling each prompt's completions with replacement."""
+    """Bootstrap the standard deviation of the label-free accuracy estimate (eval/health).
+
+    `known` holds, for each prompt, its current vote counts and the answers that it got in the first evaluation.
+    """
     generator, health = np.random.default_rng(0), np.zeros(NUM_BOOTSTRAP_SAMPLES)
     for tally, answers in known:
         if not tally.sizes:
@@ -207,16 +222,16 @@ class EvaluationAnswerLog:
     """
 
     def __init__(self, run_path: Path, *, is_greedy: bool = False) -> None:
-        """Open the answers stored in a run directory.
+        """Open the evaluation answers that are saved in a run directory.
 
-        `is_greedy` says that the run's main evaluation pass is too uniform for eval/health. Earlier releases took the
-        baseline from that pass, so such a baseline is replaced.
+        `is_greedy` says that the run measures accuracy with greedy or nearly greedy decoding. If an earlier release
+        saved such answers as the baseline for comparison, the next sampled evaluation replaces them.
         """
         self._path, self._outdated_attempts = run_path / FILE_NAME, attempts_with_other_prompts(run_path)
         self._is_old_baseline_greedy = is_greedy or began_with_greedy_baseline(run_path)
         self._anchor: Answered | None = None
+        # The step and the majority answers of the latest evaluation.
         self._last: tuple[int, Answers] | None = None
-        """The step and the majority answers of the latest evaluation."""
 
     def anchor(self) -> Answered:
         """Return the answers of the baseline, the evaluation that later evaluations are compared with.
@@ -236,7 +251,10 @@ class EvaluationAnswerLog:
         return self._last[1] if self._last is not None else {}
 
     def write(self, step: int, branch: int, incarnation: int, found: Answered) -> None:
-        """Write an evaluation's answers durably to disk. Raises StorageError if the write fails."""
+        """Append the answers (`found`) of the evaluation at `step` to the file. Raise `StorageError` on failure.
+
+        `branch` is the number of rollbacks so far, and `incarnation` is the number of restarts, including rollbacks.
+        """
         row = {"step": step, "branch": branch, "incarnation": incarnation, "answers": _as_lists(found.majorities)}
         anchor = self.anchor()
         is_first_sampled = found.given and anchor.majorities and not anchor.given

@@ -44,13 +44,16 @@ class Replay:
     """The number of steps completed when the first alarm was raised, or None if there was no alarm."""
     reason: str
     first_trips: Mapping[str, int]
-    """The number of steps completed when each detector first tripped. Detectors that never tripped are omitted."""
+    """Maps each detector's name to the number of steps completed when it first reached its threshold.
+
+    Detectors that never reached their threshold are omitted.
+    """
     lost_step: float | None
     """The step at which accuracy fell to 90% of its best value so far. None if it never did, or accuracy is unknown."""
     peak_step: int | None
     """The step with the highest accuracy, or None if accuracy is unknown."""
     abstained: tuple[str, ...] = ()
-    """The detectors that produced no reading, because their metric was missing or had too few values."""
+    """The names of the detectors that could not judge the run, because their metric had too few values or none."""
 
     @property
     def is_false_alarm(self) -> bool | None:
@@ -70,7 +73,7 @@ class Replay:
         return None if step is None or self.lost_step is None else self.lost_step - step
 
     def figures(self) -> dict[str, object]:
-        """Return the values for the JSON line, starting with RESULT, that `quorum guard` prints last."""
+        """Return the replay's results as JSON-compatible values. `quorum guard` prints them on its last line."""
         return {
             "num_steps": self.num_steps,
             "alarm_step": self.alarm_step,
@@ -107,7 +110,7 @@ class Replay:
 def replay(
     rows: Rows, detectors: Sequence[Plugin] = (), alarm_at: float = 1.0, *, counts_from_0: bool = False
 ) -> Replay:
-    """Feed the rows to a new guard, and report when its detectors tripped.
+    """Run the collapse guard on saved metrics, and report when each detector reached its threshold.
 
     Args:
         rows: (step, metrics) pairs in order. Accuracy values are hidden from the guard.
@@ -207,7 +210,10 @@ def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
 def _parse_curves(
     source: Path, points: Sequence[Mapping[str, Any]], columns: Mapping[str, str]
 ) -> dict[str, dict[int, float]]:
-    """Convert table rows to a mapping from metric to step to value, skipping empty cells."""
+    """Convert the table rows in `points` to {metric name: {step: value}}, skipping empty cells.
+
+    `columns` maps column names to metric names. `source` is the table's file, for error messages.
+    """
     column_names = list(dict.fromkeys(name for row in points for name in row if name))
     if unknown := [name for name in columns if name not in column_names]:
         raise ConfigError(
@@ -229,8 +235,8 @@ def _parse_curves(
                 step, found = int(float(row[steps])), float(value)
             except (TypeError, ValueError) as error:
                 raise DataError(
-                    f"Cannot read a number in {source}, row {number}, {name}: {error}. Use a number, or leave the "
-                    "cell empty."
+                    f"Row {number} of {source} does not have a number in column {name} or in the step column: "
+                    f"{error}. Enter a number, or leave the metric's cell empty."
                 ) from error
             if math.isfinite(found):
                 curves.setdefault(metric, {})[step] = found
@@ -279,9 +285,9 @@ def _read_run_rows(path: Path) -> Rows:
 
 
 def _add_supported_noise(row: dict[str, float]) -> dict[str, float]:
-    """Reconstruct eval/supported_noise for a row from an earlier release, which did not log that metric.
+    """Add the standard error of eval/supported_share to a row of metrics, because old releases did not log it.
 
-    The row is left unchanged if it does not give the number of prompts.
+    The row is returned unchanged if it lacks that metric or the number of prompts.
     """
     share, of = row.get("eval/supported_share"), int(row.get("eval/num_prompts", 0))
     return (

@@ -32,7 +32,7 @@ class MetricSpec(NamedTuple):
     unit: str
     """One of: share (a fraction in [0, 1]), count, tokens, tokens/s, seconds, nats, bytes, ratio, value."""
     help: str
-    """The description that users read. An alarm quotes the part before the first semicolon."""
+    """The metric's description for users. Alarm messages include it up to its first semicolon."""
 
 
 _SPECS = """
@@ -167,7 +167,7 @@ eval/num_prompts | count | Number of evaluation prompts that have a ground-truth
 METRICS: dict[str, MetricSpec] = {
     name: MetricSpec(unit, text) for name, unit, text in (line.split(" | ", 2) for line in _SPECS.strip().splitlines())
 }
-"""Maps each metric name to its unit and description, in the order in which `_SPECS` lists them."""
+"""Maps each metric name to its unit and description."""
 _REWARD_TERM = MetricSpec("value", "Mean of one reward term over the completions to which the term applies")
 
 
@@ -231,15 +231,18 @@ EXTERNAL_VOTE_METRICS = {
     "vote/teacher_agreement": ("teacher", "pooled_teacher", "ema_teacher", "momentum", "anchored"),
     "vote/view_agreement": ("cross_view",),
 }
-"""The metrics that compare the policy's majority answer with answers from outside its group of completions.
+"""The metrics that compare the policy's majority answer with a second opinion.
 
-The outside answers come from a teacher model, or from the policy on a paraphrase of the prompt. Each metric name maps
+That opinion comes from a teacher model, or from the policy on a paraphrase of the prompt. Each metric name maps
 to the label sources (values of `voting.labels`) for which the metric is computed.
 """
 
 
 def majority_of(sizes: Sequence[int], representatives: Sequence[str]) -> str | None:
-    """Return the most common answer to a prompt, or None if there is a tie or no answer."""
+    """Return the most common answer to a prompt, or None if there is a tie or no answer.
+
+    `representatives` lists the distinct answers, and `sizes` gives the number of votes for each.
+    """
     winner = largest_cluster(sizes)
     return None if winner is None else representatives[winner]
 
@@ -298,7 +301,8 @@ def vote_metrics(
     """Compute the vote/* metrics of one step. Metrics that cannot be measured are omitted.
 
     Args:
-        tallies: [P] the vote counts of each of the step's P groups, including groups that a filter dropped.
+        tallies: [P] the vote counts of each of the step's P groups, including those that a filter dropped. A group is
+            one prompt's completions.
         resolutions: [P] the chosen pseudo-label and the agreement of each group.
         receipts: a summary of the rewards of each group that was not dropped.
         prompt_ids: [P] the prompt of each group. Metrics that compare answers across prompts count a repeated prompt
@@ -365,9 +369,9 @@ def vote_metrics(
 
 
 def _agrees_with_jury(tally: Tally) -> bool:
-    """Return whether the policy's majority answer equals the majority answer of voters outside the group.
+    """Return whether the policy's majority answer matches that of a teacher model or of a paraphrased prompt.
 
-    Those voters (`tally.jury`) are, for example, a teacher model's completions. A tie on either side gives False.
+    `tally` holds the votes of both sides. A tie on either side gives False.
     """
     own = largest_cluster(tally.sizes)
     return own is not None and own == largest_cluster([tally.jury.count(n) for n in range(len(tally.sizes))])
@@ -376,7 +380,7 @@ def _agrees_with_jury(tally: Tally) -> bool:
 def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counter[str]:
     """Count, for each answer, the prompts on which it is the most common answer.
 
-    Groups with the same prompt are merged first. A tie goes to the lexicographically smaller answer. Prompts without
+    A repeated prompt's votes are added up first. A tie goes to the lexicographically smaller answer. Prompts without
     any answer are skipped.
 
     Args:

@@ -13,21 +13,21 @@ from quorum.types import ScoreReceipt, Tally
 
 _LOG = logging.getLogger(__name__)
 MIN_VALUES = 16
-"""The number of values that a reward function must return in one step before equal values cause a warning."""
+"""The fewest completions that a reward function must score in one step before it is checked for constant output."""
 
 
 def with_reward_terms(
     values: Mapping[str, float], tallies: Sequence[Tally], receipts: Sequence[ScoreReceipt]
 ) -> dict[str, float]:
-    """Return the vote metrics `values` together with the mean of each reward term, as `reward/NAME_mean`.
+    """Return a step's metrics with the mean of each reward term added, as `reward/NAME_mean`.
 
-    The metric `vote/reward_mean` is restricted to the rewards of the vote rule. The collapse guard reads that metric as
-    a measure of agreement, so other terms must not move it.
+    `vote/reward_mean` is recomputed from the vote's rewards alone, without other terms, because the collapse guard uses
+    it to measure agreement.
 
     Args:
         values: The metrics that `vote_metrics` computed for the step.
-        tallies: The values of the reward functions for every group of the step, including dropped groups.
-        receipts: The rewards of each group that was not dropped.
+        tallies: Each prompt's vote counts and reward function values, including prompts that were dropped.
+        receipts: The rewards of each prompt that was not dropped.
     """
     samples: defaultdict[str, list[float]] = defaultdict(list)
     for term in (term for tally in tallies for term in tally.terms):
@@ -50,7 +50,11 @@ class ConstantTermWarning:
         self._checked: set[str] = set()
 
     def check(self, tallies: Sequence[Tally]) -> None:
-        """Check the functions' values in one step. Each function is checked only once, when it has enough values."""
+        """Log a warning for each reward function that gave all completions of a step the same value.
+
+        `tallies` holds the functions' values for each prompt. A function is checked only once, in the first step in
+        which it scores at least `MIN_VALUES` completions.
+        """
         samples: defaultdict[str, list[float | None]] = defaultdict(list)
         for term in (term for tally in tallies for term in tally.terms if term.name not in self._checked):
             samples[term.name] += term.values

@@ -8,8 +8,8 @@ from typing import Any
 
 from ..records.jsonl import BY_SOURCE
 
+# MLflow rejects very long metric names, so a data source's name is shortened to this length.
 _MAX_NAME_LENGTH = 100
-"""The most characters of a data source's name that appear in a metric name. MLflow rejects very long names."""
 
 
 def source_metrics(sources: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:

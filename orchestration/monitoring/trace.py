@@ -62,7 +62,10 @@ class StepSpan:
     began: float
     ended: float
     phases: Sequence[Span]
-    """The driver's phases in chronological order, without overlap. Gaps between them are shown as `wait`."""
+    """The phases of the step, such as rollout and learn, in chronological order and without overlap.
+
+    The timeline shows gaps between them as `wait`.
+    """
     samplers: Sequence[str] = ()
     """The IDs of all samplers present during the step, including idle ones."""
 
@@ -80,7 +83,7 @@ class Tracer:
     origin: float = field(default_factory=time.monotonic)
     """The time zero of the timelines, in seconds on the monotonic clock."""
     groups: list[tuple[str, Span]] = field(default_factory=list)
-    """The time intervals in which recent groups of completions were generated, as (sampler ID, interval) pairs.
+    """When each recent prompt's completions were generated, as (sampler ID, time interval) pairs.
 
     An interval is kept as long as it may appear in a timeline that has not been written yet.
     """
@@ -99,7 +102,7 @@ class Tracer:
         Args:
             name: the name of the step's trace file, without the extension.
             span: the timing of the step.
-            num_running: the number of groups still being generated. If any are, the timeline is written one step later.
+            num_running: the number of prompts still generating. If there are any, the timeline is written a step later.
 
         Raises:
             StorageError: the file cannot be written.
@@ -121,7 +124,8 @@ def step_trace(step: StepSpan, groups: Iterable[tuple[str, Span]], origin: float
 
     Args:
         step: the step's timing, phases and samplers.
-        groups: (sampler ID, interval) pairs from any step. Groups that overlap this step are shown in full.
+        groups: when each prompt's completions were generated, as (sampler ID, interval) pairs. Intervals that overlap
+            this step are shown in full, and the others are ignored.
         origin: the time zero of the timeline, in seconds.
 
     Returns:
@@ -173,7 +177,7 @@ def _uncovered_intervals(spans: Iterable[Span], step: StepSpan) -> Iterator[tupl
 
 
 def _assign_tracks(groups: Iterable[Span]) -> list[list[Span]]:
-    """Distribute the groups over as few tracks as possible, so that groups on the same track do not overlap."""
+    """Distribute time intervals over as few timeline tracks as possible, with no overlap within a track."""
     lanes: list[list[Span]] = []
     for group in groups:
         free = next((lane for lane in lanes if lane[-1].ended <= group.began), None)

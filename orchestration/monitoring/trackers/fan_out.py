@@ -45,9 +45,9 @@ TRIES_BEFORE_SKIP = 3
 If the tracker accepts the next row, the rejected row is skipped for good.
 """
 MAX_QUEUED_FACTS = 1000
-"""The maximum length, in steps, of each tracker's queue of unsent per-sampler measurements.
+"""The most steps of per-sampler measurements that are kept in memory while a tracker is unreachable or slow.
 
-These measurements need a queue in memory because, unlike other metrics, they are not stored in `metrics.jsonl`.
+Unlike other metrics, these measurements are not in `metrics.jsonl`, so they cannot be read again later.
 """
 WAKE_SECONDS = 60.0
 """The interval at which a tracker's thread checks for new rows if it is not notified."""
@@ -86,13 +86,11 @@ class SinkThread:
     def __init__(self, name: str, sink: MetricSink, table: Path, place: Place) -> None:
         self.name, self.messages, self.place = name, deque[str](), place
         self._sink, self._table = sink, table
+        # Per-sampler measurements that have not been sent yet, as (byte offset, measurements) pairs. The measurements
+        # are sent once the tracker has received `metrics.jsonl` up to that offset.
         self._facts = deque[tuple[int, StepFacts]]()
-        """Per-sampler measurements that have not been sent yet, as (byte offset, measurements) pairs.
-
-        The measurements are sent once the tracker has received `metrics.jsonl` up to that offset.
-        """
+        # How often sending each row has failed, keyed by the byte offset at which the row ends in `metrics.jsonl`.
         self._failures = Counter[int]()
-        """How often sending each row has failed, keyed by the byte offset at which the row ends in `metrics.jsonl`."""
         self._pause = FIRST_PAUSE
         self._is_failing = self._is_abandoned = self._is_run_failed = self._has_open_returned = False
         self._new, self._ended = threading.Event(), threading.Event()
@@ -112,9 +110,9 @@ class SinkThread:
         self._new.set()
 
     def join(self, began: float) -> None:
-        """Wait for the thread to finish, and abandon it on timeout.
+        """Wait for the tracker to receive its remaining metrics, and give up after a timeout.
 
-        The timeout counts from the monotonic time `began`.
+        The timeout counts from `began`, a `time.monotonic()` value, so that all trackers share one deadline.
         """
         seconds = CLOSE_SECONDS if self._has_open_returned else max(CLOSE_SECONDS, OPEN_SECONDS)
         self._thread.join(max(0.0, began + seconds - time.monotonic()))
@@ -147,7 +145,6 @@ class SinkThread:
             self.place = Place(kept, 0)
 
     def _feed(self) -> None:
-        """Send existing and new rows until the run ends, then close the tracker."""
         is_end = False
         while not is_end:
             is_end = self._ended.is_set()  # No more rows are written after the run has ended.
@@ -229,10 +226,10 @@ def _describe_error(error: Exception) -> str:
 
 
 def _parse_progress(known: Any, size: int) -> Place:
-    """Parse `known`, one tracker's entry in PROGRESS_FILE, to find where sending should continue after a resume.
+    """Return the point from which to continue sending metrics to a tracker after a resume.
 
-    `size` is the current size of `metrics.jsonl` in bytes. Entries from older Quorum versions do not say how much was
-    sent. For such an entry, sending continues at `size`, so the tracker receives only new rows.
+    `known` is the tracker's saved entry in `sinks.json`, and `size` is the size of `metrics.jsonl` in bytes. If the
+    entry does not say how much was sent, as in older releases, the tracker receives only new rows.
     """
     if not isinstance(known, dict):
         return Place({}, size)
@@ -292,8 +289,8 @@ class MetricsWriter:
 
         Args:
             step: the step that the values belong to.
-            branch: the run's rollback number.
-            incarnation: the run's attempt number.
+            branch: the number of rollbacks so far.
+            incarnation: the number of restarts so far, including rollbacks.
             values: metric values by name. None or a non-finite value means that the metric was not measured.
 
         Raises:
@@ -308,7 +305,10 @@ class MetricsWriter:
         self._report_and_save_progress()
 
     def observe(self, facts: StepFacts) -> None:
-        """Send a step's per-sampler and per-group values to the trackers. They are not written to `metrics.jsonl`."""
+        """Send a step's detailed measurements, such as each sampler's throughput, to the trackers.
+
+        They are not written to `metrics.jsonl`.
+        """
         for sink_thread in self._sink_threads:
             sink_thread.wake(facts)
 

@@ -25,12 +25,9 @@ URI = "MLFLOW_TRACKING_URI"
 _MISSING = "RESOURCE_DOES_NOT_EXIST"
 """MLflow's error code for a run that is not in the store."""
 
+# MLflow run ID -> (step, values, timestamp in ms) of the last row sent. A retry reuses the timestamp, so that MLflow
+# ignores the duplicate.
 _LAST_SENT: dict[str, tuple[int, Mapping[str, float], int]] = {}
-"""Maps an MLflow run ID to the step, values and timestamp (in milliseconds) of the last row sent to it.
-
-If the same row is sent again, for example in a retry, it reuses the stored timestamp. MLflow then recognizes the row as
-a duplicate and ignores it.
-"""
 
 
 class MlflowOptions(Options):
@@ -119,7 +116,10 @@ class MlflowSink:
 
 
 def relative_store_problem() -> str | None:
-    """Return the reason why MLflow would store its data under the working directory, or None if it would not."""
+    """Check whether MLflow would store its data under the working directory.
+
+    If so, return the cause, such as "MLFLOW_TRACKING_URI is not set". Otherwise return None.
+    """
     uri = os.environ.get(URI, "")
     scheme, colon, rest = uri.partition(":")
     if colon:

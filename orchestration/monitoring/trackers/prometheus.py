@@ -74,9 +74,8 @@ class PrometheusSink:
         self._gauges: dict[str, Any] = {}
         self._histograms: dict[str, Any] = {}
         self._seen: dict[str, dict[str, str]] = {}
-        """The tags of every sampler that has appeared so far, by sampler name."""
+        # (gauge name, sampler or data source) -> (last value, tags).
         self._values: dict[tuple[str, str], tuple[float, dict[str, str]]] = {}
-        """The last value and the tags of each series, by gauge name and by sampler or data source."""
         self._is_closed = threading.Event()
         self._refresher: threading.Thread | None = None
 

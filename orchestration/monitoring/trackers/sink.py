@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any, Protocol
 
 Kept = dict[str, str]
-"""State that a sink needs again after a resume, such as the ID of the run on its server."""
+"""Data that an experiment tracker needs to continue a run after a resume, such as the run's ID on its server."""
 
 
 @dataclass(frozen=True, slots=True)
 class SinkRun:
-    """Describes the run whose metrics a sink receives."""
+    """Describes a training run to an experiment tracker."""
 
     path: Path
     """The run directory."""
@@ -21,13 +21,13 @@ class SinkRun:
     config: Mapping[str, Any] = field(default_factory=dict)
     """The run's configuration as JSON-compatible values. It contains no credentials."""
     kept: Kept = field(default_factory=dict)
-    """The state that this sink's `open` returned before the run was resumed. Empty for a new run."""
+    """Data saved from the previous connection to this tracker, such as the run's ID there. Empty for a new run."""
 
     @property
     def name(self) -> str:
         """The run's display name, which is normally the name of its directory.
 
-        A run of an experiment is named EXPERIMENT-ARM-seed-N instead. An arm is one configuration of the experiment.
+        A run in a directory such as `lr-sweep/high/seed-0`, as `quorum experiment` creates, is `lr-sweep-high-seed-0`.
         """
         is_of_arm = self.path.name.startswith("seed-")
         return "-".join(self.path.absolute().parts[1:][-3:]) if is_of_arm else self.path.name
@@ -35,7 +35,7 @@ class SinkRun:
 
 @dataclass(frozen=True, slots=True)
 class StepFacts:
-    """Per-sampler and per-group measurements of one step, which do not fit into a row of scalar metrics."""
+    """Detailed measurements of one step, per sampler and per prompt, that do not fit into a row of scalar metrics."""
 
     step: int
     tokens_per_second: Mapping[str, float] = field(default_factory=dict)
@@ -43,19 +43,19 @@ class StepFacts:
     devices: Mapping[str, str] = field(default_factory=dict)
     """Each sampler's device type: cpu or cuda."""
     queue_depth: int = 0
-    """The number of groups waiting for a sampler at the end of the step."""
+    """The number of prompts waiting for a sampler at the end of the step."""
     running_groups: Mapping[str, int] = field(default_factory=dict)
-    """The number of groups that each sampler is generating at the end of the step."""
+    """The number of prompts that each sampler is working on at the end of the step, by sampler ID."""
     ages: Sequence[int] = ()
-    """For each group of completions in the step, the number of policy versions by which it lags behind the learner."""
+    """The staleness of each prompt's completions: how many policy versions they lag behind the learner."""
     transfer_seconds: float | None = None
     """The duration of the weight transfer, or None if no weights were sent."""
 
     @property
     def rates(self) -> dict[str, float]:
-        """Each sampler's tokens per second, under a metric name that contains the sampler's name.
+        """Each sampler's throughput as a separate metric, named `sampler/NAME_tokens_per_second`.
 
-        This is for trackers that cannot tag a single metric by sampler.
+        This is for trackers that do not support tags on a metric.
         """
         return {f"sampler/{name}_tokens_per_second": rate for name, rate in self.tokens_per_second.items()}
 
@@ -89,9 +89,9 @@ class MetricSink(Protocol):
         ...
 
     def observe(self, facts: StepFacts) -> None:
-        """Log a step's per-sampler and per-group values. A sink may ignore them."""
+        """Log a step's detailed measurements, such as each sampler's throughput. A tracker may ignore them."""
         ...
 
     def close(self, is_failed: bool) -> None:
-        """Close the sink at the end of the run or attempt. `is_failed` says whether it ended with an error."""
+        """Close the tracker when training ends or restarts. `is_failed` says whether an error was the cause."""
         ...

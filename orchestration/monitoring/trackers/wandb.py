@@ -25,14 +25,11 @@ wandb's built-in step counter is not used, because it can only increase. Quorum 
 since a step's accuracy against ground truth can arrive after later steps have been logged.
 """
 
+# The environment variable for wandb's flush interval, and its value in seconds. Unflushed metrics are lost if the
+# driver is killed, and the default interval is 15 seconds. wandb versions without this setting ignore it.
 _FLUSH = "WANDB__TRANSACTION_LOG_FLUSH_INTERVAL", "0.5"
-"""The environment variable for wandb's flush interval, and its value in seconds.
-
-Unflushed metrics are lost if the driver is killed, and the default interval is 15 seconds. wandb versions without this
-setting ignore it.
-"""
+# Part of the server's error message for the ID of a deleted run. Such an ID can never be reused.
 _DELETED = "previously created and deleted"
-"""Part of the server's error message for the ID of a deleted run. Such an ID can never be reused."""
 
 
 class WandbOptions(Options):
@@ -59,12 +56,12 @@ class WandbSink:
     def __init__(self, run: SinkRun, options: WandbOptions) -> None:
         self._run, self._options = run, options
         self._id = os.environ.get("WANDB_RUN_ID") or run.kept.get("id", run.run_id)
+        # The value of WANDB_PROJECT at the run's first connection. It is None if the option `project` is set.
         self._project_from_environment = None
-        """The value of WANDB_PROJECT at the run's first connection. It is None if the option `project` is set."""
         if "project" not in options.model_fields_set:
             self._project_from_environment = run.kept.get("project") if run.kept else os.environ.get("WANDB_PROJECT")
+        # Whether this Quorum run has connected to wandb before. WANDB_RESUME applies only to the first connection.
         self._is_continued = bool(run.kept)
-        """Whether this Quorum run has connected to wandb before. WANDB_RESUME applies only to the first connection."""
         self._wandb: Any = None
 
     def open(self) -> Kept:
