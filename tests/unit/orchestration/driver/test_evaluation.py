@@ -105,7 +105,7 @@ def test_greedy_evaluation_omits_health_if_nothing_depends_on_it(tmp_path: Path,
     assert list(evaluation_passes(config).sampling) == [Role.EVAL] and "is omitted" in health_notes(config)[0]
     for step, right in enumerate((60, 90)):
         assert not {"eval/health", "eval/supported_share"} & evaluate(config, step, Policy(right)).keys()
-    with pytest.raises(DataError, match="Greedy evaluations cannot estimate"):
+    with pytest.raises(DataError, match="needs evaluations that sample several answers"):
         pick(tmp_path)
 
 

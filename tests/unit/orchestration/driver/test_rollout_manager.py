@@ -103,7 +103,7 @@ def test_group_dropped_by_an_earlier_attempt_is_not_regenerated(make_manager) ->
 
 
 def test_exhausted_stored_groups_error_names_the_setting(make_manager) -> None:
-    with pytest.raises(StageError, match="voting.batch.max_rounds replaces filtered groups"):
+    with pytest.raises(StageError, match="voting.batch.max_rounds above 1, a step uses extra prompts"):
         make_manager(None, Future())
 
 

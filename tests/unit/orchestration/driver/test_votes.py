@@ -226,7 +226,7 @@ def test_fallback_teacher_is_planned_from_the_start_and_with_the_guard_disabled(
     ("word", "said"),
     [
         ("guard.safe_labels=vote", "guard.safe_labels=vote has no teacher. Use anchored"),
-        ("voting.labels=teacher", "voting.labels=teacher already uses external votes. Remove switch_vote"),
+        ("voting.labels=teacher", "voting.labels=teacher already uses external votes .* Remove switch_vote"),
         ("voting.rule=ttrl_compat", "After the guard's switch_vote action: .*supports only the group's own vote"),
     ],
 )

@@ -112,7 +112,7 @@ def test_a_version_reaches_every_sampler(ray_cluster: Any) -> None:
         assert sync.publish(0)["sync/num_checked_tensors"] == 4
         assert pool.num_ready == 2 and {sampler.version for sampler in pool.samplers} == {0}
         learner.checksums["b"] = "other bytes"
-        with pytest.raises(WeightSyncError, match="starting with b$"):
+        with pytest.raises(WeightSyncError, match=r"starting with b\. Resume"):
             sync.publish(1)
 
 

@@ -61,7 +61,7 @@ def test_columns_are_renamed_and_sparse_curves_are_interpolated(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("text", "columns", "error", "said"),
     [
-        ("step,reward\n0,n/a\n", REWARD, DataError, "row 1, reward"),
+        ("step,reward\n0,n/a\n", REWARD, DataError, "Row 1 of .* in column reward"),
         ("time,reward\n0,0.2\n", REWARD, DataError, "no column `step` .columns: time, reward"),
         (
             "step,score\n0,0.2\n",
