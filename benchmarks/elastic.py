@@ -1,14 +1,14 @@
 """`quorum bench elastic`: measure the cost of adding and removing a sampler in a live run.
 
-A real run is scaled from one sampler to two and back, as by `quorum scale`. The run is asynchronous, so that work is
-already waiting when the new sampler starts. The benchmark reports:
+The benchmark scales a real run from one sampler to two and back, as `quorum scale` does. The run is asynchronous, so
+that work is already waiting when the new sampler starts. The benchmark reports:
 
 - The throughput with each number of samplers.
-- The new sampler's start time, and its delay until the first token.
-- The number of groups (the completions of one prompt) that the run skipped or recorded twice.
+- The time that the new sampler takes to start, and then to generate its first token.
+- The number of prompts whose completions the run skipped or recorded twice.
 
-A separate simulated run measures the tokens that `rollout.stop_decided` saves. A run can generate extra completions
-that vote but are not trained on. The setting cuts them short once they can no longer change which answer wins.
+A second, simulated run measures how many tokens the setting `rollout.stop_decided` saves. That setting applies to extra
+completions, which vote but are not trained on. It aborts them once the winner of the vote is certain.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ VOTES, TRAINED, AGREEMENT = 64, 32, 0.8
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Run the benchmark and return its figures. Each throughput is averaged over `repeats` steps."""
+    """Measure a run's throughput while a sampler is added and removed, and return the measurements by name.
+
+    Each throughput is averaged over `repeats` steps. Temporary files are written to `root`.
+    """
     words = prepare(root, small(256, 4), 20_000, seed)
     with training_loop(load_run_config("bench", [*words, f"run.dir={root / 'run'}", *SETTINGS])) as loop:
         figures = grow_and_shrink(loop, repeats)
@@ -55,7 +58,10 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def grow_and_shrink(loop: TrainingLoop, steps: int) -> Figures:
-    """Measure `steps` steps with one sampler, then with two, then with one again."""
+    """Scale a run from one sampler to two and back, and measure its throughput over `steps` steps each time.
+
+    The result also has the seconds that the second sampler took to start and to generate its first token.
+    """
     pool, scaling = loop.actors.pool, loop.run.scaling
     assert pool is not None and scaling is not None
     control = RunControl(loop.run_dir.path, scaling.control)
@@ -83,7 +89,7 @@ def grow_and_shrink(loop: TrainingLoop, steps: int) -> Figures:
 
 
 def _watch(pool: SamplerPool, times: dict[str, float]) -> None:
-    """Record in `times` when the new sampler becomes ready and when it generates its first token."""
+    """Wait for a new sampler to start, and store its timestamps in `times["ready"]` and `times["first token"]`."""
     import ray
 
     known = {sampler.sampler_id for sampler in pool.samplers}
@@ -98,10 +104,10 @@ def _watch(pool: SamplerPool, times: dict[str, float]) -> None:
 
 
 def lost_groups(ended: list[int]) -> int:
-    """Count the groups that were skipped or recorded more than once.
+    """Count the missing and repeated numbers in `ended`, which should hold 0, 1, 2 and so on, once each.
 
-    `ended` lists the ID of each group whose outcome the run recorded. IDs are consecutive from 0, so [0, 2, 2] gives 2:
-    group 1 is missing and group 2 is repeated.
+    Each number is the ID of a group (one prompt's completions) that the run recorded as finished. For example, [0, 2,
+    2] gives 2, because 1 is missing and 2 is repeated.
     """
     return max(ended) + 1 - len(set(ended)) + len(ended) - len(set(ended))
 
@@ -124,10 +130,10 @@ def _step_until(loop: TrainingLoop, condition: Callable[[], bool]) -> None:
 
 
 def _saved_by_stopping(root: Path, model: list[str], steps: int) -> float:
-    """Measure the fraction of tokens that `rollout.stop_decided` saves in a simulated run.
+    """Measure the fraction of tokens saved by aborting completions once the winner of the vote is certain.
 
-    The setting cuts completions short once they can no longer change which answer wins the vote. It affects only the
-    completions that vote but are not trained on, so the fraction is relative to their tokens.
+    The setting `rollout.stop_decided` aborts only extra completions, which vote but are not trained on. The fraction is
+    therefore relative to their tokens. The run is simulated, and `model` holds the overrides for its model and prompts.
     """
     words = (
         *model,

@@ -72,7 +72,10 @@ def code_hash(root: Path = ROOT) -> str:
 
 
 def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse.Namespace) -> int:
-    """Run the stages that have no result yet, and print a table of all results.
+    """Run the named GPU tests and benchmarks (stages), and print a table of their results.
+
+    A stage is skipped if it has a saved result that can be reused. `place` describes the current machine, library
+    versions and code, and is saved with each result.
 
     If the time limit `--budget` runs out during a stage, no result is saved for that stage.
 
@@ -128,14 +131,18 @@ def read_entries(path: Path) -> dict[str, dict[str, Any]]:
 
 
 def is_held(entry: Mapping[str, Any], place: Mapping[str, Any], options: argparse.Namespace) -> bool:
-    """Return whether a saved result can be reused, because it comes from the same machine, versions and code."""
+    """Return whether `entry`, the saved result of a GPU test, can be reused instead of running the test again.
+
+    The result must come from the current machine, library versions and code, which `place` describes. With
+    `--any-code`, the code may differ. Errors and timeouts are reused only with `--keep-failures`.
+    """
     ignored = {"code": ""} if options.any_code else {}
     outcomes = ("passed", "missed", "failed", "timed out") if options.keep_failures else ("passed", "missed")
     return entry["outcome"] in outcomes and {**entry["place"], **ignored} == {**place, **ignored}
 
 
 def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[str, Any]:
-    """Run one stage in a separate process and return its entry for the result file."""
+    """Run the stage `name` in a separate process for at most `limit` seconds, and return the result to save."""
     stage, began = STAGES[name], time.monotonic()
     print(f"{name}: {stage.about} (at most {limit:.0f} s)", flush=True)
     logs.mkdir(parents=True, exist_ok=True)
@@ -159,10 +166,10 @@ def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[
 
 
 def line(name: str, entry: Mapping[str, Any]) -> str:
-    """Format a stage's result as one line of the summary table.
+    """Format the saved result (`entry`) of one GPU test or benchmark as a line of the summary table.
 
-    The line shows the stage's outcome, duration and pass conditions. If the stage has no pass conditions, its first
-    three measurements take their place.
+    The line shows the outcome, the duration and the conditions for passing. If there are no such conditions, it shows
+    the first three measurements instead.
     """
     figures = {
         name: f"{value:.3f}" if isinstance(value, float) else value for name, value in entry.get("figures", {}).items()

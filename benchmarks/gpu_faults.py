@@ -1,4 +1,4 @@
-"""The `srt` stages of `make gpu-check`: a run that fills the GPU and goes through a save, a resume and a crash."""
+"""Tests for `make gpu-check` that stop, resume and crash a training run while it fills the GPU's memory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from .models import SHAPES, prepare
 from .results import Figures
 
 CANDIDATES = ("qwen2.5-7b", "qwen2.5-3b", "qwen2.5-1.5b", "qwen2.5-0.5b")
-"""Model shapes to try, the largest first."""
+"""The model architectures that the test run can use, from largest to smallest."""
 NUM_STEPS = 3
 POLL_SECONDS = 0.005
 MEMORY_POLL_SECONDS = 1.0
@@ -63,7 +63,10 @@ def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
 
 
 def largest_shape(overrides: Sequence[str], gpu: Gpu, num_gpus: int) -> str:
-    """Return the largest of `CANDIDATES` that the planner accepts on these GPUs. Raises ResourceError if none fits."""
+    """Return the name of the largest test model that is estimated to fit on these GPUs with these `overrides`.
+
+    Raises ResourceError if no model in `CANDIDATES` fits.
+    """
     config = load_config("srt", overrides)
     hardware = Hardware(gpus=num_gpus, gpu_bytes=gpu.num_bytes or 0.0, host_bytes=gpu.host_bytes or float("inf"))
     for name in CANDIDATES:
@@ -107,7 +110,7 @@ class Saboteur:
 
 
 def _kill_engine(sampler: SamplerHandle) -> None:
-    """Kill the engine's processes and leave its Ray actor alive, as a CUDA error or an out-of-memory kill does."""
+    """Simulate a CUDA error or an out-of-memory kill: end a sampler's vLLM processes, but not its Ray actor."""
     import psutil
 
     assert sampler.info is not None
@@ -118,7 +121,10 @@ def _kill_engine(sampler: SamplerHandle) -> None:
 
 @contextmanager
 def _gpu_fill() -> Iterator[list[float]]:
-    """Yield a list to which the used fraction of the fullest GPU is appended every second."""
+    """Sample GPU memory use every second, and yield the list of samples.
+
+    Each sample is the fraction of memory in use on the fullest GPU.
+    """
     readings: list[float] = []
     is_over = threading.Event()
     query = ["nvidia-smi", "--query-gpu=memory.used,memory.total", "--format=csv,noheader,nounits"]
@@ -139,8 +145,10 @@ def _gpu_fill() -> Iterator[list[float]]:
 def train_through_faults(root: Path, device: str, *, is_tiny: bool, is_wide: bool) -> Figures:
     """Train in `root / "run"` while injecting faults, and return measurements of how the run recovered.
 
-    The run is stopped by SIGTERM during generation and then resumed. Next, its vLLM engine is killed. With `is_wide`,
-    the kill happens during a weight transfer, and otherwise during generation.
+    The run is stopped by SIGTERM during generation and then resumed. Next, its vLLM engine is killed.
+
+    By default, the sampler and the learner share one GPU, and the engine is killed during generation. With `is_wide`,
+    each of them has two GPUs, and the engine is killed during a weight transfer.
 
     The result includes the number of process restarts. A run recovers from an out-of-memory error by restarting the
     process, so an extra restart may be the only sign of such an error.

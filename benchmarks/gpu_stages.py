@@ -29,7 +29,7 @@ from .results import Figures
 
 ROOT = Path(__file__).resolve().parents[1]
 LIMIT_SECONDS = 480.0
-"""The time limit of one stage. It lets any stage finish within a ten-minute job."""
+"""The time limit of one GPU test or benchmark. It is short enough for a job that may last only ten minutes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Stage:
     bounds: tuple[str, ...] = ()
     """Conditions for passing, such as "mfu >= 0.4". They are checked only on a GPU with full-size models."""
     usual_seconds: float = 240.0
-    """The estimated duration. The stage is not started if less time than this remains of `--budget`."""
+    """The estimated duration. The stage is postponed if it would exceed the command's time limit, `--budget`."""
     min_gpus: int = 1
     min_gpu_gib: float = 0.0
     """The memory that the first GPU must have."""
@@ -53,7 +53,7 @@ class Stage:
     """Whether the stage can run with --device cpu."""
 
     def obstacle(self, device: str, gpus: Sequence[Mapping[str, str]]) -> str:
-        """Return why the stage cannot run on these GPUs, or an empty string if it can."""
+        """Return the reason why this test cannot run, such as too few GPUs, or an empty string if it can run."""
         if device == "cpu":
             return "" if self.has_cpu_form else "cannot run on a CPU"
         if len(gpus) < self.min_gpus:
@@ -72,7 +72,7 @@ def is_met(bound: str, figures: Mapping[str, Any]) -> bool:
 
 
 def serve_stage(pipe: Connection, name: str, device: str, is_tiny: bool) -> None:
-    """Run a stage's measurement and send its figures through `pipe` as JSON-compatible values."""
+    """Run the GPU test or benchmark called `name`, and send its measurements to the parent process through `pipe`."""
     with folder() as root:
         pipe.send(json.loads(json.dumps(dict(STAGES[name].measure(root, device, is_tiny)))))
 
@@ -81,7 +81,10 @@ def serve_stage(pipe: Connection, name: str, device: str, is_tiny: bool) -> None
 
 
 def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
-    """Train the demo's model with a colocated sampler, and check that the sampler receives the learner's weights."""
+    """Train the demo's model, and return measurements that show whether the sampler gets the learner's weights.
+
+    On a GPU, the sampler and the learner are colocated. With `is_tiny`, the run has 2 small steps instead of 16.
+    """
     words = [f"cluster.device={device}", "sync.verify_every=1", "rollout.num_samplers=1", "learner.num_ranks=1"]
     words += ["evaluation.data=[]", "report.tensorboard=false", "report.audit=false", f"run.dir={root / 'run'}"]
     words += ["cluster.colocate=true", "rollout.dtype=bfloat16"] if device == "cuda" else []
@@ -97,7 +100,11 @@ def run_of_srt(root: Path, device: str, is_tiny: bool, *, is_wide: bool = False)
 
 
 def step_figures(rows: Sequence[Mapping[str, Any]]) -> Figures:
-    """Summarize a run's metric rows. The median step time excludes the first step, which includes warm-up."""
+    """Summarize a run's per-step metrics (`rows`) as the measurements that decide whether a GPU test passes.
+
+    The result has the number of updates, the number of tensors verified by checksum, and the largest mismatch between
+    sampler and learner log-probabilities. It also has the median step time, without the first step (the warm-up).
+    """
     steps = [row for row in rows if row.get("learn/num_updates") is not None]
     return {
         "logprob_gap_max": max((_gap(row) for row in steps if row["learn/num_updates"]), default=math.inf),
@@ -129,7 +136,7 @@ def gpu_tests(root: Path, device: str, is_tiny: bool, *, file: str) -> Figures:
 
 
 def transfer(root: Path, device: str, is_tiny: bool, *, backend: str) -> Figures:
-    """Measure the time of a weight transfer relative to a plain copy of the same bytes."""
+    """Time a weight sync from the learner to a sampler, and compare it with a plain copy of the same bytes."""
     from .sync import measure_transfer
 
     shape = SHAPES["tiny" if is_tiny else "qwen2.5-1.5b"]
@@ -184,7 +191,11 @@ def share_of_peak(
 ) -> Figures:
     """Measure the model FLOPs utilization (MFU) of one learner rank on sequences of 2,048 random tokens.
 
-    `tokens` is the number of tokens per micro-batch.
+    Args:
+        name: The model architecture. Its weights are random.
+        sequences: The number of sequences in the batch.
+        tokens: The number of tokens per micro-batch.
+        learner: Overrides for the settings in the `learner` section.
     """
     import torch
 
@@ -228,9 +239,10 @@ def share_of_peak(
 
 
 def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figures:
-    """Compare the throughput of Quorum's sampler with that of another setup, which `beside` selects.
+    """Compare the tokens per second of Quorum's sampler with those of a baseline.
 
-    "vllm" selects vLLM's own throughput benchmark. "invariant" selects the same sampler in batch-invariant mode.
+    With `beside="vllm"`, the baseline is vLLM's own throughput benchmark. With `beside="invariant"`, it is Quorum's
+    sampler in batch-invariant mode.
     """
     from quorum.rollout.engine import SamplerSettings
 

@@ -41,8 +41,8 @@ _SERVE = "from quorum.benchmarks.harness import serve; serve()"
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
 QUIET_SECONDS = 30.0
 """The time without output after which a benchmark repeats its last progress message."""
+# The last progress message and the monotonic time at which it was printed.
 _latest_progress = ("", 0.0)
-"""The last progress message and the monotonic time at which it was printed."""
 
 
 def report_progress(text: str) -> None:
@@ -84,7 +84,7 @@ def sampler_dtype(device: str | None = None) -> str:
 
 
 class BenchProcess:
-    """Runs one side of a benchmark comparison, such as TRL's trainer, as a function in a child process.
+    """A child process that runs one of the implementations that a benchmark compares, such as TRL's trainer.
 
     The function is called with a pipe and the given arguments. It reads requests from the pipe and sends one reply to
     each. All processes that it starts are ended when this context exits or when the parent process dies.
@@ -137,7 +137,10 @@ class BenchProcess:
         return self._process.pid
 
     def send_request(self, order: Any = None) -> None:
-        """Send a request without waiting for the reply. Raise StageError if the process has exited."""
+        """Send the picklable value `order` to the child process, without waiting for a reply.
+
+        Raises StageError if the process has exited.
+        """
         try:
             self._pipe.send(order)
         except OSError as error:
@@ -155,7 +158,7 @@ class BenchProcess:
             raise self._ended() from error
 
     def ask(self, order: Any = None) -> Any:
-        """Send a request and return the reply."""
+        """Send the picklable value `order` to the child process, and return the child's reply."""
         self.send_request(order)
         return self.wait_for_reply()
 
@@ -180,7 +183,7 @@ def next_request(pipe: Connection) -> Any:
 
 
 def serve() -> None:
-    """Receive a function from the parent and run it. This is the entry point of a `BenchProcess` process."""
+    """Run in a benchmark's child process: receive a function from the parent process, and call it."""
     pipe = Connection(int(sys.argv[1]))
     try:
         function, arguments = next_request(pipe)
@@ -190,9 +193,10 @@ def serve() -> None:
 
 
 def run_alternating(repeats: int, *sides: Callable[[], Any], warm_up: int = 1) -> list[tuple[Any, ...]]:
-    """Call each function once per repeat, and return one tuple of results for each repeat after the warm-up.
+    """Call each function in `sides` `repeats` times, taking turns, and return one tuple of results per round.
 
-    The call order is reversed on every other repeat, so that running first or last does not favor any function.
+    `warm_up` extra rounds come first, and their results are discarded. The call order is reversed in every other round,
+    so that running first or last does not favor any function.
     """
     found = []
     for repeat in range(warm_up + repeats):
@@ -216,7 +220,8 @@ def folder(keep: Path | None = None) -> Iterator[Path]:
 def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> Iterator[TrainingLoop]:
     """Start a run and provide its training loop once the samplers have the initial weights.
 
-    `open_stack` can replace the usual actors, for example with a simulated learner.
+    `open_stack` is an optional function that starts the run's Ray actors. It can supply a simulated learner, for
+    example.
     """
     from quorum.orchestration.cluster.actors import open_run_actors
     from quorum.orchestration.driver.preflight import preflight
@@ -264,7 +269,10 @@ def local_ray(num_cpus: int = 8) -> Iterator[Any]:
 def learner_config(
     model: Path, *, cores: int = 1, rollout: Mapping[str, Any] | None = None, **learner: Any
 ) -> RunConfig:
-    """Build a configuration for a standalone learner that trains on synthetic groups."""
+    """Build a configuration for benchmarking the learner alone, on synthetic completions.
+
+    `cores` is the number of CPU cores per rank. `rollout` and `learner` hold the settings of those two sections.
+    """
     from quorum.configs.schema import RunConfig
 
     return RunConfig.model_validate(
@@ -322,6 +330,5 @@ class PeakMemory:
 
     @staticmethod
     def _read(name: str) -> int:
-        """Return a field of /proc/self/status in KiB."""
         lines = Path("/proc/self/status").read_text().splitlines()
         return next(int(line.split()[1]) for line in lines if line.startswith(name))

@@ -1,4 +1,4 @@
-"""`quorum bench learn`: one optimizer step of Quorum's learner and of TRL's GRPO trainer on the same tensors.
+"""`quorum bench learn`: compare the speed of Quorum's learner and TRL's GRPO trainer on the same batch.
 
 Each trainer runs in a separate process, in float32 and with all cores. Prompts have 12 tokens and 16 completions each.
 TRL uses the fastest of several micro-batch sizes, chosen on the 3M-parameter model. The gradient norms must agree,
@@ -46,14 +46,15 @@ CASES = {
 }
 """The model size and the synthetic batch of each benchmark case, by name.
 
-Completions average 77 tokens, except in `3m_short`, where they have 4 to 30 tokens. The last three cases use fewer
-prompts to save time. Their efficiency therefore looks lower, because the optimizer's fixed cost is spread over fewer
-tokens.
+Completions average 77 tokens, except in the case `3m_short`, where they have 4 to 30 tokens.
+
+Cases whose names do not start with `3m` use fewer prompts, to save time. They look less efficient, because the
+optimizer's fixed cost is spread over fewer tokens.
 """
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Run the benchmark and return its figures."""
+    """Time an optimizer step of Quorum and of TRL for several model sizes, and return the measurements by name."""
     values: dict[str, object] = {}
     rows: tuple[int, ...] = (8, 16, 32, 64)
     for name, (sizes, work) in CASES.items():
@@ -118,7 +119,12 @@ def serve_quorum(pipe: Connection, model: Path, work: SyntheticBatch) -> None:
 def open_rank(
     config: RunConfig, work: SyntheticBatch, device: str, kind: type[Rank] = Rank
 ) -> tuple[Any, RankBatchPlan, dict[int, RolloutGroup]]:
-    """Start one learner rank without Ray. Return the rank, and the batch plan and groups to pass to its `step`."""
+    """Start one learner rank in this process, without Ray, and prepare the synthetic batch `work` for it.
+
+    Returns:
+        A tuple (rank, plan, groups). Call `rank.step(plan, groups)` to train on the batch. `plan` lists the
+            micro-batches, and `groups` holds each prompt's completions.
+    """
     rank = kind(RankSettings(config, 0, device))
     rank.start(*rank.open_rendezvous())
     batch = work.batch()

@@ -40,7 +40,7 @@ class Case:
     sizes: Sizes = field(default_factory=lambda: small(256, 4))
     work: SyntheticBatch = SyntheticBatch(8, 8)
     tokens: int = 1024
-    """The most tokens in a micro-batch."""
+    """The maximum number of tokens in a micro-batch."""
 
 
 _FEW: dict[str, Any] = {"work": SyntheticBatch(4, 8), "tokens": 512}
@@ -70,7 +70,7 @@ class Measured:
     held: int
     """The memory that stays allocated between steps."""
     peak: int
-    """The peak during a step, including `held`."""
+    """The highest memory use during a step, including the memory that stays allocated between steps."""
     buckets: int
     """The size of the buffers that DeepSpeed uses to reduce gradients across ranks.
 
@@ -97,7 +97,10 @@ def run_check(seed: int) -> str:
 
 
 def compare(case: Case, seed: int) -> tuple[float, Measured]:
-    """Return the predicted peak bytes and the measurement of the rank that needs the most memory."""
+    """Predict and measure a learner rank's memory for one model size and set of learner settings.
+
+    Return (predicted peak in bytes, measurement of the rank that used the most memory).
+    """
     with folder() as root, ExitStack() as stack:
         learner = {"num_ranks": 2, "precision": "float32", "max_tokens_per_micro_batch": case.tokens, **case.learner}
         rollout = {"dtype": "float32", "max_completion_tokens": MAX_COMPLETION_TOKENS}

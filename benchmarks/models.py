@@ -1,4 +1,4 @@
-"""Synthetic models, prompts and groups for benchmarks. Models have random weights, so nothing is downloaded."""
+"""Synthetic models, prompts and completions for benchmarks. Models have random weights, so nothing is downloaded."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from quorum.voting.rewards import reward_hash
 
 CHARACTERS = "0123456789+=-*;? ()abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 FIRST_CHARACTER = 3
-"""The token ID of the first of `CHARACTERS`. Lower IDs are special tokens."""
+"""The lowest token ID that stands for a character. All IDs below it are special tokens."""
 VOCABULARY = FIRST_CHARACTER + len(CHARACTERS)
 END_TOKEN = 1
 """The usual end-of-text token. A random model rarely samples it, so most completions reach the length limit."""
@@ -77,7 +77,10 @@ def random_model(sizes: Sizes, dtype: str, device: str) -> Any:
 
 
 def save_shape(directory: Path, name: str) -> Path:
-    """Save a named model's configuration and tokenizer, for an engine that creates random weights itself."""
+    """Save the configuration and tokenizer of the architecture `name`, but no weights, and return the directory.
+
+    vLLM can start from such a directory by creating random weights itself.
+    """
     model = random_model(shape_of(name), "bfloat16", "meta")
     model.config.architectures = [type(model).__name__]
     model.config.save_pretrained(directory)
@@ -140,7 +143,10 @@ def prepare(
     ends: bool = True,
     device: str = "cpu",
 ) -> list[str]:
-    """Save a random model and prompts below `root`, and return the overrides that make a run use them."""
+    """Save a random-weight model and prompts in `root`, and return the setting overrides that point a run to them.
+
+    With `ends`, completions vary in length. Otherwise, most of them reach the length limit.
+    """
     save_model(root / "model", sizes, dtype=dtype, device=device, ends=ends)
     write_prompts(root / "prompts.jsonl", num_prompts, seed)
     return [f"model.path={root / 'model'}", f"data.train.0.path={root / 'prompts.jsonl'}", f"run.seed={seed}"]
@@ -157,7 +163,7 @@ FIRST_TOKEN, END_OF_TOKENS = 3, 64
 
 @dataclass(frozen=True, slots=True)
 class SyntheticBatch:
-    """A picklable description of one step's synthetic groups, from which a child process can generate them."""
+    """The size and seed of a batch of random completions. A child process can rebuild the batch from these."""
 
     prompts: int
     k: int
@@ -189,7 +195,7 @@ class SyntheticBatch:
 
 
 def random_group(group_id: int, lengths: Sequence[int], rng: np.random.Generator) -> RolloutGroup:
-    """Build a group of completions with random tokens and the given lengths."""
+    """Build one prompt's completions from random tokens, with one completion for each value in `lengths`."""
     prompt, *tokens = (
         rng.integers(FIRST_TOKEN, END_OF_TOKENS, count).astype(np.int32) for count in (PROMPT_TOKENS, *lengths)
     )
@@ -199,7 +205,7 @@ def random_group(group_id: int, lengths: Sequence[int], rng: np.random.Generator
 def make_group(
     group_id: int, texts: Sequence[str], tokens: Sequence[np.ndarray] = (), prompt: np.ndarray | None = None
 ) -> RolloutGroup:
-    """Build a group whose completions have the given texts. Tokens are optional, because voting needs only text."""
+    """Build one prompt's completions from `texts`. The token IDs are optional, because voting needs only text."""
     nothing = np.zeros(0, np.int32)
     completions = (
         Completion(
@@ -238,7 +244,7 @@ def _receipt(group: RolloutGroup, rewards: np.ndarray) -> ScoreReceipt:
 
 
 def make_request(group_id: int, k: int, seed: int, max_tokens: int = 1024, prompt_tokens: int = 64) -> GroupRequest:
-    """Build the request for a training group with a random prompt."""
+    """Build a request that asks a sampler for `k` completions of a random prompt."""
     key = GroupKey(0, Role.TRAIN, group_id)
     tokens = np.random.default_rng(group_id).integers(FIRST_TOKEN, END_OF_TOKENS, prompt_tokens, dtype=np.int32)
     return GroupRequest(

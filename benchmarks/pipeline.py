@@ -41,7 +41,7 @@ BARE_ENGINE = {
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Run the benchmark and return its figures."""
+    """Time training steps of Quorum and of plain vLLM with a plain torch loop, and return the measurements."""
     words = prepare(root, small(256, 4), 32 * (repeats + 2), seed)
     words += [f"run.dir={root / 'run'}", f"rollout.dtype={sampler_dtype()}", "learner.learning_rate=0"]
     config = load_run_config("bench", words)
@@ -66,13 +66,17 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _order(loop: TrainingLoop, first: int) -> list[tuple[list[int], int]]:
-    """Return the prompt tokens and the seed of each group in a step, starting at group ID `first`."""
+    """Return (prompt tokens, sampling seed) for each prompt of one step, starting at prompt number `first`."""
     requests = build_step_requests(loop.config, loop.scheduler.order, first, loop.config.run.seed)
     return [(one.prompt.token_ids.tolist(), one.seed) for one in requests]
 
 
 def serve_bare(pipe: Connection, model: str, dtype: str) -> None:
-    """Run the baseline: for each request, generate completions and take one policy-gradient update on them."""
+    """Run the baseline, which is plain vLLM with a plain torch training loop, in a child process.
+
+    For each list of prompts that arrives through `pipe`, it generates completions, takes one policy-gradient step and
+    replies with its timings.
+    """
     import torch
     from transformers import AutoModelForCausalLM
     from vllm import LLM, SamplingParams

@@ -47,7 +47,7 @@ SAME_LENGTH = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """A model and the batch that is generated with it in every step."""
+    """The model size and batch size on which Quorum and TRL are compared."""
 
     sizes: Sizes
     prompts: int
@@ -58,9 +58,9 @@ class Workload:
     ours: tuple[str, ...] = ()
     """Additional overrides for Quorum's run."""
     is_large: bool = False
-    """Whether the model is too large to hold both trainers in memory, so that they run one after the other.
+    """Whether the model is so large that Quorum and TRL do not fit in memory together.
 
-    In such a workload, completions run to the length limit.
+    If so, the two trainers run one after the other, and all completions run to the length limit.
     """
 
 
@@ -70,8 +70,11 @@ WORKLOADS = {
     "short": Workload(small(128, 3), 64, 16, 4, (256, 1024), ("learner.max_tokens_per_micro_batch=8192",)),
     "real": Workload(SHAPES["qwen2.5-0.5b"], 2, 4, 48, (8,), _ONE_OF_EACH, is_large=True),
 }
-"""The choices of `--workload`. `spread` has 3.2M parameters and completions that average 77 tokens. `short` has 0.6M
-parameters and very short completions, so communication between processes dominates."""
+"""The model and batch sizes that the option `--workload` can select, by name.
+
+The workload `spread` has a 3.2M-parameter model and completions that average 77 tokens. The workload `short` has a
+0.6M-parameter model and very short completions, so communication between processes takes most of its time.
+"""
 REAL_ON_GPU = Workload(
     SHAPES["qwen2.5-1.5b"], 64, 8, 512, (16,), (*_ONE_OF_EACH, "learner.precision=bfloat16"), is_large=True
 )
@@ -79,7 +82,10 @@ TINY = Workload(SHAPES["tiny"], 2, 4, 16, (8,), _ONE_OF_EACH, is_large=True)
 
 
 def run(root: Path, repeats: int, seed: int, workload: str) -> Figures:
-    """Run the named workload and return its figures. Raise ConfigError if the name is unknown."""
+    """Time training steps of Quorum and of TRL, and return the measurements by name.
+
+    `workload` is a key of `WORKLOADS`, and selects the model and batch size. Raises ConfigError if it is unknown.
+    """
     if workload not in WORKLOADS:
         raise ConfigError(f"Unknown --workload {workload!r}. Choose one of: {', '.join(WORKLOADS)}.")
     device = detect_device()
@@ -88,7 +94,10 @@ def run(root: Path, repeats: int, seed: int, workload: str) -> Figures:
 
 
 def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) -> Figures:
-    """Measure a workload on "cpu" or "cuda". Raise StageError if the trainers did different amounts of work."""
+    """Time `repeats` training steps of Quorum and of TRL on "cpu" or "cuda", and return the measurements by name.
+
+    Raises StageError if the two trainers' completions differ too much in length for a fair comparison.
+    """
     dtype = "bfloat16" if device == "cuda" or not work.is_large else "float32"
     num_prompts = work.prompts * (repeats + 2)
     words = prepare(root, work.sizes, num_prompts, seed, dtype=dtype, ends=not work.is_large, device=device)
@@ -116,7 +125,9 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
 
 
 def figures(work: Workload, steps: Sequence[tuple[Any, ...]]) -> Figures:
-    """Compute medians from pairs of Quorum's and TRL's step metrics.
+    """Compute the median step time, completion length and reward of Quorum and of TRL, and Quorum's speedup.
+
+    `steps` holds one pair (Quorum's metrics, TRL's metrics) for each step.
 
     Raises:
         StageError: The mean completion lengths differ too much for the times to be compared.
@@ -159,7 +170,7 @@ def quorum_overrides(work: Workload, device: str) -> list[str]:
 
 
 def candidates(work: Workload, device: str) -> dict[str, dict[str, Any]]:
-    """Return the TRL settings to try, by name."""
+    """Return the TRL configurations to try in search of the fastest, as {description: settings}."""
     if device == "cuda":
         vllm = {"use_vllm": True, "vllm_mode": "colocate", "vllm_gpu_memory_utilization": 0.3, "bf16": work.is_large}
         return {f"vllm, {rows} rows": {"rows": rows, **vllm} for rows in work.rows}

@@ -49,7 +49,7 @@ class BenchResult:
     seed: int
     repeats: int
     workload: Mapping[str, object] = field(default_factory=dict)
-    """The options that define the measured work. Only results with equal workloads can be compared."""
+    """The benchmark's options, such as the model. Two results can be compared only if these options are equal."""
 
     machine: str = field(default_factory=this_machine)
     """The machine on which the benchmark's driver ran."""
@@ -82,7 +82,7 @@ class BenchResult:
         return cls(bench, figures, fields["seed"], fields["repeats"], workload, fields["machine"], fields["versions"])
 
     def document(self) -> dict[str, Any]:
-        """Return the JSON object that `--json` stores and `--against` reads."""
+        """Return the result as a JSON object, which `--json` saves to a file and `--against` reads as a baseline."""
         return {
             "bench": self.bench,
             "schema": SCHEMA,
@@ -100,7 +100,7 @@ class BenchResult:
         }
 
     def table(self) -> str:
-        """Format a table with the median, lowest and highest value of each figure."""
+        """Format a table with the median, lowest and highest value of each measurement."""
         rows: list[tuple[str, ...]] = [("figure", "median", "lowest", "highest")]
         for name, value in self.figures.items():
             spread = (min(value.values), max(value.values)) if isinstance(value, Median) else ("", "")
@@ -122,6 +122,9 @@ def write_result(path: Path, result: BenchResult) -> None:
 
 # ---- Comparison with a stored baseline
 
+# Pairs of (pattern for a measurement's name, whether "higher" or "lower" is better). The first match applies. A
+# measurement with no match or an empty direction never counts as a regression. This exempts measurements of the
+# workload's size and of the baseline implementation, such as TRL.
 _DIRECTIONS = (
     (r"^(trl|bare|copy|fresh)_|^loop_per_second|_strict_step_seconds", ""),
     (r"over_trl|over_loop", "higher"),
@@ -129,18 +132,10 @@ _DIRECTIONS = (
     (r"per_second|linear_share|share_of|wire_share|saved", "higher"),
     (r"seconds|(^|_)ms(_|$)|mib", "lower"),
 )
-"""Rules that decide whether a "higher" or a "lower" value of a measurement is better.
-
-Each rule pairs a regular expression for the measurement's name with the better direction. The first matching rule
-applies. A measurement never counts as a regression if no rule matches or if its rule's direction is empty. This exempts
-measurements of the workload's size and of the baseline implementation, such as TRL.
-"""
+# Matches the names of ratios between two measurements of one run. Such ratios are comparable across machines. The
+# scaling efficiency `linear_share_N` is excluded because it depends on the machine: it falls once there are more
+# samplers than cores.
 _RATIOS = re.compile(r"^(?!.*(seconds|linear_share)).*(over_|share)")
-"""Matches the names of ratios between two measurements of one run. Such ratios are comparable across machines.
-
-The scaling efficiency `linear_share_N` is excluded because it depends on the machine: it falls once there are more
-samplers than cores.
-"""
 
 
 def better_direction(name: str) -> str:
@@ -168,7 +163,7 @@ def read_baseline(path: Path, bench: str, workload: Mapping[str, object]) -> dic
             f"The file has schema {document.get('schema')}, but this version reads {SCHEMA}. {hint}"
         )
     if document["bench"] != bench:
-        raise ConfigError(f"{path} is from the benchmark {document['bench']}, not {bench}. {hint}")
+        raise ConfigError(f"The baseline {path} is from the benchmark {document['bench']}, not {bench}. {hint}")
     then = document["workload"]
     others = [
         f"{name} was {then.get(name)!r} and is now {workload.get(name)!r}"
@@ -184,13 +179,13 @@ def read_baseline(path: Path, bench: str, workload: Mapping[str, object]) -> dic
 
 
 def compare(baseline: Mapping[str, Any], now: Mapping[str, Any], tolerance: float) -> tuple[str, list[str]]:
-    """Compare a result with a stored earlier one, `baseline`, to find regressions.
+    """Compare the benchmark result `now` with the earlier result `baseline`, to find regressions.
 
-    If the two results are from different machines, only ratios can count as regressions, and absolute times cannot.
+    A measurement has regressed if it is worse by more than `tolerance`, where 0.1 means 10%. If the results are from
+    different machines, only ratios are judged, and absolute times are not.
 
     Returns:
-        The comparison as text, and the names of the figures that are worse by more than `tolerance`, which is a
-            fraction of the baseline value.
+        A tuple (comparison table as text, names of the measurements that regressed).
     """
     is_elsewhere = baseline["machine"] != now["machine"]
     rows, worse = [("figure", "baseline", "now", "change", "verdict")], []

@@ -1,8 +1,9 @@
 """`quorum bench rollout`: the generation throughput of 1, 2, 4 or more real samplers, without a learner.
 
 The engines are restarted for each number of samplers, and the first step is a warm-up. Each later step is timed from
-its first request to its last finished group. The prompts and seeds are always the same, so only the time should change
-with the number of samplers. Each sampler has one core, so the curve flattens once there are more samplers than cores.
+its first request until its last completion. The prompts and seeds are always the same, so only the time should change
+with the number of samplers. Each sampler has one core, so throughput stops growing once there are more samplers than
+cores.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Step = tuple[float, int]
 
 
 def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str) -> Figures:
-    """Measure each number of samplers.
+    """Measure the generated tokens per second with each number of samplers in `samplers`.
 
     `model` is `DEFAULT_MODEL`, or the name of a model architecture for which vLLM creates random weights.
     """
@@ -80,7 +81,10 @@ def load_prompt_order(config: RunConfig) -> PromptOrder:
 
 
 def build_step_requests(config: RunConfig, order: PromptOrder, first: int, seed: int) -> list[GroupRequest]:
-    """Build the requests for one step's groups, starting at group ID `first`, for weight version 0."""
+    """Build one step's generation requests, one per prompt, starting at position `first` in `order`.
+
+    The requests ask for the initial weights (version 0).
+    """
     sampling = train_sampling(config)
     keys = [train_key(0, number) for number in range(first, first + config.rollout.prompts_per_step)]
     return [
@@ -96,7 +100,10 @@ def build_step_requests(config: RunConfig, order: PromptOrder, first: int, seed:
 
 
 def generate_groups(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list[FinishedGroup]:
-    """Generate groups and return them in order of completion. Raise StageError on a dropped group or a timeout."""
+    """Send the requests to the samplers, and return each prompt's completions in the order in which they finish.
+
+    Raises StageError after a timeout, or if a request is dropped because its samplers kept failing.
+    """
     began = time.monotonic()
     pool.submit(*requests)
     groups: list[FinishedGroup] = []
@@ -108,8 +115,8 @@ def generate_groups(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list
         groups += pool.poll(0.2)
         if lost := [group.request.key.group_id for group in groups if group.receipt is None]:
             raise StageError(
-                f"Group {lost[0]} was dropped after repeated sampler failures, so the timing is invalid. "
-                "Fix the cause of the failures and run the benchmark again."
+                f"The request for prompt {lost[0]} was dropped after repeated sampler failures, so the timing is "
+                "invalid. Fix the cause of the failures and run the benchmark again."
             )
     return groups
 
@@ -117,7 +124,8 @@ def generate_groups(pool: SamplerPool, requests: Sequence[GroupRequest]) -> list
 def figures(steps: Mapping[int, Sequence[Step]]) -> Figures:
     """Compute the median throughput and the scaling efficiency for each number of samplers.
 
-    The efficiency is 1 if throughput grows in proportion to the number of samplers, starting from the smallest number.
+    `steps` maps each number of samplers to the (seconds, tokens) of its measured steps. An efficiency of 1 means that
+    throughput grows in proportion to the number of samplers.
     """
     rates = {number: Median(tokens / seconds for seconds, tokens in drawn) for number, drawn in steps.items()}
     least = min(steps)

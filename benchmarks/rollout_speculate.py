@@ -33,7 +33,10 @@ from .rollout import build_step_requests, generate_groups, load_prompt_order
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Run the benchmark and return its figures. A demo model that was already trained below `root` is reused."""
+    """Measure the speedup from speculative decoding in its best case and its worst case.
+
+    The best case needs the trained demo model. The function trains that model in `root`, unless it is already there.
+    """
     demo = root / "run-demo"
     if not (demo / "model").exists():
         words = [f"run.dir={demo}", f"run.seed={seed}", "evaluation.data=[]", "report.audit=false"]
@@ -48,7 +51,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _measure(root: Path, words: Sequence[str], seed: int, repeats: int) -> Median:
-    """Return the rollout time without speculative decoding divided by the time with it."""
+    """Return the speedup of generation from speculative decoding. `words` holds a preset name and its overrides."""
     common = [f"run.dir={root / 'unused'}", "run.mode=rollout_only", "rollout.num_samplers=2", f"run.seed={seed}"]
     config = load_run_config(words[0], [*words[1:], *common])
     order = load_prompt_order(config)
@@ -59,7 +62,8 @@ def _measure(root: Path, words: Sequence[str], seed: int, repeats: int) -> Media
     def visits(pool: SamplerPool, drafts: bool) -> Callable[[], float]:
         """Return a function that generates completions for a fixed set of prompts and returns the seconds taken.
 
-        Each call of that function uses a new seed.
+        Each call of that function uses a new seed. With `drafts`, the previous call's completions serve as drafts for
+        speculative decoding.
         """
         seeds, past = count(seed), dict[int, object]()
 

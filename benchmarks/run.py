@@ -1,9 +1,10 @@
 """`quorum bench run`: time real training steps of a user's configuration with several numbers of samplers.
 
-The benchmark drives the same training loop as `quorum train`, without evaluations, checkpoints or trackers. If
-possible, a single run measures every number of samplers. It starts with the most samplers and removes some after each
-measurement, as `quorum scale` does. Scaling down is faster than scaling up, which would wait for new engines. Starting
-with the most samplers also shows immediately whether the cluster is too small.
+The benchmark uses the same training loop as `quorum train`, without evaluations, checkpoints or experiment trackers.
+
+If possible, a single run measures every number of samplers. It starts with the largest number and removes samplers
+after each measurement. This is faster than adding samplers, which take time to start. It also shows immediately whether
+the cluster is too small.
 """
 
 from __future__ import annotations
@@ -52,11 +53,11 @@ StepMetrics = Mapping[str, float]
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The configuration for one number of samplers."""
+    """One variant of the benchmarked configuration, with a specific number of samplers."""
 
     config: RunConfig
     overrides: tuple[str, ...]
-    """The overrides with which `quorum train` uses this layout."""
+    """The setting overrides to pass to `quorum train` to get this configuration."""
 
     @property
     def num_samplers(self) -> int:
@@ -107,9 +108,10 @@ def measure(
 
 
 def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int]) -> list[Layout]:
-    """Resolve the configuration for each number of samplers as `quorum train` would, the largest number first.
+    """Load the preset or YAML file `source` once for each number in `samplers`, from largest to smallest.
 
-    The number of learner ranks stays fixed, unless samplers and ranks share their GPUs and must grow together.
+    The number of learner ranks stays fixed, unless samplers and ranks are colocated. In that case, both change
+    together.
 
     Raises:
         ConfigError: The configuration is invalid, or its number of samplers cannot be varied.
@@ -120,8 +122,8 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
     if base.rollout.fleet:
         if samplers:
             raise ConfigError(
-                "--samplers cannot vary rollout.fleet, which lists several kinds of samplers. Leave out --samplers to "
-                "measure the fleet as it is, or set rollout.fleet=[]."
+                "--samplers cannot be used, because the setting rollout.fleet already fixes the number of samplers of "
+                "each kind. Leave out --samplers to measure those samplers, or set rollout.fleet=[]."
             )
         return [Layout(with_auto_defaults(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS])), ())]
     is_colocated = (
@@ -139,11 +141,10 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
 
 
 def group_by_run(layouts: Sequence[Layout]) -> list[list[Layout]]:
-    """Split the configurations to measure into lists, each of which a single run can measure by scaling down.
+    """Group the configurations so that one training run can measure each group, by removing samplers as it goes.
 
-    Consecutive configurations share a list if they differ only in the number of samplers. Any other difference needs a
-    new run. For example, when samplers and learner ranks share GPUs, the number of ranks changes too. On the local CPU,
-    the number of cores per sampler can change.
+    Consecutive configurations share a run if they differ only in the number of samplers. Any other difference needs a
+    new run, such as a different number of learner ranks or of CPU cores per sampler.
     """
     groups: list[list[Layout]] = []
     for layout in layouts:
@@ -207,13 +208,13 @@ def _scale_down(loop: TrainingLoop, count: int) -> None:
 
 
 def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequence[StepMetrics]) -> Point:
-    """Average the metrics of the steps that were measured with one number of samplers.
+    """Average the metrics of the steps (`rows`) that were measured with one number of samplers.
 
     Means are used instead of medians, so that the times of the phases add up to the step time. Asynchronous steps can
     also alternate between short and long, which would bias a median.
 
     Raises:
-        StageError: A step did not run with the layout's number of samplers.
+        StageError: A step did not run with the intended number of samplers.
     """
     count, is_async = layout.num_samplers, layout.config.rollout.max_off_policy_steps > 0
     for step, row in enumerate(rows, first_step + 1):

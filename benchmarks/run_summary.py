@@ -1,6 +1,7 @@
-"""The results of `quorum bench run`: scaling figures, the bottleneck with advice, a table and a chart.
+"""Summarizes the measurements of `quorum bench run` as a table and a chart, and advises on the bottleneck.
 
-This module needs neither torch nor Ray, so a client that submitted the benchmark as a job can render the chart.
+This module imports neither torch nor Ray. A user's machine can therefore draw the chart of a benchmark that ran on a
+cluster.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from .results import Figures
 PHASES = ("rollout", "vote", "learn", "sync", "wait")
 """The parts of a step's wall time. `wait` is the driver's time outside the other phases, mostly writing to disk."""
 STARVED_SHARE = 0.1
-"""An asynchronous learner is limited by the samplers if it waits for them for more than this fraction of a step."""
+"""The fraction of a step that an asynchronous learner may wait before the samplers count as the bottleneck."""
 FLAT_SHARE = 0.5
 """The threshold for advising the user to add samplers, as a fraction of the ideal gain in generation speed.
 
@@ -37,35 +38,36 @@ OVERLAP_SHARE = 0.2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Point:
-    """The measurement for one number of samplers."""
+    """The step times and throughput that the benchmark measured with one number of samplers."""
 
     samplers: int
     ranks: int
     devices: int
-    """GPUs of the run. On CPUs, each sampler worker and each learner rank counts as one device."""
+    """The number of GPUs that the run uses. On CPUs, each sampler worker and each learner rank counts as one."""
     overrides: tuple[str, ...]
-    """The overrides with which `quorum train` uses the measured layout."""
+    """The setting overrides to pass to `quorum train` to get the measured configuration."""
     first_step: int
     """Zero-based index of the first measured step in its run."""
     step_seconds: tuple[float, ...]
     """Wall time of each measured step."""
     phase_seconds: Mapping[str, float]
-    """Mean wall time of each of `PHASES`."""
+    """Mean wall time of each phase of a step, such as "rollout" or "learn"."""
     tokens_per_second: float
     """Completion tokens generated per second of the whole step."""
     sampler_tokens_per_second: float
     """Completion tokens per second of one sampler while it has work."""
     learner_tokens_per_second: float | None
-    """Completion tokens trained on per second of the update, by all ranks together. None if there was no update."""
+    """The learner's throughput during updates, in completion tokens over all ranks. None if there was no update."""
     completion_tokens_mean: float
     mfu: float | None
     """Model FLOP/s utilization of the update. None on CPUs and on GPUs whose peak is unknown."""
 
 
 def summarize(config: RunConfig, points: Sequence[Point], *, device: str, is_colocated: bool) -> Figures:
-    """Build the benchmark's result from the measurements for each number of samplers.
+    """Combine the measurements for all numbers of samplers into the result of `quorum bench run`.
 
-    The bottleneck, and the speeds that `quorum plan --rates` reads, come from the measurement with the most samplers.
+    The result also names the bottleneck and gives the sampler and learner speeds for `quorum plan --rates`. Both come
+    from the measurement with the most samplers.
     """
     points = sorted(points, key=lambda point: point.samplers)
     largest = points[-1]
@@ -112,11 +114,11 @@ def _describe_point(point: Point, smallest: Point) -> dict[str, object]:
 
 
 def find_bottleneck(point: Point, *, is_async: bool) -> str:
-    """Return the phase that limits the step.
+    """Return the name of the phase that limits training speed, such as "rollout" or "learn".
 
-    This is normally the longest phase. In asynchronous training, however, the rollout phase covers only the learner's
-    wait for completions. If that wait exceeds the fraction `STARVED_SHARE` of the step, the samplers are assumed to
-    have been busy throughout the update. The update's time is then counted as rollout time too.
+    This is normally the longest phase. In asynchronous training, the measured rollout time is only the time that the
+    learner waits for completions. A long wait (above `STARVED_SHARE` of the step) means that the samplers were also
+    busy during the update. The update's time is then added to the rollout time.
     """
     seconds = dict(point.phase_seconds)
     if is_async and seconds["rollout"] > STARVED_SHARE * fmean(point.step_seconds):
@@ -181,9 +183,9 @@ def _advise_on_learning(config: RunConfig, point: Point, *, shares_cores: bool, 
 
 
 def read_stored_rates(path: Path) -> dict[str, Any] | None:
-    """Read the measured speeds for `quorum plan --rates` from a file that `quorum bench run --json` wrote.
+    """Read the sampler and learner speeds from a result file of `quorum bench run --json`.
 
-    The result is None for any other kind of file.
+    `quorum plan --rates` uses these speeds. The result is None if the file is not a benchmark result.
 
     Raises:
         ConfigError: The file is a benchmark result that has no rates.
@@ -204,6 +206,7 @@ def read_stored_rates(path: Path) -> dict[str, Any] | None:
 
 # ---- Table and chart. Both are built from the figures alone, which may come from a job's RESULT line.
 
+# The columns of the result table. Each measurement's name maps to its heading and number format.
 _COLUMNS = {
     "samplers": ("samplers", "d"),
     "ranks": ("ranks", "d"),
@@ -214,7 +217,6 @@ _COLUMNS = {
     "scaling_efficiency": ("efficiency", ".0%"),
     "mfu": ("MFU", ".1%"),
 }
-"""The columns of the result table. Each measurement's name maps to its heading and number format."""
 _BOTTLENECKS = {
     "rollout": "rollout (generating completions)",
     "vote": "voting",

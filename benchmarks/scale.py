@@ -1,9 +1,10 @@
 """`quorum bench scale`: how many samplers one driver can serve, with 1 to 1,024 simulated samplers on one machine.
 
-Each simulated sampler produces one group of completions (64 KB) per second. It always has a second request queued, so
-it never waits for work. Two Ray actors host all the samplers. The benchmark measures how many finished groups the
-driver receives per second, and how much CPU time the driver uses for them. That time includes Ray's threads in the
-driver process.
+Each simulated sampler produces the completions of one prompt (a group, 64 KB) per second. It always has a second
+request queued, so it never waits for work. Two Ray actors host all the samplers.
+
+The benchmark measures how many groups the driver receives per second, and how much CPU time it uses for them. That time
+includes Ray's threads in the driver process.
 """
 
 from __future__ import annotations
@@ -37,18 +38,18 @@ GROUPS_AT_ONCE = 2
 ENGINE = {"seconds_per_group": 1.0, "max_running": K, "payload_bytes": 64 * 1024}
 START_SECONDS, WARM_UP_SECONDS, WINDOW_SECONDS = 120.0, 4.0, 5.0
 LONG_WINDOW_SECONDS = 20.0
-"""The longer measurement time for small numbers of samplers.
+"""How long each measurement lasts when there are only a few samplers.
 
-Few samplers finish few groups, so in a short measurement a single group would noticeably change the rate.
+Few samplers finish few requests. In a shorter measurement, one request more or less would noticeably change the rate.
 """
 
 
 class SamplerHost:
     """A Ray actor that hosts many independent simulated samplers.
 
-    Each method takes a single argument, a pickle of the target sampler's index together with the call's arguments. Ray
-    spends time on every argument of a call. A separate argument for the index would therefore add a cost that calls to
-    real samplers do not have.
+    Each method takes one argument, `call`, which is a pickle of a sampler's index and the arguments for that sampler.
+    They are packed together because Ray spends time on every argument. Passing the index separately would make these
+    calls slower than calls to real samplers.
     """
 
     def __init__(self, settings: Sequence[SamplerSettings]) -> None:
@@ -56,7 +57,10 @@ class SamplerHost:
         self._engines = [FakeEngine(one, FakeOptions(**one.engine_options)) for one in settings]
 
     async def generate(self, call: bytes) -> tuple[bytes, RolloutGroup]:
-        """Generate a group on the selected sampler, and return its pickled metadata and the group."""
+        """Generate one prompt's completions, and return (pickled metadata, completions).
+
+        `call` is a pickle of the simulated sampler's index and the request.
+        """
         number, packed = pickle.loads(call)
         request = unpacked_request(packed)
         began = time.perf_counter()
@@ -67,11 +71,11 @@ class SamplerHost:
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
 
     async def probe(self, call: bytes) -> EngineProbe:
-        """Return the progress counters of the selected sampler."""
+        """Return the progress counters of one simulated sampler. `call` is a pickle that holds the sampler's index."""
         return self._engines[pickle.loads(call)[0]].probe()
 
     async def check(self, call: bytes) -> None:
-        """Run the health check of the selected sampler."""
+        """Check that one simulated sampler is working. `call` is a pickle that holds the sampler's index."""
         number, seconds = pickle.loads(call)
         await self._engines[number].check(seconds)
 
@@ -106,7 +110,10 @@ def sampler_settings(names: Sequence[str], options: Mapping[str, Any]) -> list[S
 
 
 def rollout_section(groups_at_once: int, k: int) -> RolloutSection:
-    """Build rollout settings with `groups_at_once` groups of `k` completions per sampler, and no restarts."""
+    """Build rollout settings in which each sampler works on `groups_at_once` prompts with `k` completions each.
+
+    Failed samplers are not restarted.
+    """
     return RolloutSection(
         completions_per_prompt=k,
         dispatch=DispatchSection(max_completions_per_sampler=groups_at_once * k),
@@ -138,7 +145,7 @@ def hosted_pool(num_samplers: int) -> Iterator[SamplerPool]:
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Run the benchmark and return its figures."""
+    """Measure the driver's throughput and CPU cost with 1 to 1,024 simulated samplers, and return them by name."""
     figures: dict[str, object] = {}
     rates: dict[int, Median] = {}
     with local_ray(num_cpus=2):
@@ -161,10 +168,10 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _keep_busy(pool: SamplerPool, ids: Iterator[int], seed: int, seconds: float) -> tuple[float, float]:
-    """Keep the samplers busy for `seconds` by submitting a new group whenever one finishes.
+    """Keep the samplers busy for `seconds` by submitting a new request whenever one finishes.
 
     Returns:
-        The groups per second, and the CPU milliseconds of this process per group.
+        A tuple (finished requests per second, CPU milliseconds of this process per request).
     """
     began, cpu = time.monotonic(), time.process_time()
     num_groups = 0

@@ -1,4 +1,4 @@
-"""`quorum bench pipeline --schedule`: synchronous and asynchronous training, with known durations for each phase.
+"""`quorum bench pipeline --schedule`: compare the step times of synchronous and asynchronous training.
 
 On a small machine, real rollout and learning compete for the same cores and cannot gain from overlapping. The engine
 and the learner are therefore simulated: generation takes G seconds per step, an update L seconds and a weight sync S
@@ -22,11 +22,14 @@ WARM_UP = 2
 """The number of steps discarded while the asynchronous pipeline fills."""
 OVERLAP = ("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate")
 CASES = {"rollout_bound": (2.0, 1.6), "learner_bound": (1.6, 2.0)}
-"""The seconds of generation and of the update in each case."""
+"""The simulated durations of each benchmark case, as (generation seconds, update seconds) per step."""
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure `repeats` synchronous and `repeats` asynchronous steps for each case."""
+    """Measure the step time of synchronous and of asynchronous training with simulated samplers and learner.
+
+    Each time is the mean of `repeats` steps. Generation is the slower phase in one case, and the update in another.
+    """
     figures: dict[str, object] = {}
     over_max, over_sum = [], []
     words = prepare(root, small(64, 2), 4 * PROMPTS * (repeats + WARM_UP), seed)
@@ -42,9 +45,10 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _step_seconds(generate: float, learn: float, repeats: int, *words: str) -> float:
-    """Return the mean step time after the warm-up. All completions of a step are generated concurrently.
+    """Return the mean step time of a simulated run in which generation and the update take the given seconds.
 
-    Asynchronous steps can alternate between short and long, which would bias a median, so the mean is used.
+    `words` are setting overrides. Warm-up steps are excluded. The mean is used instead of the median, because
+    asynchronous steps can alternate between short and long.
     """
     words = (
         f"rollout.num_samplers={SAMPLERS}",

@@ -1,4 +1,4 @@
-"""A training run with the real driver, sampler pool, voting workers and log, but simulated engines and learner."""
+"""A training run for benchmarks in which the inference engines and the learner are simulated, and the rest is real."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ WAIT_SECONDS = 0.02
 
 
 class SimulatedLearner:
-    """A stand-in for `LearnerRanks` whose updates wait for a fixed time and train nothing.
+    """A stand-in for the learner that waits for a fixed time instead of training.
 
-    A weight sync sends the samplers no weights. It sends only the tensor names, dtypes and shapes given in `metas`.
+    In a weight sync, it sends only the names, dtypes and shapes of the tensors (`metas`), and no weights.
     """
 
     def __init__(
@@ -61,7 +61,10 @@ class SimulatedLearner:
         return WeightManifest(version=version, incarnation=incarnation, buckets=(self._metas,))
 
     def send(self, sending: TransferRequest) -> Callable[[float], TransferResult | None]:
-        """Start a weight sync without data, and return a function that waits for its outcome."""
+        """Start a simulated weight sync, which sends no weights, and return a function that waits for it to finish.
+
+        That function takes a timeout in seconds. It returns the result, or None if the sync is still running.
+        """
         calls = self._threads.submit(deliver, sending)
 
         def wait(seconds: float) -> TransferResult | None:
@@ -86,7 +89,7 @@ def deliver(sending: TransferRequest) -> TransferResult:
 
 @contextmanager
 def simulated_run(learner: SimulatedLearner, *words: str) -> Iterator[TrainingLoop]:
-    """Start a local simulated run and provide its training loop, with weight version 0 already synced.
+    """Start a run with simulated samplers and learner, and yield its training loop, ready for the first step.
 
     `words` are overrides of the `bench` preset, in the form `section.field=value`. They must set the run directory, the
     training prompts and the model path. The model's weights are never loaded.

@@ -1,4 +1,4 @@
-"""`quorum bench startup`: the phases of a cold start of `quorum train`, up to the first update.
+"""`quorum bench startup`: measure how long each phase of starting `quorum train` takes, up to the first update.
 
 Each repeat is a new process that starts Ray, two vLLM samplers, two learner ranks with a reference model, and the
 voting service. Files may already be in the page cache.
@@ -42,7 +42,7 @@ SETTINGS = (
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Run the benchmark and return its figures."""
+    """Start `quorum train` `repeats` times, and return the median duration of each startup phase."""
     starts = []
     words = prepare(root, small(256, 4), 16, seed)
     for repeat in range(repeats):
@@ -67,9 +67,9 @@ def _train(words: Sequence[str]) -> None:
 
 
 def figures(starts: Sequence[Mapping[str, Any]]) -> Figures:
-    """Compute the median duration of each startup phase from the start.json files of the repeats.
+    """Compute the median duration of each startup phase. `starts` holds the contents of each run's start.json.
 
-    The components that start in parallel during the phase `actors` also get one median each.
+    The result also has the median start time of each component, such as the samplers or the learner.
     """
     values: dict[str, object] = {
         "startup_over_slowest": Median(

@@ -38,14 +38,14 @@ from .results import Figures, Median
 SECONDS = 120.0
 START_SECONDS = 400.0
 PIECE_BYTES = 1 << 23
-"""The bytes per gather call in the plain torch.distributed baseline, about the size of one weight matrix.
+"""The number of bytes that the torch.distributed baseline gathers in one call, about one weight matrix.
 
-The baseline gathers in pieces because Gloo is slower when it gathers a whole bucket of weights in one call.
+Gloo would be slower if the baseline gathered many matrices in one call.
 """
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Run the benchmark and return its figures."""
+    """Time weight syncs of 200 MB and 2 GB against plain transfers of the same size, and return the measurements."""
     report_progress("sending 200 MB from two ranks to two receivers")
     with local_ray() as ray:
         model = save_model(root / "publish", small(1024, 8), seed=seed)  # 100M parameters, or 200 MB in bfloat16.
@@ -57,7 +57,10 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def measure_publish(ray: Any, model: Path, repeats: int) -> Figures:
-    """Compare a weight sync from two ranks to two samplers with plain collectives of the same size."""
+    """Time a weight sync from two learner ranks to two samplers, and compare it with a baseline.
+
+    The baseline gathers and broadcasts the same number of bytes with plain torch.distributed calls.
+    """
     config = learner_config(model, rollout={"dtype": "bfloat16"}, precision="bfloat16", zero_stage=3, num_ranks=2)
     learner = Learner(config)
     samplers = [ray.remote(num_cpus=0)(BareSampler).remote(f"s{number}") for number in range(2)]
@@ -128,7 +131,7 @@ def measure_transfer(model: Path, backend: WeightBackend, repeats: int) -> Figur
 
 
 class TimedRank(Rank):
-    """A learner rank that can also run the baselines: plain collectives and a plain copy."""
+    """A learner rank with extra methods that move its weights without Quorum's weight sync, for comparison."""
 
     def plain(self, sizes: Sequence[int]) -> None:
         """Run the baseline of a weight sync, using only torch.distributed. All ranks must call this method together.
@@ -168,7 +171,7 @@ class TimedRank(Rank):
 
 
 class Learner:
-    """A group of `TimedRank` actors and the samplers to which they send weights."""
+    """The sending side of the weight sync benchmark: learner ranks, and the list of samplers that they send to."""
 
     def __init__(
         self, config: RunConfig, device: str = "cpu", gpu_share: float = 0.0, backend: WeightBackend = "gloo"
@@ -189,7 +192,9 @@ class Learner:
         self.members.append(Member(f"s{len(self.members)}", pid, 1, actor))
 
     def publish(self, *, verify: bool = False) -> float:
-        """Sync a new weight version and return the seconds until every sampler has it.
+        """Send the weights to all samplers, and return the seconds until every sampler has them.
+
+        With `verify`, the checksums of the received tensors are compared with those of the sent ones.
 
         Raises:
             StageError: A sampler did not receive the weights, or its checksums differ.
@@ -243,7 +248,7 @@ class BareSampler(VllmEngine):
 
 
 class _BareLLM:
-    """The subset of vLLM's `AsyncLLM` that a weight sync calls, wrapped around one weight receiver."""
+    """A stand-in for vLLM's `AsyncLLM` that can only receive weights."""
 
     errored = False
 

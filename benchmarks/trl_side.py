@@ -22,17 +22,16 @@ from .harness import PeakMemory, next_request
 from .models import SyntheticBatch
 
 ABANDON_RATIO = 3.0
-"""The slowdown at which the search for TRL's fastest settings gives up on a candidate.
+"""How many times slower than the best so far a TRL configuration may be before the benchmark stops trying it.
 
-With a value of 3, a candidate is dropped if its first step takes three times as long as the fastest candidate's first
-step.
+The comparison uses the duration of each configuration's first step.
 """
 TRIED_STEPS = 3
 
 
 @dataclass(frozen=True, slots=True)
 class TrlWork:
-    """The work that TRL does in every step, which matches Quorum's."""
+    """The model, prompts and batch size with which TRL trains. They match those of Quorum in the same benchmark."""
 
     model: str
     prompts: int
@@ -49,7 +48,7 @@ class TrlWork:
 def serve_trl(
     pipe: Connection, work: TrlWork, candidates: Mapping[str, Mapping[str, Any]], trial: TrlWork | None = None
 ) -> None:
-    """Find TRL's fastest settings, then take one training step with them per request.
+    """Run TRL in a child process: find its fastest settings, then take one training step per request on `pipe`.
 
     `candidates` maps names to TRL settings. Each candidate is timed on the workload `trial`, or on `work` if `trial` is
     None. The first reply through `pipe` holds the name of the fastest candidate, and each candidate's step time or
@@ -157,7 +156,7 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
 
 
 def padded_batch(work: SyntheticBatch) -> dict[str, np.ndarray]:
-    """Convert synthetic groups to the padded arrays that TRL's generation step would return."""
+    """Convert a batch of synthetic completions to the padded arrays that TRL's generation step would return."""
     batch = work.batch()
     completions = [made.token_ids for group in batch.groups for made in group.completions]
     prompts = np.stack([group.prompt_token_ids for group in batch.groups for _ in group.completions]).astype(np.int64)
@@ -178,9 +177,10 @@ def padded_batch(work: SyntheticBatch) -> dict[str, np.ndarray]:
 
 
 def _stepper(next_request: Callable[[], Any], answer: Callable[[dict[str, Any]], None], limit: float = math.inf) -> Any:
-    """Build a trainer callback that waits for a request before each step and replies with its duration and logs.
+    """Build a callback that lets another process run TRL's trainer one step at a time.
 
-    The duration includes generation and rewards. Training stops after a step that takes more than `limit` seconds.
+    Before each step, the callback waits by calling `next_request`. After the step, it calls `answer` with the step's
+    logs and its duration, which includes generation and rewards. Training stops if a step exceeds `limit` seconds.
     """
     from transformers import TrainerCallback
 

@@ -1,10 +1,12 @@
 """`quorum bench vote`: measure the throughput of voting, normally and when math-verify hangs on some answers.
 
-The workload is 512 prompts with 32 completions of about 300 characters. The "cold" pass starts with empty caches, and
-the "warm" pass repeats the same groups. The baseline is a sequential loop that checks every completion against the
-majority answer with math-verify. A short run of the demo measures the fraction of a step spent waiting for votes.
+The workload is 512 prompts with 32 completions each, of about 300 characters. The "cold" pass starts with empty caches,
+and the "warm" pass votes on the same completions again. The baseline is a sequential loop that checks every completion
+against the majority answer with math-verify. A short run of the demo measures the fraction of a step that is spent
+waiting for votes.
 
-JSON records and SQL queries are measured on 128 prompts with cold caches. The queries run on a table of 1,000 rows.
+The benchmark also votes on JSON records and SQL queries, using 128 prompts and empty caches. The queries run on a table
+of 1,000 rows.
 """
 
 from __future__ import annotations
@@ -38,12 +40,15 @@ from .results import Figures, Median
 
 PROMPTS, K = 512, 32
 LOOP_GROUPS = 24
-"""The number of groups on which the baseline loop is timed. Its rate does not depend on this number."""
+"""The number of prompts on which the baseline, a plain loop over math-verify, is timed.
+
+The baseline's answers per second do not depend on this number.
+"""
 OPEN_GROUPS = 64
 STRUCTURED_PROMPTS, TABLE_ROWS = 128, 1000
 HANGING_SHARE = 0.01
 HANGING_ANSWER = r"\operatorname{forever}(0)"
-"""An answer on which `HangingMathVerify` never finishes."""
+"""A special answer that makes the benchmark's modified math-verify hang, to simulate a stuck comparison."""
 DEMO_STEPS = 12
 SENTENCE = "Since the first factor cannot vanish, we divide by it. "
 
@@ -63,7 +68,7 @@ def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int
 
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
-    """Run the benchmark and return its figures."""
+    """Measure how many answers per second the vote processes, and return the measurements by name."""
     texts = make_texts(seed)
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
     report_progress("voting with math-verify, and running a plain loop over it")
@@ -82,7 +87,10 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def structured_rates(root: Path, repeats: int, seed: int) -> Figures:
-    """Return the JSON records and SQL queries voted on per second. The SQLite database is created in `root`."""
+    """Measure the answers voted on per second when the answers are JSON records, and when they are SQL queries.
+
+    The SQLite database for the queries is created in `root`.
+    """
     report_progress("voting on JSON records and SQL queries")
     generator, database = random.Random(seed), root / "staff.db"
     root.mkdir(parents=True, exist_ok=True)
@@ -103,7 +111,10 @@ def structured_rates(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def _cold_rate(texts: Sequence[Sequence[str]], extractor: str, equivalence: Plugin) -> float:
-    """Return the answers per second with empty caches and one worker process. Every completion must cast a vote."""
+    """Return the answers voted on per second, with empty caches and one worker process.
+
+    `texts` holds each prompt's completions. Raises VotingError if a completion has no readable answer.
+    """
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
     phases = Phases(
         VotingSection(extractor=Plugin(name=extractor), equivalence=equivalence, service={"num_workers": 1})
@@ -117,16 +128,17 @@ def _cold_rate(texts: Sequence[Sequence[str]], extractor: str, equivalence: Plug
         phases.stop()
     if missing := sum(tally.answers.count(None) for tally in tallies):
         raise VotingError(
-            f"{missing} {extractor} answers cast no vote, so the rate is invalid. Run the benchmark again."
+            f"The measured voting speed is invalid, because {missing} completions gave no usable answer with the "
+            f"answer extractor {extractor!r}. Run the benchmark again."
         )
     return len(groups) * K / seconds
 
 
 def make_texts(seed: int) -> list[list[str]]:
-    """Generate completion texts with shape [prompts][k].
+    """Generate synthetic completions to vote on, as one list of texts per prompt.
 
-    In each group, one answer has a probability between 20% and 95%. Eight other answers share the remaining probability
-    in the proportions 1, 1/2, ..., 1/8. Each answer is written in one of several equivalent ways.
+    For each prompt, one answer has a probability between 20% and 95%. Eight other answers share the remaining
+    probability in the proportions 1, 1/2, ..., 1/8. Each answer is written in one of several equivalent ways.
     """
     generator = random.Random(seed)
     texts = []
@@ -174,7 +186,7 @@ def _rates(groups: Sequence[RolloutGroup]) -> tuple[float, float]:
 
 
 def _loop_rate(texts: Sequence[Sequence[str]]) -> float:
-    """Return the answers per second of a loop that checks each completion against its group's most frequent answer."""
+    """Return the answers per second of the baseline, which checks each completion against the majority answer."""
     from math_verify import parse, verify
 
     began = time.perf_counter()
@@ -187,10 +199,10 @@ def _loop_rate(texts: Sequence[Sequence[str]]) -> float:
 
 
 def _rate_share_with_hangs(texts: Sequence[Sequence[str]], seed: int) -> float:
-    """Measure how well voting keeps its throughput when math-verify hangs on a few answers.
+    """Measure how much a few answers that hang math-verify slow down the votes on all other prompts.
 
-    Only the groups that contain no such answer are timed. The result is their throughput divided by their throughput in
-    a pass without any hangs, so 1 means no slowdown.
+    The result is the throughput on those other prompts, divided by their throughput when nothing hangs. A result of 1
+    means no slowdown.
     """
     generator = random.Random(seed)
     chosen = set(generator.sample(range(PROMPTS * K), round(HANGING_SHARE * PROMPTS * K)))
@@ -207,7 +219,10 @@ def _rate_share_with_hangs(texts: Sequence[Sequence[str]], seed: int) -> float:
 
 
 def _time_tallies(texts: Sequence[Sequence[str]], wanted: set[int]) -> float:
-    """Submit all groups together to two worker processes, and return the seconds until the `wanted` ones finish."""
+    """Count the votes of all prompts concurrently, and return the seconds until those in `wanted` are done.
+
+    `texts` holds each prompt's completions, and `wanted` holds indices into `texts`. Two worker processes are used.
+    """
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
     phases = _phases("bench_hanging", 2)
 

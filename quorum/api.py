@@ -26,7 +26,7 @@ class RunResult:
     """The run directory."""
     num_steps: int
     model: Path
-    """The trained model as a Hugging Face directory. It does not exist with run.mode=rollout_only."""
+    """The directory of the trained model, in Hugging Face format. It is not created if `run.mode=rollout_only`."""
     report: Path
     seconds: float
     """The wall-clock duration of the call."""

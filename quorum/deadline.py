@@ -46,10 +46,12 @@ def poll(
     every: float = 0.001,
     while_waiting: Callable[[], None] = lambda: None,
 ) -> None:
-    """Check `is_done` every `every` seconds until it returns True.
+    """Wait until `is_done()` returns True, for at most `seconds`.
 
-    `while_waiting` is called after each failed check and may raise to abort the wait. `what` names the wait in the
-    error.
+    Args:
+        what: A description of the awaited event, for the error message.
+        every: The seconds between checks.
+        while_waiting: A function that is called after each failed check. It may raise to abort the wait.
 
     Raises:
         TimeoutError: The condition did not become true within `seconds`.

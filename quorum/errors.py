@@ -48,8 +48,8 @@ def _summarize_oom_kill(error: BaseException | None) -> str | None:
     return f"{KILLED_FOR_MEMORY}: {used[1]} of {used[2]} GiB were in use, most by {users or 'unknown processes'}"
 
 
+# Text in Ray's error message for an actor whose constructor failed.
 _CREATION_FAILED = "error raised in its creation task"
-"""Text in Ray's error message for an actor whose constructor failed."""
 
 
 def first_line(error: BaseException) -> str:
@@ -127,13 +127,16 @@ class ResourceError(QuorumError):
 
 
 class StageError(QuorumError):
-    """A pipeline stage failed during the run. Finished groups and the last checkpoint are kept."""
+    """Rollout, voting, learning or another stage failed during the run.
+
+    The completions generated so far and the last checkpoint are kept.
+    """
 
     exit_code = 5
 
 
 class RolloutError(StageError):
-    """The samplers (rollout workers) could not generate a group of completions."""
+    """The samplers (rollout workers) could not generate a prompt's completions."""
 
 
 class EngineTimeout(RolloutError):
@@ -153,7 +156,7 @@ class WeightSyncError(StageError):
 
 
 class StaleSamplerError(WeightSyncError):
-    """A sampler holds a different policy version than a generation request requires."""
+    """A sampler has a different version of the policy weights than a generation request requires."""
 
     def __init__(self, sampler_id: str, held: int, required: int) -> None:
         super().__init__(sampler_id, held, required)
@@ -207,9 +210,10 @@ class Interrupted(QuorumError):
     """A signal such as Ctrl-C or SIGTERM stopped the run. A checkpoint is saved first if any step has finished."""
 
     def __init__(self, signum: int, way_on: str | None = None, *, has_saved: bool = True) -> None:
-        """Create the error.
+        """Create the error for the signal number `signum`.
 
-        `way_on` is the command that resumes the run. `has_saved` says whether a checkpoint exists.
+        `way_on` is the shell command that the user can run to resume training. `has_saved` says whether a checkpoint
+        exists.
         """
         super().__init__(signum, way_on)
         self.signum, self.way_on, self.has_saved = signum, way_on, has_saved
@@ -243,9 +247,9 @@ def translate(exc: BaseException, who: str, default: type[QuorumError]) -> Quoru
 
 
 def storage_error(exc: BaseException, what: str) -> StorageError:
-    """Convert a failed Ray call to the actor that logs groups to disk into a StorageError.
+    """Convert the exception from a failed Ray call that reads or writes saved completions into a StorageError.
 
-    `what` describes the operation, and completes the message "could not ...".
+    `what` describes the operation. The message has the form "could not WHAT: CAUSE".
     """
     cause = getattr(exc, "cause", None)
     return cause if isinstance(cause, StorageError) else StorageError(f"could not {what}: {last_line(exc)}")
@@ -266,7 +270,7 @@ def is_actor_death(exc: BaseException) -> bool:
 
 
 def is_argument_lost(exc: BaseException) -> bool:
-    """Return whether a Ray call never ran because one of its argument objects was lost."""
+    """Return whether a Ray call never ran because one of its arguments was lost from Ray's object store."""
     from ray import exceptions
 
     return isinstance(exc, exceptions.RayTaskError) and isinstance(exc, exceptions.ObjectLostError)

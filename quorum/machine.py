@@ -47,8 +47,8 @@ def gc_paused() -> Iterator[None]:
         gc.enable()
 
 
+# Names of the (limit, usage) memory files in cgroup v2 and cgroup v1.
 _LIMITS = (("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes"))
-"""Names of the (limit, usage) memory files in cgroup v2 and cgroup v1."""
 
 
 def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
@@ -90,11 +90,10 @@ def release_pages(address: int, num_bytes: int) -> None:
 
 
 SPINS = "3000000"
-"""Value of GOMP_SPINCOUNT, which makes OpenMP threads in torch and vLLM spin for 0.05 to 0.2 s before sleeping.
+"""The value for GOMP_SPINCOUNT that makes idle OpenMP threads busy-wait for 0.05 to 0.2 s before they sleep.
 
-With GNU OpenMP's default, one tenth of this value, threads go to sleep between the layers of a forward pass. A virtual
-machine with sleeping threads gives up its CPU and must wait to get it back. On a busy host, this waiting doubles the
-generation time.
+With the default, which is one tenth of this value, threads fall asleep between the layers of a forward pass. On a
+virtual machine with a busy host, waking them is so slow that generation takes twice as long.
 """
 _NUM_SAMPLES, _PAUSE_SECONDS = 5, 0.01
 
@@ -173,4 +172,7 @@ def interface_of(address: str) -> str | None:
 
 
 SUBMITTED_AS = "QUORUM_SUBMITTED_AS"
-"""Environment variable that tells the driver its run's name on the cluster, as used in `quorum resume NAME`."""
+"""The environment variable that holds the name under which a run was submitted to a cluster.
+
+This is the name that `quorum resume NAME` takes.
+"""

@@ -16,16 +16,12 @@ from .errors import WeightSyncError, first_line
 from .wire import TransferAborted
 
 _POLL_SECONDS = 0.1
+# How long an abort waits for a running broadcast call to return before it proceeds anyway. A call that takes longer is
+# blocked inside NCCL, and only the abort can release it.
 _ENQUEUE_SECONDS = 1.0
-"""How long an abort waits for a running broadcast call to return before it proceeds anyway.
-
-A call that takes longer is blocked inside NCCL, and only the abort can release it.
-"""
+# How long to wait for an abort that another thread has started. This leaves a margin over vLLM's own limit, which is 5
+# seconds for NCCL to abort.
 _ABORT_SECONDS = 10.0
-"""How long to wait for an abort that another thread has started.
-
-This leaves a margin over vLLM's own limit, which is 5 seconds for NCCL to abort.
-"""
 
 
 class NcclGroup:
@@ -107,7 +103,10 @@ class NcclGroup:
         self._raise_if_aborted()
 
     def abort(self, reason: str) -> None:
-        """Unblock this process's pending broadcasts and free the communicator. Later calls do nothing."""
+        """Abort the weight transfer: unblock this process's pending broadcasts, and free the NCCL communicator.
+
+        Calling this method more than once has no further effect.
+        """
         if not self._abort_lock.acquire(blocking=False):  # The lock is never released, so only one caller proceeds.
             return
         self._abort_reason = reason

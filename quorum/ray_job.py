@@ -12,8 +12,8 @@ from .errors import ConfigError
 
 JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Environment variable in which Ray's job server passes the job's runtime environment to the entry point."""
+# Consecutive path components of the folder into which Ray unpacks an uploaded working directory.
 _UPLOAD_FOLDERS = ("runtime_resources", "working_dir_files")
-"""Consecutive path components of the folder into which Ray unpacks an uploaded working directory."""
 
 
 def is_ray_job() -> bool:
@@ -34,9 +34,10 @@ def refuse_run_dir_in_upload(run_dir: Path) -> None:
 
 @contextmanager
 def without_job_config() -> Iterator[None]:
-    """Hide the enclosing Ray job's runtime environment while this process starts a separate, local Ray instance.
+    """Hide the current Ray job's runtime environment inside the `with` block, so that a local Ray can start.
 
-    `ray.init` would otherwise ask the new instance for uploaded packages that only the job's cluster has.
+    Otherwise, `ray.init` would look for the job's uploaded packages in the new local instance, which does not have
+    them.
     """
     hidden = os.environ.pop(JOB_CONFIG, None)
     try:

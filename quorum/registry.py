@@ -20,8 +20,8 @@ class Options(BaseModel):
 class Entry(Generic[T]):
     """A registered plug-in: its implementation and the pydantic model that validates its options.
 
-    `target` is the implementation, usually a function or class. Its signature depends on the registry. It receives the
-    validated options as its last argument.
+    `target` is the implementation, usually a function or class. It is called with the validated options as its last
+    argument. Its other arguments depend on the kind of plug-in.
     """
 
     target: T

@@ -1,4 +1,4 @@
-"""Formats the last line of output of a measuring command: the word RESULT, followed by one JSON object."""
+"""Formats the machine-readable last line that benchmarks and similar commands print: `RESULT {json}`."""
 
 from __future__ import annotations
 
@@ -45,5 +45,5 @@ def result_line(bench: str, values: Mapping[str, object], *, seed: int, repeats:
 
 
 def print_result_line(bench: str, figures: Mapping[str, object], *, seed: int = 0, repeats: int = 1) -> None:
-    """Print the final line of a measuring command: the word RESULT followed by its measurements as JSON."""
+    """Print measurements (`figures`) as one machine-readable line, `RESULT {json}`. `bench` names the benchmark."""
     print_escaped(result_line(bench, figures, seed=seed, repeats=repeats), flush=True)

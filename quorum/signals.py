@@ -36,10 +36,10 @@ def _handled_by(handler: Any) -> Iterator[None]:
 
 @contextmanager
 def exit_on_signal() -> Iterator[None]:
-    """Exit immediately on Ctrl-C, SIGTERM or SIGHUP within the context, which wraps a command's imports.
+    """Exit the process immediately if Ctrl-C, SIGTERM or SIGHUP arrives inside the `with` block.
 
-    There is nothing to save or clean up at that point. Raising an exception inside a half-imported library would
-    produce a misleading error or a traceback.
+    Commands use this while they import libraries, when there is nothing to save yet. Raising an exception during an
+    import would produce a misleading error or a traceback.
     """
     owner = os.getpid()
 
@@ -55,7 +55,10 @@ def exit_on_signal() -> Iterator[None]:
 
 @contextmanager
 def signals_postponed() -> Iterator[None]:
-    """Postpone all stop signals, even repeated ones, and pass them to the previous handlers when the context exits."""
+    """Hold back Ctrl-C, SIGTERM and SIGHUP until the `with` block ends, and then handle them as usual.
+
+    Even a repeated signal does not interrupt the block.
+    """
     came: list[int] = []
 
     def handle() -> None:
@@ -74,12 +77,12 @@ def signals_postponed() -> Iterator[None]:
 
 @contextmanager
 def signals_blocked_in_children() -> Iterator[None]:
-    """Block stop signals in processes started within the context, and in their descendants. Only SIGKILL ends them.
+    """Make processes that are started in the `with` block, and their descendants, immune to stop signals.
 
-    systemd, `timeout` and Slurm send their signal to every process of a run. The workers must survive that signal,
-    because the driver needs them to save a checkpoint.
+    The stop signals are Ctrl-C, SIGTERM and SIGHUP. systemd, `timeout` and Slurm send such a signal to every process of
+    a run. The workers must survive it, because the driver needs them to save a checkpoint. SIGKILL still ends them.
 
-    A signal that is sent to the calling thread is delayed until the context exits.
+    The calling thread receives its own signals only after the block ends.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
     try:
@@ -109,11 +112,11 @@ class StopSignals:
     def __init__(self) -> None:
         self.signum: int | None = None
         self._deferring = False
+        # Whether the last signal raised `Interrupted` immediately, instead of being postponed until `check`.
         self._was_raised = False
-        """Whether the last signal raised `Interrupted` immediately, instead of being postponed until `check`."""
         self._installed = _handled_by(self._handle)
+        # Monotonic time of the last SIGTERM that was handled.
         self._last_sigterm_at = -math.inf
-        """Monotonic time of the last SIGTERM that was handled."""
 
     def __enter__(self) -> StopSignals:
         self._installed.__enter__()
@@ -162,7 +165,10 @@ class StopSignals:
 
     @contextmanager
     def deferred(self) -> Iterator[None]:
-        """Defer a stop signal until `check`, which the caller invokes at points where stopping loses no work."""
+        """Inside the `with` block, make Ctrl-C or SIGTERM raise `Interrupted` only at the next call of `check`.
+
+        The caller should call `check` wherever it can stop without losing work.
+        """
         self._deferring = True
         try:
             yield

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TextIO
 
+# Unicode categories of characters that can move the cursor, reverse the text direction or hide text.
 _CONTROL_CATEGORIES = frozenset(("Cc", "Cf", "Zl", "Zp", "Cs"))
-"""Unicode categories of characters that can move the cursor, reverse the text direction or hide text."""
+# Characters that are not escaped. Zero-width joiners and non-joiners are needed in some words and emoji.
 _HARMLESS = frozenset("\n\t\u200c\u200d")
-"""Characters that are not escaped. Zero-width joiners and non-joiners are needed in some words and emoji."""
 
 
 def escape_control_characters(text: str) -> str:

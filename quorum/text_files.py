@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+# Byte order marks and their encodings. UTF-32 is listed before UTF-16, because the little-endian mark of UTF-32 begins
+# with that of UTF-16.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -19,10 +21,8 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-"""Byte order marks and their encodings.
-
-UTF-32 is listed before UTF-16, because the little-endian mark of UTF-32 begins with that of UTF-16.
-"""
+# The non-ASCII letters of each language that Windows-1252 covers. Text in another code page that is misread as
+# Windows-1252 usually mixes letters from several of these sets.
 _WESTERN = (
     "äöüßéèàêç",  # German with its loan words
     "àâæçéèêëîïôœùûüÿ",  # French
@@ -34,20 +34,16 @@ _WESTERN = (
     "åäöéàü",  # Swedish, Finnish
     "áéèëêïíóöúü",  # Dutch
 )
-"""The non-ASCII letters of each language that Windows-1252 covers.
-
-Text in another code page that is misread as Windows-1252 usually mixes letters from several of these sets.
-"""
 _CENTRAL = ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "áäčďéíĺľňóôŕšťúýž", "áéíóöőúüű", "ăâîșțşţ", "čćđšž", "äöüß")
 _TURKISH = ("çğıöşüâîû",)
+# Other code pages whose text can be mistaken for Windows-1252, each with the alphabets of its languages.
 _SIMILAR_CODE_PAGES = (("cp1250", _CENTRAL), ("cp1254", _TURKISH), ("cp850", _WESTERN))
-"""Other code pages whose text can be mistaken for Windows-1252, each with the alphabets of its languages."""
+# Matches a symbol between two letters, which indicates a wrong code page. For example, "z³oty" is misread Polish.
 _INSIDE_A_WORD = re.compile(r"(?<=[^\W\d_])(?:[^\w\s\x00-\x7f’‘·]|[ªº¹²³¼½¾])(?=[^\W\d_])")
-"""Matches a symbol between two letters, which indicates a wrong code page. For example, "z³oty" is misread Polish."""
+# Matches an accented capital after a lowercase letter, which indicates a wrong code page ("ÚtÚ" for "été").
 _CAPITAL_INSIDE_WORD = re.compile(r"[a-zß-ÿ][À-ÖØ-Þ]")
-"""Matches an accented capital after a lowercase letter, which indicates a wrong code page ("ÚtÚ" for "été")."""
+# Matches standalone accents and box-drawing characters, which indicate a wrong code page.
 _NO_TEXT = re.compile(r"[¨¯¸\u02c0-\u02dd\u2500-\u259f]")
-"""Matches standalone accents and box-drawing characters, which indicate a wrong code page."""
 _LONG_RUN = re.compile(r"[^\x00-\x7f]{4}")
 _SAMPLE = 4096
 _CHUNK = 1 << 20
@@ -97,7 +93,10 @@ def find_encoding(opened: Callable[[], BinaryIO]) -> str:
 
 
 def _unmarked_utf16(head: bytes) -> str | None:
-    """Detect UTF-16 without a byte order mark from the zero byte next to each ASCII character, or return None."""
+    """Return the UTF-16 codec for a file that starts with `head` and has no byte order mark, or None if not UTF-16.
+
+    UTF-16 is recognized by the zero byte next to each ASCII character.
+    """
     even, odd = head[::2], head[1::2]
     if odd.count(0) > 0.6 * len(odd) and not even.count(0):
         return "utf-16-le"
@@ -118,7 +117,10 @@ def _is_western(data: bytes) -> bool:
 
 
 def _plausible(data: bytes, page: str, alphabets: Sequence[str]) -> str | None:
-    """Decode bytes with a code page. Return None if the result is implausible for all of the given alphabets."""
+    """Decode `data` with the code page `page`, and return the text if it looks like real text, otherwise None.
+
+    `alphabets` holds the non-ASCII letters of each language that the text may be in.
+    """
     try:
         text = data.decode(page)
     except UnicodeDecodeError:

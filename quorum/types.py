@@ -64,14 +64,14 @@ class AdapterMerge(NamedTuple):
 class TransferInit:
     """Parameters with which a sampler joins the process group for weight sync. Rank 0 of the group is the learner.
 
-    The learner broadcasts the weights in buckets, in the order that `WeightManifest` lists. Each bucket is a flat uint8
-    tensor that concatenates the bytes of several weight tensors.
+    The learner broadcasts the weights in batches of tensors, called buckets. Each bucket is sent as one flat uint8
+    tensor, in the order that `WeightManifest` lists.
     """
 
     backend: str
     """Transport to use: "gloo", "nccl" or "ipc"."""
     epoch: int
-    """Version number of the process group. It increases whenever a sampler joins, rejoins or leaves."""
+    """A counter that identifies the weight-sync process group. It increases whenever a sampler joins or leaves."""
     host: str
     port: int
     world_size: int
@@ -85,12 +85,12 @@ class TransferInit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WeightManifest:
-    """The list of tensors that make up one version of the policy weights, grouped into transfer buckets."""
+    """The list of tensors that a weight sync sends, split into buckets. Each bucket is sent as one message."""
 
     version: int
     incarnation: int
     buckets: tuple[tuple[TensorMeta, ...], ...]
-    """The tensors of each bucket, in sending order."""
+    """The tensors to send, in order. Each inner tuple is one bucket, which is sent as a single message."""
     merges: tuple[AdapterMerge, ...] = ()
     """Instructions for rebuilding each model weight from its LoRA adapter, in loading order.
 
@@ -115,7 +115,7 @@ class WeightUpdate:
     verify: bool
     """Whether to compute a checksum of every received tensor."""
     timeout_seconds: float
-    """Maximum time to wait for the next bucket."""
+    """The maximum time to wait for each batch of tensors from the learner."""
     keeps_requests: bool = False
     """Whether running completions are paused during the update and then continued with the new weights."""
     kv_cache: Literal["recompute", "keep"] = "recompute"
@@ -129,7 +129,7 @@ class WeightReceipt:
     sampler_id: str
     version: int
     checksums: Mapping[str, str]
-    """`quorum.wire.checksum` of each tensor that the engine received, by name. Empty unless `verify` was set."""
+    """The checksum of each received tensor, by name. Empty unless the weight update asked for verification."""
     seconds: Mapping[str, float] = field(default_factory=dict)
     """Optional duration of each phase of the update, by name. The built-in engines leave it empty."""
     num_drafted: int = 0
@@ -144,13 +144,13 @@ Int32Array = NDArray[np.int32]
 Float32Array = NDArray[np.float32]
 
 COMPLETION_INDEX_BITS = 20
-"""Number of low bits in a group's seed that are reserved for the completion index. Completion i uses seed + i."""
+"""The number of low bits of a sampling seed that hold the completion's index among its prompt's completions."""
 
 
 class Role(StrEnum):
-    """The purpose for which a group of completions is generated, such as training or evaluation.
+    """The purpose for which a prompt's completions (a group) are generated, such as training or evaluation.
 
-    Each role has its own sequence of group IDs. The numbering is also separate after each rollback.
+    Groups are numbered separately for each purpose, and separately after each rollback of the run.
     """
 
     TRAIN = "train"
@@ -170,11 +170,11 @@ class Outcome(StrEnum):
     TIMED_OUT = "timed_out"
     ERROR = "error"
     STOPPED = "stopped"
-    """The completion was aborted because the vote was already decided. It counts as not agreeing."""
+    """Generation was aborted because the vote's winner was already certain. Counts as not agreeing with it."""
 
 
 class EndState(StrEnum):
-    """The final state of a training group: trained on, or the reason it was dropped. Each group gets exactly one."""
+    """What finally happened to a prompt's completions: they were trained on, or dropped for the given reason."""
 
     TRAINED = "trained"
     NO_LABEL = "dropped:no_label"
@@ -196,7 +196,7 @@ WeightBackend = Literal["gloo", "nccl", "ipc"]
 
 
 class GroupKey(NamedTuple):
-    """Identifies a group across restarts, rollbacks and resumes.
+    """The unique ID of a group (the completions of one prompt). It stays the same after a restart or resume.
 
     `branch` is the number of times that the run had been rolled back when the group was generated.
     """
@@ -207,7 +207,7 @@ class GroupKey(NamedTuple):
 
 
 class VersionSpan(NamedTuple):
-    """A range of a completion's tokens that one policy version sampled.
+    """A range of tokens within a completion that were all sampled with the same version of the policy weights.
 
     The range begins at token `start`. It ends where the completion's next span begins, or at the last token.
     """
@@ -222,11 +222,10 @@ def prompt_id_of(source: str, row_key: str) -> str:
 
 
 def group_seed(run_seed: int, key: GroupKey) -> int:
-    """Return the sampling seed of a group's first completion. Completion i uses `group_seed + i`.
+    """Return the base sampling seed for one prompt's completions (a group). Completion i uses this seed plus i.
 
-    The seed depends only on the run's seed and the group's key, never on timing or on which sampler runs the group. The
-    lowest `COMPLETION_INDEX_BITS` bits of the seed are zero. This leaves room to add the completion index without
-    reaching the seed of another group.
+    The seed depends only on the run's seed and the group's ID, never on timing or on the sampler. Its lowest
+    `COMPLETION_INDEX_BITS` bits are zero, so adding i never gives the seed of another group.
 
     Returns:
         A seed in [0, 2**63).
@@ -273,7 +272,7 @@ class Prompt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplingSettings:
-    """Sampling parameters for the completions of a group."""
+    """The sampling parameters, such as the temperature, with which a prompt's completions are generated."""
 
     num_completions: int
     temperature: float
@@ -284,19 +283,25 @@ class SamplingSettings:
     stop: tuple[str, ...] = ()
     """Strings that end a completion, in addition to the EOS token.
 
-    They are removed from the completion's text, except as `keeps_closing_marks` and `answer_endings` specify.
+    A stop string is removed from the completion's text, except for any part that is needed to read the answer.
     """
     min_p: float = 0.0
     """Lowest probability of a sampled token, as a fraction of the most likely token's. 0 disables min-p sampling."""
     keeps_closing_marks: bool = True
-    """Whether the text keeps the part of a stop string that closes an open tag, bracket or code fence."""
+    """Whether a closing tag, bracket or code fence stays in the completion's text when it is part of a stop string.
+
+    For example, with the stop string `</answer>`, the text `<answer>5</answer>` keeps its closing tag.
+    """
     answer_endings: tuple[str, ...] = ()
-    """Strings that the answer extractor needs after an answer. The text keeps them even if a stop string has them."""
+    """Strings, such as `</a>`, by which the answer extractor recognizes the end of an answer.
+
+    They stay in the completion's text even if they are part of a stop string, which is normally removed.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupRequest:
-    """A request to generate one group of completions. It is the unit of dispatch, retry and resume."""
+    """A request that asks a sampler for one prompt's completions (a group)."""
 
     key: GroupKey
     prompt: Prompt
@@ -304,18 +309,18 @@ class GroupRequest:
     seed: int
     """Sampling seed from `group_seed`. Completion i uses `seed + i`."""
     required_version: int
-    """The policy version that the sampler must hold."""
+    """The version of the policy weights that the sampler must use for this request."""
     allows_newer: bool = False
     """Whether the sampler may use a policy version newer than `required_version`.
 
     If so, the version may also change in the middle of a completion.
     """
     attempt: int = 0
-    """Number of earlier attempts to generate this group that ended because their sampler failed."""
+    """How many times this request has already been tried on a sampler that then failed."""
     indices: tuple[int, ...] | None = None
-    """Indices of the completions to generate if the group is split across samplers. None generates all of them.
+    """Which of the prompt's completions to generate, if they are split across samplers. None generates all.
 
-    The resulting `RolloutGroup` holds only these completions, with their indices in the full group.
+    The result holds only these completions, and they keep their original indices.
     """
     vote_only: tuple[int, ...] = ()
     """Indices of the completions that are generated only to vote, and are not trained on.
@@ -324,7 +329,10 @@ class GroupRequest:
     this early stopping.
     """
     voter: Any = None
-    """The Ray actor that the sampler asks whether the vote is already decided, or None without early stopping."""
+    """The voting worker (a Ray actor) that tells the sampler when the winner of the vote is certain.
+
+    The sampler can then abort the remaining completions. The value is None if this early stopping is off.
+    """
     past: tuple[Any, ...] = ()
     """Earlier completions of this prompt, used as drafts for speculative decoding.
 
@@ -355,12 +363,12 @@ class Completion:
     finish_reason: FinishReason
     """Why generation ended. "abort" means that the vote was already decided; such completions are not trained on."""
     spans: tuple[VersionSpan, ...]
-    """The policy version that sampled each range of tokens. The first span starts at token 0."""
+    """Which version of the policy weights sampled each range of tokens. The first range starts at token 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupScores:
-    """Confidence scores that the policy assigns to a group's completions, from its full token distributions."""
+    """The policy's confidence in each completion of one prompt, computed from its next-token distributions."""
 
     entropies: tuple[float, ...]
     """[k] Entropy of the next-token distribution in nats, averaged over each completion's tokens."""
@@ -385,7 +393,7 @@ class RolloutGroup:
     scores: GroupScores | None = None
     """The policy's confidence in each completion. It is set only during voting, and only if the vote rule uses it."""
     columns: Mapping[str, Any] = field(default_factory=dict)
-    """The prompt's values of the data columns in `voting.columns`. They are set only during voting and never stored."""
+    """The prompt's values in the data set columns that `voting.columns` names. Set only during voting, never saved."""
     messages: tuple[Message, ...] = ()
     """The prompt's chat messages. They are set only during voting, and only if a reward function receives them."""
 
@@ -412,7 +420,7 @@ class RolloutGroup:
 
 
 class PromptData(NamedTuple):
-    """The data columns and chat messages of a prompt, which the driver sends to a voting worker beside the group."""
+    """A prompt's chat messages and extra data columns, which a voting worker receives along with the completions."""
 
     columns: Mapping[str, Any]
     messages: tuple[Message, ...] = ()
@@ -424,7 +432,7 @@ class PromptData(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutMetadata:
-    """Metadata that a sampler returns to the driver about a finished group. It contains no tokens."""
+    """Statistics that a sampler reports to the driver after it has generated one prompt's completions."""
 
     group_id: int
     sampler_id: str
@@ -435,16 +443,16 @@ class RolloutMetadata:
     num_prompt_tokens: int
     """Length of the prompt in tokens, counted once for the group."""
     num_prefilled_tokens: int
-    """Number of prompt tokens that the engine computed: group size times prompt length, minus prefix cache hits."""
+    """Prompt tokens that the engine prefilled: prompt length times number of completions, minus prefix cache hits."""
     versions: tuple[int, ...]
-    """The policy versions that sampled the group's tokens."""
+    """The versions of the policy weights that were used to sample these completions."""
     seconds: float
     """Time from the request until the last completion finished."""
     content_hash: str
 
     @classmethod
     def of(cls, group: RolloutGroup, *, sampler_id: str, num_prefilled_tokens: int, seconds: float) -> RolloutMetadata:
-        """Summarize a finished group."""
+        """Compute the statistics, such as token counts, of one prompt's finished completions."""
         completions = group.completions
         return cls(
             group_id=group.group_id,
@@ -473,22 +481,22 @@ class RevealedLabel:
 
 
 class TermValues(NamedTuple):
-    """The values that one reward function, or the verifier, gave to the completions of a group."""
+    """The scores that one reward function, or the verifier, gave to each completion of one prompt."""
 
     name: str
     label: str | None
-    """The pseudo-label that the function received, or None if the function needs no label."""
+    """The pseudo-label that was passed to the reward function, or None if the function needs no label."""
     values: tuple[float | None, ...]
-    """[k] The unweighted value of each completion, or None if the function does not apply to that completion."""
+    """[k] Each completion's score before weighting, or None if the reward function does not apply to it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tally:
-    """The result of the first voting phase: one group's extracted answers, clustered by equivalence and counted.
+    """The vote counts for one prompt: its completions' answers, sorted into sets of equivalent answers and counted.
 
-    A cluster is a set of equivalent answers. Votes can also come from outside the group, such as from a teacher model,
-    a paraphrase of the prompt or a ground-truth label. These external votes, stored in `jury`, are clustered together
-    with the group's answers. A completion agrees with an external vote if both are in the same cluster.
+    Each set of equivalent answers is called a cluster. Votes can also come from an external source, such as a teacher
+    model, a paraphrase of the prompt or a ground-truth label. External votes are stored in `jury` and are sorted into
+    the same clusters.
     """
 
     group_id: int
@@ -497,38 +505,32 @@ class Tally:
     outcomes: tuple[Outcome, ...]
     """[k] Result of answer extraction for each completion."""
     cluster: tuple[int, ...]
-    """[k] Each completion's cluster of equivalent answers, as an index into `sizes` and `representatives`.
+    """[k] For each completion, the number of its answer. Equivalent answers have the same number.
 
-    The index is -1 if the completion has no answer.
+    The number is an index into `sizes` and `representatives`, or -1 if the completion has no answer.
     """
     sizes: tuple[int, ...]
-    """[C] Number of the group's completions in each cluster of equivalent answers, in order of first appearance.
+    """[C] How many completions gave each distinct answer, in order of first appearance.
 
-    The size is 0 if only a voter outside the group, such as a teacher model, gave that answer.
+    Equivalent answers count as one. The count is 0 if only an external voter, such as a teacher model, gave the answer.
     """
     representatives: tuple[str, ...]
-    """[C] One representative answer per cluster, chosen independently of the order of the completions."""
+    """[C] The text of each distinct answer. Among equivalent spellings, the choice does not depend on their order."""
     num_intransitive_merges: int = 0
-    """Number of answer pairs that are in one cluster although they do not compare as equal.
-
-    This happens if A equals B and B equals C, but A does not equal C.
-    """
+    """Number of unequal answer pairs (A, C) that were counted as one answer because A equals B and B equals C."""
     num_undecided_pairs: int = 0
     """Number of answer comparisons that failed or timed out. Those pairs count as unequal."""
     is_doubtful: bool = False
-    """Whether the most common answer was probably extracted incorrectly.
-
-    That is assumed if the answer is implausible or is only part of a longer expression.
-    """
+    """Whether the most common answer looks wrongly extracted: it is implausible, or part of a longer expression."""
     weights: tuple[float, ...] = ()
     """[k] Weight of each completion's vote. Empty means that every vote has weight 1."""
     jury: tuple[int, ...] = ()
-    """For each vote from outside the group, such as a teacher's, the index of its cluster of equivalent answers.
+    """The votes from external voters, such as a teacher model. Each is the index of a distinct answer.
 
-    The index is -1 if that voter gave no answer.
+    The indices refer to `representatives`. An index is -1 if that voter gave no answer.
     """
     jury_provenance: str = ""
-    """Name of the source of the votes from outside the group, such as a teacher. Empty if there are no such votes."""
+    """The name of the source of external votes, such as a teacher model. Empty if there are no external votes."""
     entropies: tuple[float, ...] = ()
     """[k] Mean token entropy of each completion (see `GroupScores`). Empty unless the vote rule needs it."""
     self_certainties: tuple[float, ...] = ()
@@ -537,9 +539,9 @@ class Tally:
     The tuple is empty unless the vote rule needs it.
     """
     similarities: tuple[float, ...] = ()
-    """[C * C] Similarity in [0, 1] of answer cluster i to answer cluster j, at index `i * C + j`.
+    """[C * C] The similarity, from 0 to 1, between every two of the C distinct answers, as a flattened matrix.
 
-    The tuple is empty unless the vote rule gives partial credit, as `fields` and `consensus` do.
+    The tuple is empty unless the vote rule gives partial credit, as the rules `fields` and `consensus` do.
     """
     terms: tuple[TermValues, ...] = ()
     """The results of the configured reward functions and verifier, sorted by name."""
@@ -555,17 +557,17 @@ class Tally:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resolution:
-    """The result of the second voting phase: one group's pseudo-label, and whether and how the group is trained on.
+    """The outcome of the vote on one prompt: its pseudo-label, and whether and how its completions are trained on.
 
-    The driver computes these for all groups of a step together, in group order.
+    The driver decides these outcomes for all prompts of a step together, in a fixed order.
     """
 
     group_id: int
     label_cluster: int
-    """Index of the winning cluster of equivalent answers, or -1 if no pseudo-label was selected."""
+    """The index of the winning answer among the prompt's distinct answers, or -1 if there is no pseudo-label."""
     pseudo_label: str | None
     provenance: str
-    """Origin of the label: "majority" for the group's own vote, or else the name of its source, such as a teacher."""
+    """Where the label came from: "majority" for the policy's own vote, or the name of a source such as a teacher."""
     agreement: float
     """Fraction of the votes that the winning answer received, or 0 if there is no winner.
 
@@ -578,28 +580,28 @@ class Resolution:
     Completions that were aborted early count as votes for the runner-up, which makes the margin a lower bound.
     """
     end_state: EndState | None
-    """The reason for dropping the group from the batch, or None to keep it."""
+    """The reason why this prompt's completions are dropped from the training batch, or None if they are kept."""
     is_paid: bool = True
-    """Whether the vote rule computes rewards.
+    """Whether the prompt's completions receive rewards from the vote.
 
-    If False, the group earns only the terms of `voting.rewards` that need no label. Without such terms, it stays in the
-    batch with zero rewards and no KL penalty.
+    If False, they receive only the extra rewards in `voting.rewards` that need no label. If there are none, the
+    completions stay in the batch with zero reward and no KL penalty.
     """
     weight: float = 1.0
-    """Factor by which the group's advantages are multiplied."""
+    """Factor that multiplies the advantages of all of this prompt's completions."""
     penalty: float = 0.0
-    """Amount subtracted from each of the group's advantages before `weight` is applied."""
+    """Amount subtracted from each completion's advantage, before the advantage is multiplied by `weight`."""
     minority: tuple[float, ...] = ()
-    """[C] Extra reward for the completions in each answer cluster, which lets minority answers earn some reward.
+    """[C] An extra reward for each distinct answer, which lets answers that lost the vote earn some reward.
 
-    A completion in cluster c gets `(1 - sum(minority)) * reward + minority[c]`, where `reward` comes from the vote
-    rule. An empty tuple leaves the rewards unchanged.
+    A completion with answer c gets `(1 - sum(minority)) * reward + minority[c]`, where `reward` is its usual reward
+    from the vote. An empty tuple leaves the rewards unchanged.
     """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoredGroup:
-    """A group of completions together with its vote result and rewards."""
+    """One prompt's completions, together with the result of their vote and their rewards."""
 
     group: RolloutGroup
     tally: Tally
@@ -614,18 +616,21 @@ class ScoredGroup:
     kl_mask: bool
     """Whether the KL penalty applies to this group."""
     num_unjudged: int = 0
-    """Number of completions that got reward 0 because the vote rule's comparison timed out."""
+    """Number of completions that got reward 0 because the vote rule timed out while comparing their answers."""
     weight: float = 1.0
-    """Factor by which the group's advantages are multiplied."""
+    """Factor that multiplies the advantages of all of this prompt's completions."""
     penalty: float = 0.0
-    """Amount subtracted from each of the group's advantages before `weight` is applied."""
+    """Amount subtracted from each completion's advantage, before the advantage is multiplied by `weight`."""
     vote_rewards: tuple[float, ...] | None = None
-    """[k] The vote rule's own rewards, which are empty if the rule computed none. None if `voting.rewards` is unset."""
+    """[k] Each completion's reward from the vote alone, without the extra rewards in `voting.rewards`.
+
+    The value is None if no extra rewards are configured, and empty if the vote gave no rewards.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreReceipt:
-    """A group's completion lengths and rewards, which suffice to plan micro-batches without loading its tokens."""
+    """The lengths and rewards of one prompt's completions, without their tokens. Used to plan micro-batches."""
 
     group_id: int
     prompt_tokens: int
@@ -643,11 +648,14 @@ class ScoreReceipt:
     """Whether the KL penalty applies to the group."""
     num_unjudged: int = 0
     weight: float = 1.0
-    """Factor by which the group's advantages are multiplied."""
+    """Factor that multiplies the advantages of all of this prompt's completions."""
     penalty: float = 0.0
-    """Amount subtracted from each of the group's advantages before `weight` is applied."""
+    """Amount subtracted from each completion's advantage, before the advantage is multiplied by `weight`."""
     vote_rewards: tuple[float, ...] | None = None
-    """[k] The vote rule's own rewards, which are empty if the rule computed none. None if `voting.rewards` is unset."""
+    """[k] Each completion's reward from the vote alone, without the extra rewards in `voting.rewards`.
+
+    The value is None if no extra rewards are configured, and empty if the vote gave no rewards.
+    """
 
     @property
     def reward_sum(self) -> float:
@@ -656,9 +664,9 @@ class ScoreReceipt:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingBatch:
-    """The groups that one step trains on, in group order.
+    """The completions and rewards that one step trains on.
 
-    `groups` holds `RolloutGroup` objects. In the driver, it holds Ray references to those objects instead.
+    `groups` holds one `RolloutGroup` per prompt. In the driver, it holds Ray references to those objects instead.
     """
 
     step: int
@@ -683,7 +691,7 @@ class UpdateStats:
 
     step: int
     version: int
-    """Policy version after the step."""
+    """The version number of the policy weights after the step."""
     num_updates: int = 0
     """Number of optimizer steps."""
     loss: float = 0.0
@@ -700,9 +708,9 @@ class UpdateStats:
     num_tokens: int = 0
     seconds: float = 0.0
     left_out: tuple[int, ...] = ()
-    """Indices, within the batch, of the groups that were not trained on because of NaN or infinite values.
+    """The positions in the batch of the prompts that were not trained on because of NaN or infinite values.
 
-    A group is listed only if every optimizer step that included it was skipped.
+    A prompt is listed only if every optimizer step that included its completions was skipped.
     """
     extra: Mapping[str, float] = field(default_factory=dict)
     """Additional `learn/*` metrics, keyed by their full names."""
@@ -714,7 +722,10 @@ _HEAD = tuple(name for name in RolloutGroup.__dataclass_fields__ if name != "com
 
 
 def _packed_group(group: RolloutGroup) -> tuple[Any, ...]:
-    """Flatten a group into (group fields, scalars per completion, concatenated tokens, concatenated logprobs)."""
+    """Flatten one prompt's completions into a few arrays, which are faster to pickle.
+
+    The result is (fields of the group, scalar fields of each completion, all token IDs, all log-probabilities).
+    """
     head, completions = {name: getattr(group, name) for name in _HEAD}, group.completions
     scalars = [
         (c.index, c.text, c.finish_reason, [tuple(span) for span in c.spans], len(c.token_ids), len(c.rollout_logprobs))
@@ -754,10 +765,10 @@ _REQUEST_VALUES, _PROMPT_VALUES, _SAMPLING_VALUES = (attrgetter(*names) for name
 
 
 def packed_request(request: GroupRequest) -> GroupRequest | bytes:
-    """Serialize a request for a Ray call to a sampler. The field `past` is omitted, because it is sent separately.
+    """Serialize a generation request to bytes, which Ray sends to a sampler faster than nested objects.
 
-    Ray's pickler is slow for nested objects, so the request is converted to plain values and pickled here. A request
-    that holds a Ray actor handle needs Ray's pickler, so it is returned as an object instead of bytes.
+    The drafts for speculative decoding (`past`) are left out, because they are sent separately. A request that holds a
+    Ray actor handle is returned as an object instead of bytes, because only Ray can pickle the handle.
     """
     if request.voter is not None:
         return replace(request, past=())

@@ -18,13 +18,11 @@ from .errors import WeightSyncError
 from .machine import interface_of, own_address
 from .types import TensorMeta
 
+# `checksum` views a tensor as rows of `_ROW` 8-byte words, and processes `_PART_ROWS` rows (64 MiB) at a time.
 _ROW, _PART_ROWS = 4096, 2048
-"""`checksum` views a tensor as rows of `_ROW` 8-byte words, and processes `_PART_ROWS` rows (64 MiB) at a time."""
+# The number of leading 32 KiB rows (1 MiB in all) for which `checksum` sums the columns as well as the rows. The column
+# sums detect 8-byte words that have swapped places within a row.
 _SHUFFLED_ROWS = 32
-"""The number of leading 32 KiB rows (1 MiB in all) for which `checksum` sums the columns as well as the rows.
-
-The column sums detect 8-byte words that have swapped places within a row.
-"""
 _STEP = 6364136223846793005
 
 
@@ -33,12 +31,15 @@ class TransferAborted(WeightSyncError):
 
 
 def bucket_bytes(bucket: Sequence[TensorMeta]) -> int:
-    """Return the total size in bytes of a bucket's tensors."""
+    """Return the total size in bytes of the tensors in `bucket`."""
     return sum(meta.num_bytes for meta in bucket)
 
 
 def plan_buckets(tensors: Sequence[TensorMeta], max_bytes: int) -> tuple[tuple[TensorMeta, ...], ...]:
-    """Group consecutive tensors into buckets of at most `max_bytes`. A larger tensor gets a separate bucket."""
+    """Split the tensors, in order, into batches (buckets) of at most `max_bytes`, each to be sent as one message.
+
+    A tensor that is larger than `max_bytes` gets a bucket to itself.
+    """
     buckets: list[list[TensorMeta]] = []
     used = 0
     for meta in tensors:
@@ -51,7 +52,7 @@ def plan_buckets(tensors: Sequence[TensorMeta], max_bytes: int) -> tuple[tuple[T
 
 
 def layout(bucket: Sequence[TensorMeta]) -> Iterator[tuple[TensorMeta, slice]]:
-    """Yield each tensor's metadata with the slice of the bucket's bytes that the tensor occupies."""
+    """Yield (tensor, byte range) for each tensor in `bucket`, when the tensors are packed into one flat buffer."""
     start = 0
     for meta in bucket:
         end = start + meta.num_bytes
@@ -133,7 +134,7 @@ def checksum(raw: Any) -> str:
 
 
 def _mixed(words: Any) -> Any:
-    """XOR the high half of each 64-bit word into its low half. This is invertible, so it causes no hash collisions."""
+    # XOR the high half of each 64-bit word into its low half. This is invertible, so it causes no hash collisions.
     return words ^ ((words >> 32) & 0xFFFFFFFF)
 
 
@@ -148,7 +149,7 @@ def _factors(count: int) -> NDArray[np.int64]:
 
 
 def adapter_names(weight: str) -> tuple[str, str]:
-    """Return the names under which a weight's LoRA matrices A and B are sent when `sync.lora` is `adapters`."""
+    """Return the names under which the learner sends the LoRA matrices A and B of the weight named `weight`."""
     return f"{weight}.lora_A", f"{weight}.lora_B"
 
 

@@ -72,7 +72,7 @@ def names(path: Path) -> set[str]:
 
 
 def carried_pins() -> list[str]:
-    """Return name==version for each locked package that the bundle must contain, in the lock's order."""
+    """Return the packages to include in the offline bundle, as `name==version`, in the lock file's order."""
     absent = names(PRESENT) | names(LEFT_OUT)
     return [pin for pin in LOCK.read_text().split() if normal(pin.partition("==")[0]) not in absent]
 
@@ -168,9 +168,10 @@ def resolved_problems(pins: Iterable[str], resolved: str) -> list[str]:
 
 
 def part_problems(out: Path, part_bytes: int = PART_BYTES) -> list[str]:
-    """Return the problems of a built bundle.
+    """Check the offline bundle in `out`, and return a message for each problem.
 
-    Each part of the archive must fit in `part_bytes`, and the install script must unpack exactly the pinned packages.
+    Each file of the split archive must fit in `part_bytes`, and the install script must unpack exactly the pinned
+    packages.
     """
     parts = sorted(out.glob("quorum-gpu.part*"))
     if not parts:

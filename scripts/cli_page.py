@@ -42,7 +42,7 @@ that take a configuration accept [settings](settings.md) as `section.field=value
 
 
 def page() -> str:
-    """Return the text of the page."""
+    """Return the Markdown text of docs/reference/cli.md."""
     rows = [f"| [`quorum {name}`](#quorum-{name}) | {summary} |\n" for name, (_, summary) in COMMANDS.items()]
     sections = [section for name in COMMANDS for section in _sections(f"quorum {name}", load_command(name))]
     return "".join([INTRODUCTION, *rows, *sections])

@@ -41,7 +41,7 @@ SAME_AS = {"voting.labels": "guard.safe_labels"}
 
 
 def page() -> str:
-    """Return the text of the page."""
+    """Return the Markdown text of docs/reference/settings.md."""
     plugins = registries()
     parts = [TOP]
     for name, field in RunConfig.model_fields.items():
@@ -71,7 +71,7 @@ def _settings(section: type[BaseModel], prefix: str) -> Iterator[tuple[str, str,
 
 
 def _plugins(key: str, registry: Registry) -> str:
-    """Return the plug-ins that the setting `key` accepts, with tables of their options."""
+    """Return Markdown that lists the plug-ins that the setting `key` accepts, with tables of their options."""
     same = next((first for first, one in SAME_AS.items() if key == one), None)
     if same:
         return f"\n`{key}` accepts the same values as `{same}`.\n"

@@ -20,7 +20,7 @@ COUNTED = ("orchestration", "quorum")
 
 
 def main() -> None:
-    """Run three steps, trace the last two, and print the files with their lines."""
+    """Trace two training steps after a warm-up step, and print each source file that ran with its line counts."""
     sys.path.insert(0, str(ROOT))
     from quorum.benchmarks.models import write_prompts
     from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
@@ -48,8 +48,8 @@ def main() -> None:
 
 
 def _print_files(ran: set[CodeType]) -> None:
+    # The line numbers of the functions that ran, by file.
     lines: dict[Path, set[int]] = {}
-    """The line numbers of the functions that ran, by file."""
     for code in ran:
         path = Path(code.co_filename).resolve()
         if path.is_relative_to(ROOT) and path.relative_to(ROOT).parts[0] in COUNTED:

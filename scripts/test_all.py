@@ -22,10 +22,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / ".test-all"
-"""The folder for the test results. It also caches the fault-free training run that several tests compare with."""
+"""The folder for the test results. It also caches a reference training run that several tests share."""
 TWO_AT_ONCE = ("-n", "2", "--dist", "loadgroup", "--no-loadscope-reorder")
 MOST_SECONDS = 7200.0
-"""The time limit of one part. Each test also has its own limit."""
+"""The time limit of one pytest invocation. Each test also has its own limit."""
 NOT_COUNTED = 5
 """pytest's exit code when no test was selected."""
 
@@ -68,7 +68,7 @@ def stamp() -> str:
 
 
 def run(part: Part) -> tuple[bool, float]:
-    """Run one part and return whether it passed and how many seconds it took."""
+    """Run one pytest invocation, and return (whether it passed, seconds taken)."""
     began = time.monotonic()
     command = [sys.executable, "-m", "pytest", "--durations=10", *part.arguments]
     env = os.environ | {"HYPOTHESIS_PROFILE": "thorough", "QUORUM_TEST_KEPT": str(FOLDER / "kept")}
@@ -77,7 +77,7 @@ def run(part: Part) -> tuple[bool, float]:
 
 
 def table(chosen: Sequence[Part], results: dict[str, dict[str, object]]) -> str:
-    """Format the outcome and duration of each part's last run, one part per line."""
+    """Format the latest outcome and duration of each pytest invocation in `chosen`, one per line."""
     lines = []
     for part in chosen:
         result = results.get(part.name, {"outcome": "not run", "seconds": 0.0})
@@ -86,13 +86,16 @@ def table(chosen: Sequence[Part], results: dict[str, dict[str, object]]) -> str:
 
 
 def choose(found: Sequence[Part], words: Sequence[str]) -> list[Part]:
-    """Select parts by exact name, or else by substring. Select all parts if `words` is empty."""
+    """Return the pytest invocations in `found` that the command-line arguments `words` select.
+
+    A word selects the invocation with exactly that name, or else all whose names contain it. No words select all.
+    """
     named = {part.name for part in found}
     return [p for p in found if not words or any(w == p.name or (w not in named and w in p.name) for w in words)]
 
 
 def main() -> int:
-    """Run the parts that have not passed yet. Return 1 if any part failed, otherwise 0."""
+    """Run the pytest invocations that have not passed yet. Return 1 if any of them failed, otherwise 0."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else "")
     parser.add_argument("words", nargs="*", metavar="PART", help="run only these parts: names, or words in them")
     parser.add_argument("--list", action="store_true", help="list the parts with their last outcome and duration")

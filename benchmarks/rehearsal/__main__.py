@@ -18,7 +18,7 @@ from quorum.errors import StageError
 from ..harness import BenchProcess
 
 MODELS = {"qwen2.5-7b": 4, "qwen3-14b": 8}
-"""Maps each model to the number of ranks on which the preset srt trains it."""
+"""The models to simulate, each with the number of learner ranks that train it."""
 TOKENS, COMPLETIONS = 1600, 10
 """The number of tokens per completion, and the number of completions per prompt.
 
@@ -30,7 +30,10 @@ PART_SECONDS = 1800
 
 
 def engines() -> dict[str, Any]:
-    """Return the engine configuration that vLLM derives for dedicated, FP8, tensor-parallel and colocated samplers."""
+    """Return the configuration that vLLM builds from Quorum's arguments, for four kinds of sampler.
+
+    The kinds are a sampler with its own GPU, an FP8 sampler, a tensor-parallel sampler and a colocated sampler.
+    """
     from vllm import platforms
     from vllm.platforms.cuda import NonNvmlCudaPlatform
     from vllm.usage.usage_lib import UsageContext
@@ -78,7 +81,10 @@ def engines() -> dict[str, Any]:
 
 
 def update(shape: str, overrides: list[str]) -> dict[str, Any]:
-    """Simulate one rank's training step with the preset srt, and return its FLOPs and memory."""
+    """Simulate one rank's training step on a fake GPU, and return its FLOPs and memory.
+
+    `shape` names the model architecture. The settings are those of the preset `srt`, changed by `overrides`.
+    """
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     from quorum.learner.zero import prepare_deepspeed
 
@@ -119,9 +125,10 @@ def main() -> None:
 
 
 def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
-    """Run the part of the GPU simulation called `name`, and send its result through `pipe`.
+    """Run one GPU simulation in a child process, and send its result through `pipe`.
 
-    Each part needs a separate process, because it patches libraries.
+    `name` is either a model whose training step to simulate, or `ENGINES` to check vLLM's configuration. Each
+    simulation needs a separate process, because it patches libraries.
     """
     pipe.send(engines() if name == ENGINES else update(name, overrides))
 

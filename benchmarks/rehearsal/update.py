@@ -35,6 +35,7 @@ GPU = SimpleNamespace(
     multi_processor_count=132,
     uuid="GPU-00000000-0000-0000-0000-000000000000",
 )
+# The return values of the patched `torch.cuda` functions.
 _ANSWERS = {
     "is_available": True,
     "device_count": 8,
@@ -49,7 +50,6 @@ _ANSWERS = {
     "memory_allocated": 0,
     "max_memory_allocated": 0,
 }
-"""The return values of the patched `torch.cuda` functions."""
 
 
 @contextmanager
@@ -108,7 +108,7 @@ _own_tensor = torch.tensor
 
 
 def _tensor(data: Any, *, device: Any = None, **options: Any) -> Tensor:
-    """Stand in for `torch.tensor`, because the original would try to copy the data to a real GPU."""
+    # The real `torch.tensor` would try to copy the data to a real GPU.
     made = _own_tensor(data, **options)
     return made if device is None else torch.empty(made.shape, dtype=made.dtype, device=device)
 
@@ -132,9 +132,10 @@ def count_operations() -> FlopCounterMode:
 def _forward(
     query: Tensor, key: Tensor, value: Tensor, bounds: Any, seen: Any, max_q: int, max_k: int, *_: Any, **__: Any
 ) -> int:
-    """Return the forward FLOPs of causal attention. Each query element costs 4 FLOPs per token that it attends to.
+    """Estimate the FLOPs of the forward pass of causal attention.
 
-    Fake tensors hide the real lengths, so every sequence is assumed to have the maximum length.
+    Each element of `query` costs 4 FLOPs per token that it attends to. Fake tensors hide the real sequence lengths, so
+    every sequence is assumed to have the maximum length.
     """
     return 2 * query.numel() * max_k
 
@@ -152,7 +153,10 @@ _forward._get_raw = _backward._get_raw = True  # type: ignore[attr-defined]
 
 
 class PeakMemory(TorchDispatchMode):
-    """Tracks the current and peak bytes of live storages on a device. Add existing tensors with `hold`."""
+    """Tracks the current and peak memory of the tensors on a device, in bytes.
+
+    Tensors that were created before tracking began must be registered with `hold`.
+    """
 
     def __init__(self, device: str = "cuda") -> None:
         super().__init__()
@@ -160,7 +164,7 @@ class PeakMemory(TorchDispatchMode):
         self._seen: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def hold(self, tensors: Any) -> None:
-        """Count the storages of these tensors until they are freed."""
+        """Add these tensors to the tracked memory total. They are subtracted again when they are freed."""
         for tensor in tensors:
             if isinstance(tensor, Tensor) and tensor.device.type == self.device:
                 storage = tensor.untyped_storage()
@@ -253,7 +257,7 @@ def _fuse_norms(models: Iterable[nn.Module], device: str) -> None:
 
 @contextmanager
 def _patched_memory_stats(memory: PeakMemory) -> Iterator[None]:
-    """Patch the memory statistics of `torch.cuda` to report the counts in `memory`."""
+    """Make `torch.cuda` report the simulated memory use that `memory` tracks."""
     total = GPU.total_memory
     with (
         mock.patch("torch.cuda.reset_peak_memory_stats", lambda *_: memory.forget_peak()),

@@ -1,7 +1,7 @@
 """Implements `quorum data prepare`: builds a data set from the Hugging Face Hub, a local copy or a task generator.
 
 Rows are filtered and given stable keys. The prompts and the ground-truth answers are then written to separate files.
-The metadata of generated tasks is never read, because it can reveal the answers.
+For generated tasks, only the question and the answer are read, because the generator's metadata can reveal the answer.
 """
 
 from __future__ import annotations
@@ -121,9 +121,9 @@ def prepare(
 def read_hub(
     recipe: Recipe, split: str | None = None, hub: str | None = None, revision: str | None = None
 ) -> tuple[Origin | None, Rows, dict[str, Any]]:
-    """Download a data set's unfiltered rows, trying each Hub repository that the recipe lists until one loads.
+    """Download all rows of a data set from the Hugging Face Hub.
 
-    If `hub` is given, only that repository is tried.
+    The repositories in `recipe` are tried in order until one loads. If `hub` is given, only that repository is tried.
 
     Returns:
         A tuple (origin, rows, details). `origin` is the recipe's entry for the repository, or None if the recipe does
@@ -227,15 +227,19 @@ def _choose_split(path: Path, there: Collection[str], splits: Sequence[str]) -> 
 def _make_examples(
     recipe: Recipe, origin: Origin, rows: Sequence[Mapping[str, Any]], columns: Mapping[str, str]
 ) -> tuple[list[Example], dict[str, Any]]:
-    """Filter the rows and convert them to examples. Also return the columns and filters used, for the manifest."""
+    """Filter a data set's raw rows, and convert each remaining row to a prompt with its answer.
+
+    `origin` gives the row filters and the column names, and `columns` overrides those names. The result is (examples,
+    record of the columns and filters used).
+    """
     kept = [row for row in rows if _passes_filters(row, origin)]
     if not kept:
         wanted = {**origin.where, **{name: list(bounds) for name, bounds in origin.between.items()}}
         got = {name: _values(rows, name) for name in wanted}
         raise DataError(
             f"{recipe.name}: none of the {len(rows):,} rows passes the filter that selects this data set. The filter "
-            f"requires {wanted or 'any row'}, but the rows have {got}. To skip the filter, delete these columns from a "
-            "local copy and pass that copy with --from."
+            f"requires {wanted or 'any row'}, but the rows have {got}. To skip the filter, delete the columns that it "
+            "tests from a local copy of the data, and pass that copy with --from."
         )
     names = {"prompt": columns.get("prompt", origin.prompt), "answer": columns.get("answer", origin.answer)}
     texts, answers, sources = [], [], []
@@ -267,12 +271,11 @@ def _make_examples(
 
 
 def _origin_of(recipe: Recipe, rows: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> Origin:
-    """Choose the columns and row filters for a copy of a data set, such as a local file, whose origin is unknown.
+    """Work out the column names and row filters for `rows` that come from an unknown source, such as a local file.
 
-    The recipe lists Hub repositories, each with its column names. The first repository whose columns exist in `rows`
-    supplies the names.
+    `recipe` lists the known versions of the data set. The first version whose columns exist in `rows` is used.
 
-    A row filter is skipped if the copy seems to be filtered already. There are two signs of that:
+    A row filter is skipped if the rows seem to be filtered already. There are two signs of that:
 
     - The column that the filter tests is missing.
     - That column has the same value in every row, and no built-in filter selects that value. For example, verl's files
@@ -325,9 +328,9 @@ def _passes_filters(row: Mapping[str, Any], origin: Origin) -> bool:
 
 
 def _answer_column(there: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> str:
-    """Guess which column holds the ground-truth answers, by trying the names in `ANSWER_COLUMNS`.
+    """Guess which of the columns in `there` holds the ground-truth answers, by trying common column names.
 
-    The first row that has an answer decides. If no row has one, return "answer".
+    The guess is the first such column that has a value in `rows`, or "answer" if none has one.
     """
     named = ((name, first_column(there, (name.partition(".")[0],))) for name in ANSWER_COLUMNS)
     tried = [".".join((top, *name.split(".")[1:])) for name, top in named if top is not None]
@@ -356,10 +359,10 @@ def suffixed(prompt: str, suffix: str) -> str:
 
 
 def read_reference(value: Any, *, is_whole: bool = False) -> str | None:
-    """Convert a ground-truth cell to the string that is stored in the answer file. Return None if it has no answer.
+    """Convert a value from a data set's answer column to a string, or to None if it holds no answer.
 
-    A cell with several accepted answers becomes a JSON list. With `is_whole`, a list is instead treated as one answer
-    with several parts, so [1, 2] becomes "1, 2".
+    By default, a list means that several answers are accepted, and it becomes a JSON list. With `is_whole`, a list is
+    one answer with several parts, so [1, 2] becomes "1, 2".
     """
     if isinstance(value, str) and is_whole:
         return value.strip() or None
@@ -399,7 +402,10 @@ def _with_choices(question: str, right: str, wrong: Sequence[str]) -> tuple[str,
 
 
 def _generate(recipe: Recipe, generated: Generated, say: Callable[[str], None]) -> tuple[list[Example], dict[str, Any]]:
-    """Generate examples, removing duplicates and questions that occur in the evaluation set (`generated.avoid`)."""
+    """Generate a data set with reasoning-gym, and return (examples, record of how they were generated).
+
+    Duplicates are removed, and so are questions that occur in the evaluation set. `say` receives progress messages.
+    """
     entries = _entries(recipe.name, generated, say)
     avoided: set[str] = set()
     if (other := generated.avoid) is not None:
@@ -433,9 +439,10 @@ def _generate(recipe: Recipe, generated: Generated, say: Callable[[str], None]) 
 
 
 def _entries(name: str, generated: Generated, say: Callable[[str], None]) -> list[dict[str, Any]]:
-    """Generate the entries of a reasoning-gym task in chunks, so that progress can be reported between chunks.
+    """Generate questions and answers with reasoning-gym, passing progress messages to `say`.
 
-    The chunk size does not affect the result, because entry i depends only on the seed plus i.
+    Entries are generated in chunks. The chunk size does not affect the result, because entry i depends only on the seed
+    plus i.
     """
     entries: list[dict[str, Any]] = []
     last_report = time.monotonic()

@@ -42,7 +42,10 @@ class Origin:
     between: Mapping[str, tuple[float, float]] = field(default_factory=dict)
     """Row filter that maps a column to an inclusive (minimum, maximum) range."""
     choices: tuple[str, ...] = ()
-    """Columns that hold wrong choices. If set, the prompt lists all choices shuffled and the answer is a letter."""
+    """For a multiple-choice data set, the columns that hold the wrong choices.
+
+    If set, each prompt lists all choices in shuffled order, and its answer is the letter of the correct one.
+    """
     note: str = ""
 
     def __str__(self) -> str:
@@ -80,7 +83,7 @@ class Recipe:
     """Hub repositories that provide the data set, in the order they are tried."""
     generated: Generated | None = None
     rows: int | None = None
-    """Number of rows that the papers report. `quorum data prepare` prints a note if the actual number differs."""
+    """The data set's size according to the paper that used it. `quorum data prepare` notes any difference."""
     is_own: bool = False
     """Whether this is user-supplied data outside the catalog, for which answers are optional."""
 
@@ -90,10 +93,10 @@ def _set(name: str, what: str, *origins: Origin, rows: int | None = None, role: 
 
 
 def _test(name: str, what: str, *others: Origin, rows: int | None = None) -> Recipe:
-    """Return the recipe for one test set, such as MATH-500.
+    """Return the catalog entry for a test set, such as MATH-500. `what` is its one-line description.
 
-    The SRT authors publish all their test sets in one Hub repository, which is tried first. Its only split is named
-    "train". `others` are the repositories to try if that one fails.
+    The set is downloaded from the Hub repository of the SRT paper, whose only split is named "train". If that fails,
+    the repositories in `others` are tried.
     """
     compiled = Origin("ftajwar/srt_test_dataset", "Problem", "Answer", where={"data_source": name})
     return _set(name, what, compiled, *others, rows=rows, role="test")
@@ -184,16 +187,16 @@ _HUB = (
         role="test",
     ),
 )
+# Maps a short name to (reasoning-gym task, options that set the difficulty, difficulty levels).
 _TASKS = {
     "bitwise": ("bitwise_arithmetic", ("difficulty",), (2, 3, 4)),
     "family": ("family_relationships", ("min_family_size", "max_family_size"), (4, 5)),
     "knights": ("knights_knaves", ("n_people",), (2, 3, 5, 7, 8, 9)),
 }
-"""Maps a short name to (reasoning-gym task, options that set the difficulty, difficulty levels)."""
 
 
 def _generated(short: str, level: int) -> list[Recipe]:
-    """Return the recipes for the training and evaluation sets of one task at one difficulty level."""
+    """Return the catalog entries for the training and evaluation sets of the reasoning-gym task named `short`."""
     task, names, _ = _TASKS[short]
     options = dict.fromkeys(names, level)
     what = f"reasoning-gym {task}, {', '.join(f'{name}={value}' for name, value in options.items())}"
@@ -211,7 +214,7 @@ CATALOG: Mapping[str, Recipe] = {one.name: one for one in (*_HUB, *_GENERATED)}
 
 
 def own_recipe(name: str) -> Recipe:
-    """Return a recipe for the user's own data, in which answers are optional.
+    """Return the `Recipe` (build instructions) for a user's own data set, whose rows may lack answers.
 
     Raises DataError if `name` cannot be used as a file name.
     """

@@ -21,13 +21,14 @@ from ..reasoning_gym_source import generate_rows
 from .tiny_model import Stage, add_options, make_model
 
 ERRORS = (-10, -2, -1, 1, 2, 10)
-"""Possible offsets of a wrong total from the correct one."""
+"""The amounts that can be added to a correct running total to simulate an arithmetic mistake."""
 NUM_TERMS, MAX_TERM = 5, 10
 """Number of terms and largest term in the demo's prompts. reasoning-gym samples "one-digit" terms from [0, 10]."""
 SKEWED_SHARE = 0.5
 """Fraction of the training examples that are biased toward a very large or very small sum.
 
-For a large sum, each term is the larger of two uniform samples. For a small sum, each term is the smaller of two.
+To get a large sum, each number to add is sampled twice and the larger value is kept. To get a small sum, the smaller
+value is kept.
 """
 STAGES = (
     Stage(num_steps=1500, learning_rate=2e-3, noise=0.1, clean_share=0.5),
@@ -57,9 +58,8 @@ def noisy_trace(terms: Sequence[int], rng: random.Random, noise: float) -> str:
 def sample_terms(rng: random.Random, held_out: frozenset[str]) -> list[int]:
     """Sample the numbers to add in a training prompt, avoiding the `held_out` prompts.
 
-    Very large and very small sums are oversampled, because uniform sampling rarely gives a sum near 0 or above 40.
-    Without enough such examples, the model would guess these sums. Self-training would then teach it one wrong answer
-    for all of them.
+    Very large and very small sums are oversampled, because uniform sampling rarely gives them. Without enough such
+    examples, the model would only guess these sums, and self-training would reinforce one wrong guess for all of them.
     """
     while True:
         skew = rng.random()

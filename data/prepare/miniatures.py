@@ -30,14 +30,17 @@ from .write import Example, content_keys, write_prepared
 MINIATURES = Path("runs/miniatures")
 """Directory in which the `mini/TASK` presets expect their models and prompts."""
 HELD_OUT_SHARE = 8
-"""One prompt in `HELD_OUT_SHARE` is held out for testing. A hash of the prompt's text decides which."""
+"""The inverse of the fraction of prompts that are held out for testing: 8 means one prompt in eight.
+
+A hash of a prompt's text decides whether it is held out.
+"""
 NUM_LAYERS = 2
 NUM_STEPS = 600
 CLEAN_SHARE = 0.6
 LEARNING_RATE = 2e-3
 WARMUP_STEPS = 50
 MAX_REPEATED_SAMPLES = 1000
-"""Number of consecutive duplicate samples after which a task is considered to have no new prompts."""
+"""How many duplicate prompts in a row may be sampled before a task is assumed to have no new prompts left."""
 TRAIN_SEED_OFFSET, TEST_SEED_OFFSET = 1_000_000, 2_000_000
 """Offsets added to the seed, so that training prompts, test prompts and supervised examples are independent."""
 
@@ -50,7 +53,7 @@ Steps = Callable[[Digits, random.Random, float], list[str]]
 
 
 def swapped(digits: Sequence[int], rng: random.Random, noise: float) -> str:
-    """Join the digits into a string, swapping each with its right neighbour with probability `noise`."""
+    """Write the digits as a string with simulated mistakes: neighbors swap with probability `noise`."""
     written = list(digits)
     for index in range(len(written) - 1):
         if rng.random() < noise:
@@ -59,12 +62,15 @@ def swapped(digits: Sequence[int], rng: random.Random, noise: float) -> str:
 
 
 def off_by_one(digits: Sequence[int], rng: random.Random, noise: float) -> str:
-    """Join the digits into a string, changing each by one (modulo 10) with probability `noise`."""
+    """Write the digits as a string with simulated mistakes: each is off by one with probability `noise`.
+
+    Digits wrap around, so 9 can become 0.
+    """
     return _row([(digit + (rng.choice((-1, 1)) if rng.random() < noise else 0)) % 10 for digit in digits])
 
 
 def repeated(digits: Sequence[int], rng: random.Random, noise: float) -> str:
-    """Join the digits into a string, replacing each with the previous one with probability `noise`."""
+    """Write the digits as a string in which each is replaced by the previous one with probability `noise`."""
     written: list[int] = []
     for digit in digits:
         written.append(written[-1] if written and rng.random() < noise else digit)
@@ -91,7 +97,10 @@ def maximum_steps(digits: Digits, rng: random.Random, noise: float) -> list[str]
 
 
 def walk_steps(digits: Digits, rng: random.Random, noise: float) -> list[str]:
-    """Return the positions of a walk modulo 10. Each move is off by one, up or down, with probability `noise`."""
+    """Solve a toy problem that moves a digit up and down (modulo 10), and return the digit after each move.
+
+    To simulate mistakes, each move is off by one, up or down, with probability `noise`.
+    """
     place, *moves = digits
     steps = []
     for index in moves:
@@ -120,7 +129,10 @@ def count_problem(rng: random.Random, length: int) -> Digits:
 
 
 def walk_problem(rng: random.Random, length: int) -> Digits:
-    """Sample a walk on the digits 0 to 9: a start position, then `length` moves (0 is up, 1 is down, 2 is stay)."""
+    """Sample a toy problem that moves a digit up and down, and return the start digit followed by `length` moves.
+
+    Each move is 0 for up, 1 for down or 2 for no change.
+    """
     return rng.randint(0, 9), *(rng.randrange(3) for _ in range(length))
 
 
@@ -130,14 +142,14 @@ def _row(digits: Sequence[int]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A toy task on a row of digits, with its prompt format and error model."""
+    """A toy task on a sequence of digits. It defines the prompts and the mistakes that the base model makes."""
 
     summary: str
     """One-line description for the command's help."""
     lengths: tuple[int, ...]
     """Number of digits in a problem at each difficulty level."""
     noise: float
-    """Error probability per step in the base model's training traces."""
+    """The probability of a mistake in each step of the worked solutions on which the base model is trained."""
     render: Callable[[Digits], str]
     """Formats a problem as a prompt."""
     steps: Steps
@@ -163,7 +175,11 @@ def _single_step_task(
     lengths: tuple[int, ...] = (5, 7),
     noise: float = 0.12,
 ) -> Task:
-    """Define a task whose answer is a row of digits, produced in a single step."""
+    """Define a toy task that turns one sequence of digits into another, without intermediate reasoning steps.
+
+    `word` is the instruction that starts each prompt. `answer` computes the correct digits, and `slip` writes them as a
+    string with random mistakes.
+    """
 
     def steps(digits: Digits, rng: random.Random, noise: float) -> list[str]:
         return [slip(answer(digits), rng, noise)]
@@ -294,9 +310,9 @@ def distinct_problems(task: Task, level: int, size: int, seed: int, *, held_out:
 
 
 def how_to_make(path: Path) -> str | None:
-    """Return the instructions for creating a toy model or its prompt files, for an error about the missing `path`.
+    """Return a hint that tells the user how to create `path`, a missing toy model or prompt file.
 
-    Return None if `path` is not the location of such a model or file.
+    Return None if `path` is outside the toy models' directory, `runs/miniatures`.
     """
     if MINIATURES not in path.parents:
         return None

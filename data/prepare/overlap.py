@@ -1,4 +1,4 @@
-"""Finds duplicates in a training set and contamination with test sets, and can write the set without them.
+"""Finds training prompts that duplicate each other or overlap a test set, and can write the data set without them.
 
 There are three kinds of match:
 
@@ -26,8 +26,8 @@ Kind = Literal["exact", "near", "ngram"]
 KINDS: tuple[Kind, ...] = ("exact", "near", "ngram")
 MIN_NGRAM = 8
 """Minimum length in words of a test prompt for the n-gram contamination check."""
+# Matches words and single symbols. Symbols count because changing one gives a different math problem.
 _WORDS = re.compile(r"\w+|[^\w\s]")
-"""Matches words and single symbols. Symbols count because changing one gives a different math problem."""
 _PLAIN_WORDS = re.compile(r"\w+")
 
 
@@ -54,14 +54,15 @@ class Match:
 
     kind: Kind
     key: str
-    """Key of the training prompt, which `--drop` removes."""
+    """The row key of the training prompt. With `--drop`, this is the prompt that is removed."""
     other_key: str
     other_set: str
-    """Name of the data set that contains the other prompt."""
+    """Name of the data set in which the duplicate of the training prompt was found."""
     similarity: float
-    """Jaccard similarity of the two prompts' n-grams.
+    """How similar the two matched prompts are, from 0 to 1.
 
-    For a match of kind `ngram`, it is instead the fraction of the test prompt's n-grams that the training prompt has.
+    This is normally the Jaccard similarity of their n-grams. If they matched because they share a long passage (kind
+    `ngram`), it is the fraction of the test prompt's n-grams that also occur in the training prompt.
     """
     prompt: str
     other_prompt: str
@@ -83,7 +84,10 @@ class OverlapReport:
         return {match.key for matches in (self.inside, *self.between.values()) for match in matches}
 
     def counts(self) -> dict[str, dict[str, int]]:
-        """Count the matches of each kind, within the training set (key "inside") and with each test set."""
+        """Count the matches of each kind, as in `{"inside": {"exact": 3}, "math500": {"near": 1}}`.
+
+        The key "inside" counts duplicates within the training set. The other keys are the names of the test sets.
+        """
         groups = {"inside": self.inside, **self.between}
         return {name: dict(sorted(Counter(one.kind for one in matches).items())) for name, matches in groups.items()}
 
@@ -105,7 +109,10 @@ class OverlapReport:
 
 
 def make_report(train: Path, against: Sequence[Path], options: OverlapOptions) -> OverlapReport:
-    """Compare a prepared set with itself and with test sets. Raises DataError if a file is not a prepared set."""
+    """Find the prompts in `train` that duplicate each other or overlap the test sets in `against`.
+
+    Raises DataError if a file was not written by `quorum data`.
+    """
     ours = read_prepared(train)
     between: dict[str, tuple[Match, ...]] = {}
     names = Counter(path.name for path in against)
@@ -116,7 +123,10 @@ def make_report(train: Path, against: Sequence[Path], options: OverlapOptions) -
 
 
 def write_clean(report: OverlapReport, out: Path) -> dict[str, Any]:
-    """Write the training set without the matched prompts, keeping the prompt IDs. Return the manifest."""
+    """Write the training set to `out` without the duplicates and test-set overlaps that `report` found.
+
+    The remaining prompts keep their IDs. The result is the manifest (metadata) of the new data set.
+    """
     dropped = report.dropped
     provenance = {
         "cleaned_from": {"name": report.train.name, "prompts_hash": report.train.manifest.get("prompts_hash")},
@@ -157,9 +167,10 @@ def duplicates(name: str, examples: Sequence[Example], options: OverlapOptions) 
 def overlaps(
     examples: Sequence[Example], name: str, against: Sequence[Example], options: OverlapOptions
 ) -> list[Match]:
-    """Find the training prompts that match a prompt of the test set `against`. Return one match for each.
+    """Find the training `examples` that overlap a test set, and return the best match for each of them.
 
-    An exact match is preferred to a near match, and a near match to a shared n-gram.
+    `against` holds the test set's rows, and `name` is its name. Equal text is the best kind of match, followed by
+    similar text and then by a shared passage.
     """
     theirs = [normalized(one.prompt) for one in against]
     exact = {text: number for number, text in reversed(list(enumerate(theirs)))}
@@ -188,8 +199,8 @@ class SimilarityIndex:
     pairs, which is fast and misses no match (prefix filtering, Bayardo et al. 2007).
     """
 
+    # Number of hash buckets for counting n-gram frequencies. Collisions affect speed but not results.
     _BUCKETS = 1 << 22
-    """Number of hash buckets for counting n-gram frequencies. Collisions affect speed but not results."""
 
     def __init__(self, sets: Sequence[array[int]], threshold: float) -> None:
         """Create an empty index. `sets` holds the n-grams of every text that may be added later.
@@ -204,14 +215,15 @@ class SimilarityIndex:
         self._having: dict[int, list[int]] = {}
 
     def add(self, number: int) -> None:
-        """Add the text at index `number` of `sets`, so that `nearest` can find it."""
+        """Make a text searchable. `number` is its position in the list `sets` that was passed to the constructor."""
         for gram in self._rarest(self.sets[number]):
             self._having.setdefault(gram, []).append(number)
 
     def nearest(self, grams: array[int]) -> tuple[float, int] | None:
-        """Return (similarity, index) of the most similar added text, or None if none reaches the threshold.
+        """Find the indexed text that is most similar to a query text, which is given as its hashed n-grams.
 
-        Ties go to the lowest index.
+        Return (Jaccard similarity, index of the text), or None if no text reaches the threshold. Ties go to the lowest
+        index.
         """
         own = frozenset(grams)
 

@@ -35,7 +35,7 @@ from .write import (
 
 Measure = Literal["agreement", "pass_rate"]
 COLUMNS: dict[Measure, str] = {"agreement": "labels.parquet", "pass_rate": "audit/pass_rates.parquet"}
-"""Maps each measure of a prompt's difficulty to the output file of `quorum label` that has a column of that name."""
+"""For each measure of prompt difficulty, the output file of `quorum label` that contains it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,19 +43,22 @@ class SubsetOptions:
     """Options that select prompts and control the generated labels."""
 
     by: Measure | None = None
-    """Difficulty measure that ranks the prompts, read from a `quorum label` table. A higher value means easier."""
+    """How to measure a prompt's difficulty: by a model's agreement or its pass rate. Higher values mean easier.
+
+    The values are read from a table that `quorum label` wrote.
+    """
     easiest: Fraction | None = None
     """Keep only this fraction of the prompts, choosing the easiest: those with the highest agreement or pass rate."""
     quantiles: tuple[float, float] | None = None
     """Keep the prompts whose agreement or pass rate lies between these quantiles. (0, 0.5) keeps the harder half."""
     values: tuple[float, float] | None = None
-    """Keep the prompts whose agreement or pass rate (whichever `by` selects) is in this inclusive range."""
+    """Keep the prompts whose agreement or pass rate is in this range (minimum, maximum), including both ends."""
     sort: bool = False
     """Whether to sort the prompts from easiest to hardest instead of keeping the original order."""
     share: float = 1.0
     """Keep this random fraction of the prompts, chosen by seed and prompt ID."""
     invert: bool = False
-    """Whether to keep the complement of the random fraction that `share` selects, for example as a held-out set."""
+    """Whether to keep the prompts that the random selection (`share`) leaves out, for example as a held-out set."""
     noise: float = 0.0
     """Fraction of the labels that are deliberately corrupted."""
     noise_kind: Literal["swap", "plus_one"] = "swap"
@@ -155,10 +158,10 @@ def id_of(ours: PreparedSet, example: Example) -> str:
 
 
 def choose(examples: Sequence[Example], figures: Mapping[str, float], options: SubsetOptions) -> Sequence[Example]:
-    """Select the examples that `options` asks for, ranked by their agreement or pass rate.
+    """Select examples by difficulty, for example the easiest third, as `options` specifies.
 
-    `figures` maps each example's key to that value, and examples without a value are dropped. Ties are broken by the
-    seed and the key, so row order has no effect.
+    `figures` maps each example's key to its agreement or pass rate. Examples without a value are dropped. Ties are
+    broken by the seed and the key, so row order has no effect.
     """
     have = [one for one in examples if one.key in figures]
     ranked = sorted(have, key=lambda one: (figures[one.key], _random_rank(options.seed, one.key)))
@@ -219,9 +222,9 @@ def _truth(examples: Sequence[Example]) -> dict[str, str]:
 
 
 def _write_labels(path: Path, ours: PreparedSet, examples: Sequence[Example], options: SubsetOptions) -> dict[str, int]:
-    """Write a label table in the format of `quorum label`, giving every label an agreement of 1.
+    """Write the examples' noisy or partial labels to `path`, and return counts of all labels and of the wrong ones.
 
-    Return the number of labels written and the number of those that are wrong.
+    The file has the format of `quorum label`, with an agreement of 1 for every label.
     """
     labels, truth = make_labels(ours, examples, options), _truth(examples)
     if not labels:

@@ -16,7 +16,7 @@ from itertools import combinations, combinations_with_replacement
 from pathlib import Path
 
 HELD_OUT = 16
-"""Number of times-table operand pairs held out for testing."""
+"""The number of multiplications, such as 7 x 8, that are held out for testing. Both orders count as one."""
 NUM_TEST, NUM_TRAIN = 64, 96
 """Numbers of test and training equations for each operation."""
 

@@ -22,7 +22,7 @@ WORDS = ("Calculate ", " + ", ", ", "\\boxed{")
 IGNORE = -100
 
 DrawTrace = Callable[[random.Random, float], tuple[str, str]]
-"""A function that maps (RNG, noise) to a prompt and a trace in which each step is wrong with probability noise."""
+"""A function that samples a (prompt, worked solution) pair, given an RNG and the error probability per step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +33,9 @@ class Stage:
     learning_rate: float
     """Peak learning rate, before warm-up and decay are applied."""
     noise: float
-    """Probability that a step of a trace is wrong."""
+    """The probability of a deliberate mistake in each step of the worked solutions that the model is trained on."""
     clean_share: float = 0.0
-    """Fraction of the training steps, at the start of the stage, that use error-free traces."""
+    """The fraction of this stage's training steps that use solutions without mistakes. These steps come first."""
     warmup_steps: int = 100
     """Number of linear warm-up steps."""
 
@@ -60,9 +60,13 @@ def make_model(
     *,
     num_layers: int = 3,
 ) -> None:
-    """Train a model on traces from `draw`, save it with its tokenizer to `out`, and print its accuracy.
+    """Train a toy model by supervised learning, save it with its tokenizer to `out`, and print its accuracy.
 
-    `measured` holds the held-out (prompt, answer) pairs. `options` holds the arguments defined by `add_options`.
+    Args:
+        options: The command-line arguments that `add_options` defines.
+        draw: A function that samples a prompt and its worked solution.
+        stages: The phases of training, in order.
+        measured: The held-out (prompt, answer) pairs on which accuracy is measured.
     """
     import torch
 
@@ -127,7 +131,11 @@ def build_model(tokenizer: Any, num_layers: int = 3) -> Any:
 
 
 def sample_batch(tokenizer: Any, draw: DrawTrace, rng: random.Random, size: int, noise: float) -> Any:
-    """Sample a batch of (input_ids, attention_mask, labels), each [size, T]. Labels cover only the trace and EOS."""
+    """Sample `size` prompts with worked solutions from `draw`, and return (input_ids, attention_mask, labels).
+
+    Each tensor has shape [size, T]. The labels cover only the solution and the EOS token. `noise` is the probability of
+    a mistake in each step of a solution.
+    """
     import torch
     from torch.nn.utils.rnn import pad_sequence
 
@@ -142,7 +150,7 @@ def sample_batch(tokenizer: Any, draw: DrawTrace, rng: random.Random, size: int,
 
 
 def train(model: Any, tokenizer: Any, draw: DrawTrace, stage: Stage, rng: random.Random, size: int) -> None:
-    """Run one training stage with AdamW, sampling `size` new traces per step."""
+    """Train the model with AdamW for one stage. Each batch has `size` new examples, which `draw` samples."""
     import torch
 
     optimizer = torch.optim.AdamW(model.parameters(), lr=stage.learning_rate, weight_decay=0.01, betas=(0.9, 0.98))
@@ -163,7 +171,7 @@ def train(model: Any, tokenizer: Any, draw: DrawTrace, stage: Stage, rng: random
 
 
 def evaluate(model: Any, tokenizer: Any, rows: Sequence[tuple[str, str]], num_completions: int) -> tuple[float, float]:
-    """Return (avg@n, maj@n) at temperature 1: the mean accuracy of single completions, and majority-vote accuracy."""
+    """Return (single-sample accuracy, majority-vote accuracy) on the (prompt, answer) `rows`, at temperature 1."""
     import torch
 
     num_right, num_majority_right = 0, 0

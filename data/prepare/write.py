@@ -25,7 +25,7 @@ MANIFEST_SCHEMA = 1
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """One row of a prepared set."""
+    """One row of a data set that `quorum data` prepares: a prompt and, optionally, its ground-truth answer."""
 
     key: str
     """Key that identifies the row within its data set. `content_keys` computes it by hashing the prompt's text."""
@@ -40,14 +40,14 @@ class PreparedSet:
     """A data set written by `quorum data`, loaded into memory."""
 
     name: str
-    """The data set name used in prompt IDs."""
+    """The data set's name. Each prompt's ID is a hash of this name and the row's key."""
     examples: Sequence[Example]
     manifest: Mapping[str, Any]
     """Contents of the manifest file, or an empty mapping if that file is missing."""
 
 
 def content_keys(prompts: Sequence[str]) -> list[str]:
-    """Return a key of 16 hex digits for each prompt. The key hashes only the text, so reordering rows keeps it.
+    """Return a unique key for each prompt: a hash of its text, as 16 hex digits.
 
     If a text is repeated, its later copies get the keys `KEY.1`, `KEY.2` and so on.
     """
@@ -61,7 +61,10 @@ def content_keys(prompts: Sequence[str]) -> list[str]:
 
 
 def prepared_paths(path: Path) -> tuple[Path, Path, Path]:
-    """Return the (prompts, references, manifest) paths of a set. Raises DataError unless `path` ends in `.parquet`."""
+    """Given the path of a data set's prompt file, return the paths of its (prompt, answer, manifest) files.
+
+    Raises DataError unless `path` ends in `.parquet`.
+    """
     if path.suffix != ".parquet":
         raise DataError(
             f"{path}: prepared prompts are stored in Parquet format; give a file name that ends in .parquet"

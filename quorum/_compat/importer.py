@@ -52,10 +52,10 @@ def resolve(name: str) -> Any:
 
 
 class _Finder:
-    """An import finder for the module paths of earlier releases.
+    """An import finder that resolves the module paths of earlier releases, such as `data`.
 
-    It comes first in `sys.meta_path`. Otherwise, Python would import any folder named `data`, for example, as a
-    namespace package instead of Quorum's alias module.
+    It must come first in `sys.meta_path`. Otherwise, any folder named `data` would be imported in place of Quorum's
+    module.
     """
 
     def find_spec(
@@ -79,8 +79,8 @@ class _Finder:
 def _is_our_folder(name: str, file: str | None) -> bool:
     """Return whether `file` is the `__init__.py` of Quorum's package `name`, and not a user's module of that name.
 
-    One package can have two paths, such as `voting/` and `quorum/voting/`. In a checkout, the second is a symbolic link
-    to the first, but on a Ray cluster it is a copy. The function therefore compares file contents instead of paths.
+    The function compares file contents instead of paths, because a package can exist in two places. For example, a Ray
+    cluster has both `voting/` and a copy of it, `quorum/voting/`.
     """
     import filecmp
 
@@ -99,7 +99,7 @@ def _alias_spec(path: str) -> ModuleSpec:
 
 
 class _AliasLoader:
-    """Loads a module path that no longer exists, as a module that forwards its old names to current objects."""
+    """An import loader for a module that no longer exists. It builds a stand-in that provides the old names."""
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
@@ -152,7 +152,7 @@ def _moved_names(path: str) -> list[str]:
 
 
 def _add_offered_names(module: ModuleType) -> None:
-    """Give a module a `__getattr__` that resolves its former public names, importing each one on first use."""
+    """Make the names that `module` had in earlier releases available again, importing each one on first use."""
     if not (names := _moved_names(module.__name__)):
         return
     own_getattr = vars(module).get("__getattr__")

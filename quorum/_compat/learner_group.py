@@ -12,18 +12,25 @@ from quorum.learner.rank_group import LearnerRanks
 
 
 class LearnerGroup(LearnerRanks):
-    """Learner ranks that can be reused for another run."""
+    """The learner's worker processes (ranks), as the first release exposed them. Kept for backward compatibility."""
 
     _placement: dict[str, Any]
 
     @classmethod
     def start(cls, config: RunConfig, *, keeps_average: bool = False, **placement: Any) -> LearnerGroup:
-        """Start the ranks like `LearnerRanks.start`, and remember their placement for `rebuild`."""
+        """Start the learner's worker processes (ranks).
+
+        With `keeps_average`, the ranks also keep a moving average of the policy. The other keyword arguments are passed
+        to `LearnerRanks.start`, and are saved so that `rebuild` can reuse them.
+        """
         group = cast(LearnerGroup, super().start(config, keeps_average=keeps_average, **placement))
         group._placement = placement
         return group
 
     def rebuild(self, config: RunConfig, *, keeps_average: bool = False) -> None:
-        """Begin another run from the base model of `config`, in new rank processes with the same placement."""
+        """Stop the learner's processes and start new ones for another run, which begins at the base model of `config`.
+
+        With `keeps_average`, the new processes also keep a moving average of the policy.
+        """
         self.stop()
         vars(self).update(vars(self.start(config, keeps_average=keeps_average, **self._placement)))

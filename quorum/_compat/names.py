@@ -73,9 +73,9 @@ CURRENT_LOCATIONS = {
     "quorum.voting.service": "Voter VotingService",
     "quorum.voting.workers": "WorkerPool",
 }
-"""Maps each current module to the names of earlier releases that it now provides.
+"""Says where to find the public names of earlier releases, as {current module: space-separated names}.
 
-The names are separated by spaces. A renamed object is listed under its old name.
+A renamed object is listed under its old name.
 """
 
 RENAMED = {"RolloutPhase": "RolloutManager", "SamplerProbe": "EngineProbe"}
@@ -113,7 +113,7 @@ COMMANDS = {
     "quorum.orchestration.watch.audit.__main__": "quorum.orchestration.monitoring.audit.audit",
     "quorum.orchestration.watch.audit.audit": "quorum.orchestration.monitoring.audit.audit",
 }
-"""Maps the module of each released `python -m` command to the module that now implements the command.
+"""The `python -m` commands of earlier releases, as {old module: current module}.
 
 The modules in `scripts` are not installed, so they run only from a checkout of the repository.
 """

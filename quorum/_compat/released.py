@@ -149,8 +149,8 @@ OFFERED_NAMES = {
     "voting.sources": "LABEL_SOURCES",
     "voting.workers": "WorkerPool",
 }
-"""Maps each module path of an earlier release to the module's public names, separated by spaces.
+"""The public names of earlier releases, as {old module path: space-separated names}.
 
-The former modules named `library` are listed for the sake of old pickles. A result of `quorum.vote` that an earlier
-release pickled refers to its classes by those module paths.
+The old modules named `library` are included so that old pickles still load. Pickled results of `quorum.vote` refer to
+classes in those modules.
 """

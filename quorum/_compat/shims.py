@@ -20,12 +20,18 @@ OLD_NAMES = COMMANDS | {
 
 
 def view_id(identity: str, key: str, *, is_paraphrase: bool) -> str:
-    """Return the prompt ID for row `key` of the data set `identity`, or the ID of that prompt's paraphrase."""
+    """Return the ID of a prompt, or with `is_paraphrase` the ID of its paraphrase.
+
+    `identity` is the name of the prompt's data set, and `key` identifies its row.
+    """
     return prompt_id_of(identity, f"{key}\0paraphrase" if is_paraphrase else key)
 
 
 class PeakLoss(guard.PeakLoss):
-    """The collapse detector `PeakLoss`, with the old name `_excuse` as an alias for its field `_best_override`."""
+    """The collapse detector `PeakLoss` as earlier releases defined it, kept for backward compatibility.
+
+    The only difference is the field `_excuse`, which the current class calls `_best_override`.
+    """
 
     def __init__(
         self, options: guard.PeakLossOptions, _peak: float = -1.0, _peak_step: int = 0, _excuse: float = -math.inf

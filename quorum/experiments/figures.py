@@ -38,18 +38,18 @@ from ..types import Role
 
 # ---- The per-step measurements of finished and unfinished runs.
 
+# The 97.5% quantiles of Student's t distribution for 1 to 30 degrees of freedom.
 _T = (
     *(12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228),
     *(2.201, 2.179, 2.160, 2.145, 2.131, 2.120, 2.110, 2.101, 2.093, 2.086),
     *(2.080, 2.074, 2.069, 2.064, 2.060, 2.056, 2.052, 2.048, 2.045, 2.042),
 )
-"""The 97.5% quantiles of Student's t distribution for 1 to 30 degrees of freedom."""
 _Z = 1.959964
 TIMES = ("time/step_seconds", "time/evaluation_seconds")
 
 
 class Band(NamedTuple):
-    """A mean over seeds with its 95% t-interval."""
+    """A mean over seeds, with its 95% confidence interval from Student's t distribution."""
 
     mean: float
     low: float | None
@@ -64,11 +64,14 @@ class RunCurves:
     arm: str
     seed: int
     series: Mapping[str, Mapping[int, float]]
-    """The values of each metric by step. An evaluation's step is the number of training steps completed before it."""
+    """The run's metrics, as {metric name: {step: value}}.
+
+    An evaluation is listed under the number of training steps that were completed before it.
+    """
     evaluations: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
-    """The rows of `audit/eval.jsonl` that have scores, by step."""
+    """The run's evaluation scores against ground truth, by step. Each value is a row of `audit/eval.jsonl`."""
     guard: Replay | None = None
-    """When each collapse detector fires on these curves, and the step at which accuracy actually collapsed."""
+    """The steps at which the collapse detectors fire on this run's metrics, and the step of the actual collapse."""
     model: str = ""
     """Path of the base model."""
     interventions: tuple[str, ...] = ()
@@ -85,7 +88,7 @@ class RunCurves:
     machine: str = ""
 
     def ending(self, step: int, row: Mapping[str, Any]) -> RunCurves:
-        """Return a copy with `row`, a row of `audit/eval.jsonl`, added as the final evaluation at `step`."""
+        """Return a copy of these curves with a final evaluation added. `row` holds its scores at `step`."""
         measured = {name: float(value) for name, value in row.items() if name in METRICS and value is not None}
         series = {name: {**self.series.get(name, {}), step: value} for name, value in measured.items()}
         evaluations = {**self.evaluations, step: row}
@@ -132,7 +135,10 @@ def band(values: Sequence[float]) -> Band:
 
 
 def arm_curve(runs: Sequence[RunCurves], metric: str) -> dict[int, Band]:
-    """Return a metric's mean and interval over the runs at each step that all of them have measured."""
+    """Average a metric over several runs, and return {step: mean with its 95% confidence interval}.
+
+    Only the steps at which every run measured the metric are included.
+    """
     series = [run.series.get(metric, {}) for run in runs]
     common = set.intersection(*map(set, series)) if series else set()
     return {step: band([one[step] for one in series]) for step in sorted(common)}
@@ -166,12 +172,12 @@ def _registered(name: str) -> str:
 
 _Listed = BeforeValidator(lambda names: (names,) if isinstance(names, str) else names)
 Names = Annotated[tuple[str, ...], Field(min_length=1), _Listed]
-"""The names of one or more arms (configurations of the experiment), whose runs are pooled.
+"""The type of an option that names one or more of an experiment's configurations (arms).
 
-A single name can be given as a string instead of a list.
+The option accepts a single name or a list. The runs of all the named configurations are treated as one set.
 """
 Metric = Annotated[str, AfterValidator(_registered)]
-"""The name of a metric that is registered in `orchestration.monitoring.metrics`."""
+"""The type of an option that names a metric, such as "eval/average_accuracy". Unknown names are rejected."""
 
 
 class RunOptions(Options):
@@ -185,7 +191,10 @@ class ArmOptions(RunOptions):
 
 class KeptOptions(ArmOptions):
     worst: bool = False
-    """Whether to report the lowest final-to-peak ratio of any run instead of the mean over runs."""
+    """Whether to report the worst run instead of the mean over runs.
+
+    Each run is scored by the metric's final value divided by its peak value.
+    """
 
 
 class ShareOptions(ArmOptions):
@@ -194,24 +203,24 @@ class ShareOptions(ArmOptions):
 
 class PickOptions(ArmOptions):
     by: Metric = HEALTH
-    """A label-free metric that estimates the true metric. The option `metric` names the true metric."""
+    """The metric that serves as a label-free estimate of accuracy. It is judged against the option `metric`."""
 
 
 class AlarmOptions(RunOptions):
     detectors: tuple[Plugin, ...] = ()
     """The detectors to evaluate, in the format of `guard.detectors`. If empty, each run's own detectors are used."""
     health: Metric = HEALTH
-    """The metric that is given to the collapse detectors in place of the estimated accuracy, `eval/health`.
+    """The metric that the collapse detectors watch. The default is the label-free accuracy estimate, `eval/health`.
 
-    Choosing the true accuracy shows how the detectors would perform with a perfect estimate.
+    Set it to the true accuracy to see how the detectors would perform with a perfect estimate.
     """
 
     @model_validator(mode="after")
     def _check(self) -> AlarmOptions:
         if self.health != HEALTH and not self.detectors:
             raise ValueError(
-                "The option `health` replaces the metric that the listed collapse detectors read, but `detectors` "
-                "is empty. List at least one detector, or remove `health`."
+                "The option `health` has no effect, because it applies only to the collapse detectors in the option "
+                "`detectors`, which is empty. List at least one detector, or remove `health`."
             )
         for index, plugin in enumerate(self.detectors):
             if problems := check_plugin(plugin, DETECTORS, f"detectors.{index}"):
@@ -232,14 +241,14 @@ class PredictsOptions(RunOptions):
     by: Metric
     """The metric to test as a predictor of the gain in accuracy."""
     minus: Metric | None = None
-    """If set, the value used for the prediction is a difference: the metric in the option `by` minus this metric."""
+    """An optional metric to subtract from the predictor metric (`by`). The difference is then the predictor."""
     after: PositiveInt | None = None
-    """The number of initial steps over which the metric in the option `by` is observed.
+    """The training step at which the gain in accuracy is predicted, or None to predict it before training.
 
-    If this is set, the predictor is the change in `by` during those steps. It is compared with the gain in accuracy
-    over the remaining steps.
+    With a step, the predictor is how much the metric `by` has changed up to that step. It is compared with the accuracy
+    gained afterwards.
 
-    With None, the predictor is the value of `by` before training. It is compared with the gain over the whole run.
+    With None, the predictor is the initial value of that metric. It is compared with the gain over the whole run.
     """
 
     @model_validator(mode="after")
@@ -250,7 +259,6 @@ class PredictsOptions(RunOptions):
 
 
 def _first_and_last_values(runs: Sequence[RunCurves], metric: str) -> list[tuple[float, float]]:
-    """Return each run's first and last value of a metric, or an empty list if any run has fewer than two values."""
     ends = [both for run in runs if (both := run.first_and_last(metric)) is not None]
     return ends if len(ends) == len(runs) else []
 
@@ -269,9 +277,10 @@ def gain(runs: Runs, options: ArmOptions) -> float | None:
 
 
 def share_of(runs: Runs, options: ShareOptions) -> float | None:
-    """Return the mean gain of the arms `options.arm` divided by the mean gain of the baseline arms `options.of`.
+    """Return how much one configuration improved a metric, as a fraction of how much a baseline improved it.
 
-    An arm is one configuration of the experiment. The result is None if the baseline did not improve.
+    `options.arm` names the configuration and `options.of` names the baseline. Both gains are means over runs. The
+    result is None if the baseline did not improve.
     """
     one, other = (_mean(gains(_runs_of_arms(runs, arm), options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None or other <= 0 else one / other
@@ -283,7 +292,10 @@ def final(runs: Runs, options: ArmOptions) -> float | None:
 
 
 def ahead_of(runs: Runs, options: ShareOptions) -> float | None:
-    """Return a metric's mean final value in `options.arm` minus its mean final value in the baseline, `options.of`."""
+    """Return by how much one configuration ends above a baseline in a metric, averaged over runs.
+
+    `options.arm` names the configuration, and `options.of` names the baseline.
+    """
     one, other = (final(runs, ArmOptions(arm=arm, metric=options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None else one - other
 
@@ -309,10 +321,10 @@ def lost_from_peak(runs: Runs, options: ArmOptions) -> float | None:
 
 
 def pick_gap(runs: Runs, options: PickOptions) -> float | None:
-    """Return the cost of choosing a checkpoint by a label-free estimate, averaged over the selected runs.
+    """Return how much accuracy is lost by choosing a checkpoint without labels, averaged over the selected runs.
 
-    The chosen checkpoint is the one with the highest estimate, `options.by`. Ties go to the earliest step. The cost is
-    how far the true metric, `options.metric`, is below its best value at that checkpoint. A cost of 0 means that the
+    The chosen checkpoint has the highest label-free estimate (`options.by`), and ties go to the earliest. The loss is
+    the best checkpoint's true score (`options.metric`) minus the chosen checkpoint's. A result of 0 means that the
     estimate chose the best checkpoint.
     """
     gaps = []
@@ -332,9 +344,9 @@ def collapsed(runs: Runs, options: RunOptions) -> float | None:
 
 
 def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
-    """Return the fraction of collapsed runs in which the guard raised its alarm before the collapse.
+    """Return the fraction of collapsed runs in which the collapse guard raised its alarm before the collapse.
 
-    The result is None if no run collapsed or if the guard intervened in any run.
+    The result is None if no run collapsed. It is also None if the guard changed any run, for example by a rollback.
     """
     found = _uninterrupted_replays(runs, options)
     leads = [one.lead(one.alarm_step) for one in found or () if one.lost_step is not None]
@@ -342,10 +354,10 @@ def early_alarms(runs: Runs, options: AlarmOptions) -> float | None:
 
 
 def false_alarms(runs: Runs, options: AlarmOptions) -> float | None:
-    """Return the number of runs in which the guard raised an alarm although accuracy never collapsed.
+    """Return the number of runs in which the collapse guard raised an alarm although accuracy never collapsed.
 
-    The result is None if the guard intervened in any run, because that run's outcome without the intervention is
-    unknown.
+    The result is None if the guard changed any run, for example by a rollback, since that may have prevented a
+    collapse.
     """
     found = _uninterrupted_replays(runs, options)
     return None if found is None else float(sum(one.is_false_alarm is True for one in found))
@@ -357,13 +369,19 @@ def healthy_steps(runs: Runs, options: RunOptions) -> float | None:
 
 
 def false_alarm_rate(runs: Runs, options: AlarmOptions) -> float | None:
-    """Return the false alarms per 1,000 steps of the runs that did not collapse, or None if that is undefined."""
+    """Return the collapse guard's false alarms per 1,000 training steps, over the runs that did not collapse.
+
+    The result is None if there are no such steps, or if the guard changed any run, for example by a rollback.
+    """
     alarms, steps = false_alarms(runs, options), healthy_steps(runs, options)
     return None if alarms is None or not steps else 1000 * alarms / steps
 
 
 def estimate_error(runs: Runs, options: PickOptions) -> float | None:
-    """Return the mean absolute error of the estimate `options.by` against `options.metric`, over all evaluations."""
+    """Return the mean absolute error of a label-free accuracy estimate, over all evaluations.
+
+    `options.by` names the estimate, and `options.metric` names the true value.
+    """
     pairs = [
         (run.series.get(options.by, {}), run.series.get(options.metric, {})) for run in _runs_of_arms(runs, options.arm)
     ]
@@ -371,19 +389,20 @@ def estimate_error(runs: Runs, options: PickOptions) -> float | None:
 
 
 def alarm_lead(runs: Runs, options: AlarmOptions) -> float | None:
-    """Return the mean number of steps from the guard's alarm to the collapse, over the runs that had both.
+    """Return how many steps before a collapse the guard raised its alarm, on average.
 
-    The result is None if the guard intervened in any run.
+    Only runs with both an alarm and a collapse count. The result is None if the guard changed any run, for example by a
+    rollback.
     """
     leads = [one.lead(one.alarm_step) for one in _uninterrupted_replays(runs, options) or ()]
     return _mean([lead for lead in leads if lead is not None])
 
 
 def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
-    """Return how many times longer the runs of `options.arm` last than the baseline runs of `options.than`.
+    """Return how many times longer one configuration trains without collapsing than a baseline does.
 
-    A run lasts until it collapses. A run that never collapses lasts until its final step. The result is the ratio of
-    the two mean durations, in steps.
+    `options.arm` names the configuration, and `options.than` names the baseline. The result is the ratio of their mean
+    numbers of steps until collapse. A run that never collapses counts with all its steps.
     """
     one, other = (
         _mean([_steps_until_collapse(run) for run in _runs_of_arms(runs, arms)]) for arms in (options.arm, options.than)
@@ -443,9 +462,9 @@ FIGURES: Registry = {
 
 
 def decide(figures: Mapping[str, Plugin], runs: Runs, missing: Collection[str] = ()) -> dict[str, float | None]:
-    """Compute an experiment's summary metrics, keyed by name.
+    """Compute the summary metrics that an experiment file lists in `figures`, and return their values by name.
 
-    `missing` lists the arms (configurations) whose runs are not available. A metric that needs one of them is None.
+    `missing` names the configurations whose runs are not available. A metric that needs one of them is None.
     """
     decided = {}
     for name, plugin in figures.items():
@@ -472,7 +491,10 @@ def _replays(runs: Runs, options: RunOptions) -> list[Replay]:
 
 
 def _uninterrupted_replays(runs: Runs, options: AlarmOptions) -> list[Replay] | None:
-    """Return the collapse detectors' results for the selected runs, or None if the guard intervened in any of them."""
+    """Return when the collapse detectors fire in each selected run.
+
+    Return None if the collapse guard changed any of these runs, for example by a rollback.
+    """
     named = _runs_of_arms(runs, options.arm)
     if any(run.interventions for run in named):
         return None
@@ -483,7 +505,7 @@ def _uninterrupted_replays(runs: Runs, options: AlarmOptions) -> list[Replay] | 
 
 
 def _early_and_late(run: RunCurves, options: PredictsOptions) -> tuple[float, float] | None:
-    """Return a run's (early predictor value, subsequent gain in accuracy), or None if a measurement is missing."""
+    """Return (a metric measured early in the run, the accuracy gained afterwards), or None if either is missing."""
     accuracy, values = run.series.get(ACCURACY, {}), run.series.get(options.by, {})
     others = {0: 0.0} if options.minus is None else run.series.get(options.minus, {})
     begin = options.after or 0

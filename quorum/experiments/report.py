@@ -71,9 +71,10 @@ def run_rows(runs: Runs) -> Table:
 
 
 def detector_rows(runs: Runs) -> Table:
-    """Build a table with one row per collapse detector that fired, sorted by how often it warned in time.
+    """Build a table that shows how often each collapse detector warned in time, with the best detector first.
 
-    Runs in which the guard intervened are excluded, because their outcome without the intervention is unknown.
+    Detectors that never fired are omitted. So are runs that the collapse guard changed, for example by a rollback,
+    because it is unknown whether they would have collapsed.
     """
     replays = [guard for run, guard in _runs_with_guard_results(runs) if not run.interventions]
     lost = [one for one in replays if one.lost_step is not None]
@@ -96,7 +97,7 @@ def detector_rows(runs: Runs) -> Table:
 
 
 def _runs_with_guard_results(runs: Runs) -> Iterator[tuple[RunCurves, Replay]]:
-    """Yield each run that trained and was evaluated at least twice, together with its collapse detection results."""
+    """Yield (run, results of the collapse detectors) for each run that trained and was evaluated at least twice."""
     for run in chain.from_iterable(runs.values()):
         if run.guard is not None and run.guard.num_steps and len(run.series.get(ACCURACY, {})) > 1:
             yield run, run.guard
@@ -117,7 +118,7 @@ PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("Distinct answers across prompts", "vote/distinct_answers", number),
 )
 ARM_CURVES = {"true accuracy": ACCURACY, "estimated accuracy": "eval/health", "agreement": "eval/agreement_mean"}
-"""The curves plotted for each arm (configuration), as {legend label: metric}. All use the held-out prompts."""
+"""The held-out metrics that are plotted for each configuration of an experiment, as {legend label: metric}."""
 COLUMNS = {
     "label accuracy": ("audit/label_accuracy", share),
     "reward accuracy": ("audit/reward_accuracy", share),
@@ -190,7 +191,7 @@ class Provenance:
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """An experiment's finished runs, with its summary metrics, its evaluation scores and how to reproduce them."""
+    """Everything that an experiment's report shows: runs, summary metrics, scores and how to reproduce them."""
 
     experiment: ExperimentConfig
     runs: Runs
@@ -305,7 +306,7 @@ def html(results: Results) -> str:
 
 
 def charts(runs: Runs) -> list[tuple[str, str]]:
-    """Return one plot per metric that has data, comparing the arms. Each plot is (title, HTML with legend and SVG)."""
+    """Plot each metric that has data, with one curve per configuration. Return a list of (title, HTML of the plot)."""
     plots = []
     for title, metric, shown in PLOTS:
         lines = [_series(arm, arm_curve(held, metric)) for arm, held in list(runs.items())[:MAX_ARMS]]
@@ -346,7 +347,11 @@ def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Pat
 
 
 def _format_prompt_interval(scores: Sequence[Mapping[str, float]]) -> str:
-    """Format the 95% bootstrap interval over prompts as " (low to high)". Return "" if the runs' prompts differ."""
+    """Format the 95% confidence interval of the mean accuracy in percent, such as " (41 to 58)".
+
+    `scores` holds each run's accuracy by prompt ID, and the interval comes from resampling the prompts. The result is
+    empty if the runs were evaluated on different prompts.
+    """
     names = sorted(scores[0])
     if not names or any(sorted(own) != names for own in scores):
         return ""
@@ -392,8 +397,8 @@ def _markdown_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[
 
 # ---- All plots in one self-contained SVG file, for pages that can embed only images.
 
+# Matches the hover targets of a chart, which a static image does not need.
 _TARGET = re.compile(r'<circle class="target".*?</circle>')
-"""Matches the hover targets of a chart, which a static image does not need."""
 SHEET_COLUMNS = 3
 TITLE, HEAD, GAP = 26, 64, 18
 COLORS = ("#2563c9", "#d9730d", "#16876a", "#9b4dca", "#7d8592", "#b8860b")
@@ -403,9 +408,10 @@ _STYLE = """text { font-family: system-ui, sans-serif; } .grid { stroke: #e4e5e7
 
 
 def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) -> str:
-    """Lay out `charts`, given as (title, chart) pairs, in one SVG image.
+    """Combine several charts into one SVG image with a shared legend.
 
-    `arms` are the legend labels, in the order in which the charts assign their colors.
+    `charts` holds (title, chart) pairs. `arms` holds the names of the plotted configurations for the legend, in the
+    same order as the curves in each chart.
     """
     rows = -(-len(charts) // SHEET_COLUMNS)
     cell = (WIDTH + GAP, HEIGHT + TITLE + GAP)
@@ -445,7 +451,9 @@ def config_hash(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> str:
 
 
 def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Path]:
-    """Write an experiment's report, plots and curves to `folder`, and update its entry in `summary.json`.
+    """Write an experiment's report, plots and curves to `folder`, and return the paths of the written files.
+
+    The function also updates the experiment's entry in that folder's `summary.json`.
 
     Raises:
         ConfigError: fewer than `num_runs` runs have finished.
@@ -473,7 +481,6 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """Read the entries of previously published experiments from the summary file, if it exists."""
     if not path.is_file():
         return {}
     try:
@@ -490,9 +497,9 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def is_scored(run: Path) -> bool:
-    """Return whether the scoring of a run's last evaluation has finished.
+    """Return whether a run's last evaluation has been compared with the ground-truth answers yet.
 
-    The scoring process writes a result row even if there is no ground truth, so this also works for unlabeled data.
+    A background process does that scoring. It also reports completion if the data has no answers.
     """
     reader = RunReader(run)
     return max(reader.rows(EVALUATIONS_FILE), default=-1) >= max(reader.files(Role.EVAL), default=-1)

@@ -273,10 +273,10 @@ def submit(
     working_dir: Path | None,
     say: Callable[[str], None],
 ) -> Job:
-    """Submit a job that starts or resumes a run, and return the job.
+    """Submit a Ray job that starts or resumes one run of an experiment, and return the job.
 
-    If the run already has an active job, the function returns that job instead. Such a job exists if an earlier
-    submission reached the cluster but the cluster's reply was lost.
+    If the run already has an active job, that job is returned instead. This happens if an earlier submission succeeded
+    but its reply was lost. `say` receives progress messages.
     """
     for job in jobs.all():
         if job.is_live and job.run == str(run.path):
@@ -297,7 +297,7 @@ def submit(
 
 
 def _failure(job: Job) -> QuorumError:
-    """Return an error for a failed job, choosing the error class that has the job's exit code if there is one."""
+    """Convert a failed cluster job to a Quorum error. The job's exit code selects the error's class, if possible."""
     kind = next(
         (kind for kind in (ConfigError, DataError, ResourceError) if kind.exit_code == job.exit_code), StageError
     )
@@ -314,25 +314,26 @@ class Cell(NamedTuple):
     """The single-sample and majority-vote accuracy of one model on one evaluation set at one temperature."""
 
     arm: str
-    """The name of the arm (configuration) that trained the model, or the constant `BASE` for the untrained model.
+    """The name of the configuration that trained the model, or a label that marks the untrained base model.
 
-    If the experiment has several base models, the model's path is appended to `BASE`.
+    If the experiment has several base models, that label includes the model's path.
     """
     seed: int
     temperature: float
     source: str
-    """The data source name of the evaluation set."""
+    """The name of the evaluation set."""
     average: float
     majority: float
 
 
 def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[str, str] | None = None) -> list[Cell]:
-    """Return the accuracies of each run's base model (first evaluation) and trained model (last evaluation).
+    """Collect each run's accuracy before and after training, as entries for the experiment's accuracy table.
 
     Args:
-        temperature: the sampling temperature of the evaluations that ran during training.
-        presets: for each arm (configuration), the preset that defines its evaluation sets. Two presets can use the same
-            name for different sets, so such a set is reported as "SET of PRESET".
+        curves: the recorded metrics of each run.
+        temperature: the sampling temperature of the runs' evaluations.
+        presets: the name of each configuration's preset. It is added to the names of the evaluation sets, as in
+            "SET of PRESET", because two presets can give different sets the same name.
     """
     cells, bases = [], {run.model for run in curves}
     for run in curves:
@@ -420,7 +421,7 @@ def _cells(arm: str, seed: int, temperature: float, row: Any) -> list[Cell]:
 
 
 def config_for(config: RunConfig, model: Path, path: Path) -> RunConfig:
-    """Copy a run's configuration for evaluating `model` in directory `path`, keeping its other settings."""
+    """Return a copy of `config` that uses the model at `model` and the run directory `path`, for an evaluation."""
     own = config.model if str(model) == config.model.path else config.model.model_copy(update={"path": str(model)})
     return config.model_copy(
         update={"model": own, "run": config.run.model_copy(update={"dir": str(path), "mode": "train"})}
@@ -430,7 +431,7 @@ def config_for(config: RunConfig, model: Path, path: Path) -> RunConfig:
 # ---- Offline arms: the frozen base model generates the groups, `distill` trains on them, and the result is evaluated.
 
 FOLDER = "distilled"
-"""The subdirectory of a run in which the evaluation of its offline-trained model (`quorum distill`) is stored."""
+"""The subdirectory of a run that holds the evaluation of the model that `quorum distill` trained."""
 
 
 def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
@@ -452,16 +453,17 @@ def check_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> None:
         found = json.loads(made.read_text(encoding="utf-8"))["options"]
         if (found["method"], found["learning_rate"]) != (section.method, section.learning_rate):
             raise ConfigError(
-                f"The model in {made.parent} was trained with different settings than the experiment now specifies "
-                f"({found['method']} at a learning rate of {found['learning_rate']:g}). To train a new model, move "
-                f"that directory and its evaluation, {run.path / FOLDER}, elsewhere."
+                f"The model in {made.parent} was trained with {found['method']} at a learning rate of "
+                f"{found['learning_rate']:g}, but the experiment now specifies different settings. To train a new "
+                f"model, move that directory and its evaluation, {run.path / FOLDER}, elsewhere."
             )
 
 
 def finish_offline(experiment: ExperimentConfig, runs: Sequence[ArmRun], say: Callable[[str], None]) -> None:
-    """Run `distill` for each configuration that trains offline, and evaluate its model. Skip what is already done.
+    """Train and evaluate the models of the configurations that train offline, with `quorum distill`.
 
-    A failure does not stop the other runs. The first error is raised at the end.
+    Work that is already done is skipped. A failure does not stop the other runs, and the first error is raised at the
+    end. `say` receives progress messages.
     """
     failures: list[QuorumError] = []
     for run in runs:
@@ -487,5 +489,5 @@ def _finish(run: ArmRun, section: DistillSection, manifest: ManifestSection, say
 
 
 def measured_row(run_path: Path) -> Mapping[str, Any] | None:
-    """Return the evaluation scores of a run's offline-trained model, or None if there is no such evaluation."""
+    """Return the evaluation scores of the model that `quorum distill` trained for a run, or None if there are none."""
     return next((row for row in RunReader(run_path / FOLDER).evaluations if not row["step"]), None)

@@ -25,17 +25,17 @@ from .runner import ArmRun
 
 KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
-"""The Parquet metadata key that holds everything but the curves, such as each run's settings, as a JSON list."""
+"""The key in the Parquet file's metadata under which the runs' settings and other details are stored as JSON."""
 _METADATA_FIELDS = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
 Stored = dict[tuple[str, int], RunCurves]
 """Stored run curves, keyed by (name of the experiment's configuration, seed)."""
 
 
 def curves_table(runs: Runs) -> pa.Table:
-    """Build a table with one row per arm (training configuration), seed and step, and one column per metric.
+    """Build a table with one row per training configuration, seed and step, and one column per metric.
 
-    Missing values are null. Values are not rounded. A fraction over few prompts can lie exactly on a collapse
-    detector's threshold, so rounding could change whether the detector fires.
+    Missing values are null. Values are not rounded, because rounding could move one across a collapse detector's
+    threshold.
     """
     rows, notes = [], []
     for run in chain.from_iterable(runs.values()):

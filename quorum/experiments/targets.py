@@ -1,7 +1,7 @@
 """Compares a run's metrics with the published results that its preset should reproduce.
 
-The targets are listed in `configs/paper_targets.yaml`. A target without a measurement gets the status `not_measured`
-and never counts as met.
+Each published result is called a target, and is listed in `configs/paper_targets.yaml`. A target that the run did not
+measure gets the status `not_measured` and never counts as met.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from ..errors import ConfigError
 
 TARGETS_FILE = PRESET_DIR.parent / "paper_targets.yaml"
 Status = Literal["met", "missed", "not_measured"]
+# The metrics that are also reported for each data source separately.
 _PER_SOURCE_METRICS = ("eval/average_accuracy", "eval/majority_accuracy", "eval/generation_verification_gap")
-"""The metrics that are also reported for each data source separately."""
 
 
 class Target(Section):
     """A published metric value or bound that a run should reach within a range of steps."""
 
     metric: str
-    """The name of a registered metric."""
+    """The name of the metric to check, such as "eval/average_accuracy"."""
     sets: tuple[str, ...] = ()
-    """The data sources to average the metric over, with equal weights.
+    """The names of the data sets over which to average the metric, with equal weights.
 
-    If empty, the logged value is used. For an evaluation metric, that is the unweighted mean over all data sources.
+    If empty, the metric is used as the run logged it. For an evaluation metric, that is the mean over all data sets.
     """
     steps: tuple[NonNegativeInt, NonNegativeInt]
     """The first and last step to check, both inclusive."""
@@ -48,9 +48,12 @@ class Target(Section):
     at_most: float | None = None
     """An upper bound on the metric, applied without tolerance."""
     tolerance: NonNegativeFloat | None = None
-    """The allowed deviation from `about`. If it is omitted, the targets file's default applies."""
+    """How far the measurement may be from the published value. If omitted, the default in the targets file applies."""
     variant: str | None = None
-    """Which of the paper's models the target describes, such as "sft". None means the model that the run trains."""
+    """Which of the paper's models this published result is for, such as "sft".
+
+    None means the model that the run itself trains.
+    """
     source: Annotated[str, Field(alias="from", min_length=1)]
     """The figure or table of the paper that the target comes from."""
 
@@ -60,8 +63,8 @@ class Target(Section):
             raise ValueError("A target needs exactly one of the fields `about`, `at_least` and `at_most`.")
         if self.tolerance is not None and self.about is None:
             raise ValueError(
-                "The field tolerance applies only to about, but this target sets `at_least` or `at_most`. Remove "
-                "`tolerance`."
+                "The field `tolerance` needs the field `about`, but this target sets `at_least` or `at_most` instead. "
+                "Remove `tolerance`."
             )
         if self.steps[0] > self.steps[1]:
             raise ValueError(f"steps must be [start, end] with start <= end, got {list(self.steps)}.")
@@ -90,7 +93,7 @@ class Target(Section):
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """The result of comparing one target with a run's measurements."""
+    """The result of comparing a run's measurement with one published result (the target)."""
 
     target: Target
     status: Status
@@ -182,7 +185,7 @@ def load_targets(path: Path = TARGETS_FILE) -> dict[str, str | tuple[Target, ...
 
 
 def read_run_rows(run_dir: str | Path) -> list[dict[str, Any]]:
-    """Read a run's metrics and its evaluation scores for each data source, as input for `check_targets`."""
+    """Read a run's metrics and evaluation scores as a list of rows, for comparison with published results."""
     run = RunReader(run_dir)
     scored = [(step, held[-1]) for step, held in run.rows(EVALUATIONS_FILE).items()]
     return [*run.metrics.to_pylist(), *({"step": step, "sources": row.get("sources")} for step, row in scored)]

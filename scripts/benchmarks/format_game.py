@@ -1,4 +1,6 @@
-"""Show what self-training learns when an answer format can win the vote: `python -m scripts.benchmarks.format_game`.
+"""Show how a faulty answer extractor makes self-training reward a format instead of correct answers.
+
+Run it as `python -m scripts.benchmarks.format_game`.
 
 The script trains a model with 0.5M parameters to add two digits. Initially, a third of its answers are wrong, and it
 wraps half of its answers in a Markdown code fence. The legacy extractor `final_answer_1` mistakes the fence's backticks
@@ -23,7 +25,7 @@ FENCE = "```"
 
 
 def main() -> None:
-    """Build the model, train it with each extractor, and print the fractions of fenced and of correct answers."""
+    """Train a toy model with each answer extractor, and print how often it is correct and uses a code fence."""
     with tempfile.TemporaryDirectory(prefix="quorum-bench-") as scratch:
         root = Path(scratch)
         _make_model(root / "base")
@@ -61,7 +63,10 @@ def _make_model(path: Path) -> None:
 
 
 def _run(root: Path, reader: str) -> list[tuple[float, float]]:
-    """Train with one extractor, and return the fractions of fenced and correct answers in the first and last step."""
+    """Train with the answer extractor named `reader`, and return measurements of the first and the last step.
+
+    Each measurement is (fraction of answers in a Markdown code fence, fraction of correct answers).
+    """
     run = root / reader
     train(
         "demo",

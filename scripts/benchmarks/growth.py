@@ -24,12 +24,12 @@ from quorum.data.prepare.write import Example, content_keys, write_prepared
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"
 STEPS, GROUPS = 50, 64
-"""The number of steps, and of groups per step, in the small run."""
+"""The number of steps, and of prompts per step, in the small training run that the measured commands read."""
 PROMPTS, TEST_PROMPTS = 10_000, 500
 LONG_STEPS, LONG_GROUPS = 1000, 4
-"""The number of steps, and of groups per step, in a run with many steps but few groups.
+"""The number of steps, and of prompts per step, in a long training run with small batches.
 
-This run is the input of the commands that read only metrics and the log of group outcomes, but no completions.
+This run is the input for commands that read only a run's metrics and vote results, and not its completions.
 """
 PAGE = (
     "import sys; from pathlib import Path; from quorum.analysis.inspect.index import RunIndex, Selection; "
@@ -40,6 +40,8 @@ SPAN = (
     "import sys; from quorum.orchestration.records.jsonl import read_ledger; "
     "assert read_ledger(sys.argv[1], range(500, 510))"
 )
+# A launcher that reports a command's CPU time and peak memory. It must be a small process, because Linux counts the
+# memory of the launching process towards the command's peak.
 _MEASURE = """
 import resource, subprocess, sys
 code = subprocess.call(sys.argv[1:], stdout=subprocess.DEVNULL)
@@ -47,8 +49,6 @@ used = resource.getrusage(resource.RUSAGE_CHILDREN)
 print(used.ru_utime + used.ru_stime, used.ru_maxrss / 1024)
 sys.exit(code)
 """
-"""A launcher that reports a command's CPU time and peak memory. It must be a small process, because Linux counts the
-memory of the launching process towards the command's peak."""
 LIMIT_SECONDS = 3600.0
 
 
@@ -126,7 +126,7 @@ def _subset(root: Path, times: int) -> list[str]:
 
 
 def _long_run_command(words: Sequence[str], root: Path, times: int) -> list[str]:
-    """Prepare to measure a command on a long run, and return `words` followed by that run's path.
+    """Create a long training run, and return the command-line arguments `words` with the run's path appended.
 
     The long run is built by repeating the steps of a short simulated run `times` times.
     """
@@ -141,7 +141,7 @@ def _long_run_command(words: Sequence[str], root: Path, times: int) -> list[str]
 
 
 def _many_steps_command(words: Sequence[str], root: Path, times: int) -> list[str]:
-    """Return the arguments of a command that reads a run with many steps and few groups per step."""
+    """Create a training run with many small steps, and return the arguments `words` with its path appended."""
     return [*words, str(_repeated(_short_run(root), times * LONG_STEPS // STEPS, LONG_GROUPS))]
 
 
@@ -158,9 +158,9 @@ def _short_run(root: Path) -> Path:
 
 
 def _repeated(run: Path, times: int, groups_per_step: int) -> Path:
-    """Make a longer copy of a run by repeating its metrics and its log of group outcomes `times` times.
+    """Make a fake run that is `times` times as long as `run`, by repeating its metrics and vote results.
 
-    The log keeps only `groups_per_step` rows of each step.
+    The copy keeps the vote results of only `groups_per_step` prompts per step.
     """
     copy = run.with_name(f"run-{times}")
     shutil.copytree(run, copy)
@@ -188,7 +188,10 @@ ROWS: dict[str, Callable[[Path, int], list[str]]] = {
     "report of steps": partial(_many_steps_command, ("-m", "quorum", "report")),
     "ledger of 10 steps": partial(_many_steps_command, ("-c", SPAN)),
 }
-"""The measured commands by name. Each function creates an input of a given size and returns Python's arguments."""
+"""The commands to measure, by name.
+
+Each value is a function that creates the command's input at a given scale and returns the arguments for `python`.
+"""
 
 if __name__ == "__main__":
     main()

@@ -1,4 +1,4 @@
-"""Measure how much faster the write-ahead log stores groups when several are written in one record.
+"""Measure how much faster completions are logged to disk when several prompts' completions share one write.
 
 Run it as `python -m scripts.benchmarks.log_records [DIR]`.
 """
@@ -18,7 +18,7 @@ NUM_GROUPS = 64
 
 
 def main() -> None:
-    """Print the milliseconds per group for several group and record sizes, writing to the disk that holds DIR."""
+    """Print the milliseconds that it takes to log one prompt's completions, for several sizes of writes."""
     for completions, tokens in ((16, 4), (32, 1000)):
         groups = [random_group(n, [tokens] * completions, np.random.default_rng(n)) for n in range(NUM_GROUPS)]
         for size in (1, 4, 16):

@@ -1,4 +1,4 @@
-"""Check the verdicts of `quorum probe` against settings whose full training results are known.
+"""Check how well `quorum probe` predicts the outcome of training, using configurations with known results.
 
     python -m scripts.benchmarks.probe_verdicts ARM_DIR... [--steps 20] [--out runs/probes]
 
@@ -24,7 +24,7 @@ from quorum.orchestration.records.run_dir import read_config, read_info
 from quorum.result_line import result_line
 
 SEED = 1000
-"""The seed of all trial runs. No experiment uses it, so a trial never repeats the start of a full run."""
+"""The seed of the short trial runs. No experiment uses it, so a trial never repeats the start of a full run."""
 
 
 def long_gain(arm: Path) -> float:
@@ -39,10 +39,10 @@ def long_gain(arm: Path) -> float:
 
 
 def probe(arm: Path, out: Path, num_steps: int) -> TrialResult:
-    """Run `quorum probe` on the configuration of the runs in the folder `arm`, and return its verdict.
+    """Predict with a short trial run (`quorum probe`) whether training with a configuration will help.
 
-    If `out` already holds a finished trial run, that run is reused. The result includes no accuracy measured against
-    ground-truth answers.
+    The configuration is that of the runs in the folder `arm`. The trial does not use ground-truth answers. If `out`
+    already holds a finished trial, its result is reused.
     """
     if not out.exists():
         like = min(arm.glob("seed-*"))

@@ -27,7 +27,7 @@ TIMEOUT_SECONDS = 3600.0
 
 
 def main() -> None:
-    """Train once for each selected number of samplers, and print the step times of benchmark and training as JSON."""
+    """Run `quorum train` with each number of samplers, and print its step time next to the benchmark's, as JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("result", type=Path, help="file written by `quorum bench run --json`")
     parser.add_argument("--samplers", type=int, nargs="+", help="numbers of samplers to compare (default: all)")

@@ -24,7 +24,10 @@ SAMPLERS = (1, 2, 4)
 PROMPTS, COMPLETIONS, SECONDS_PER_GROUP = 12, 4, 1.0
 ANSWER = "7" * 15
 TOKENS_PER_SECOND = COMPLETIONS * (len(ANSWER) + 1) / SECONDS_PER_GROUP
-"""The rate of one sampler. The simulated engine emits one token per character and one end-of-text token."""
+"""The expected throughput of one simulated sampler.
+
+Each completion has one token per character of the answer, plus an end-of-text token.
+"""
 TOLERANCE = 0.05
 TIMEOUT_SECONDS = 900.0
 

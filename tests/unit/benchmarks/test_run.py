@@ -102,7 +102,7 @@ def test_evaluation_trackers_uploads_and_autoscaling_are_turned_off(machine: dic
 @pytest.mark.parametrize(
     ("words", "wanted"),
     [
-        (["rollout.fleet=[{num_samplers: 2}]"], "--samplers cannot vary rollout.fleet"),
+        (["rollout.fleet=[{num_samplers: 2}]"], "--samplers cannot be used, because the setting rollout.fleet"),
         (["run.mode=train_only", "data.groups=other"], "train_only has no samplers"),
     ],
 )

@@ -84,7 +84,7 @@ def test_sets_are_weighted_equally_and_must_all_be_present() -> None:
     [
         ({"at_least": 0.1, "at_most": 0.2}, "exactly one"),
         ({}, "exactly one"),
-        ({"at_least": 0.1, "tolerance": 0.1}, "tolerance applies only to about"),
+        ({"at_least": 0.1, "tolerance": 0.1}, "`tolerance` needs the field `about`"),
         ({"at_least": 0.1, "steps": [3, 1]}, "start <= end"),
         ({"at_least": 0.1, "metric": "eval/avrage_accuracy"}, "did you mean eval/average_accuracy"),
         ({"at_least": 0.1, "metric": "learn/kl_mean", "sets": ["a"]}, "not measured by data source"),
