@@ -81,9 +81,9 @@ _THEIRS = {
     "voting.batch.no_signal": "dynamic_filtering filter_groups online_difficulty_filtering",
     "voting.rule": "custom_reward_function remote_rm_url reward_funcs",
 }
-"""Maps a Quorum setting to its names in other trainers, separated by spaces.
+"""Maps a Quorum setting to the names that other trainers, such as verl and TRL, use for it.
 
-Only the end of each foreign name is listed. For example, `save_freq` stands for verl's `trainer.save_freq`.
+The names are separated by spaces and may omit leading sections: `save_freq` stands for verl's `trainer.save_freq`.
 """
 HERE = {theirs: ours for ours, names in _THEIRS.items() for theirs in names.split()}
 
@@ -103,9 +103,9 @@ def canonical_name(name: str) -> str:
 
 
 def canonicalize_names(tree: dict[str, Any]) -> list[str]:
-    """Replace aliases with canonical names in place.
+    """Rename each setting that the nested configuration `tree` gives under an alias to its standard name.
 
-    Return an error message for each setting given under both names.
+    `tree` is changed in place. Return an error message for each setting that is given under both names.
     """
     problems = []
     for ours, alias in ALIASES.items():
@@ -128,7 +128,10 @@ def translate_foreign_name(name: str) -> str | None:
 
 
 def leaves(name: str, value: object) -> Iterator[str]:
-    """Yield the dotted names of all leaf values in a nested section called `name`."""
+    """Yield the dotted name of each setting in `value`, which is the content of the section called `name`.
+
+    For example, `leaves("a", {"b": 1, "c": {"d": 2}})` yields "a.b" and "a.c.d".
+    """
     if isinstance(value, dict) and value:
         for key, inner in value.items():
             yield from leaves(f"{name}.{key}", inner)

@@ -22,13 +22,13 @@ from .validation import check_plugin, describe
 EXPERIMENT_DIR = Path(__file__).parent / "experiments"
 _ARM = re.compile(r"[a-z0-9][a-z0-9_-]*")
 BASE = "base"
-"""Name of the untrained base model in result tables."""
+"""The name under which an experiment's result tables list the untrained model."""
+# Arms may not override these settings. Each value tells the user where to set the setting instead.
 _OWNED = {
     "run.dir": "--out DIRECTORY",
     "run.seed": "`first_seed` and `seeds` of the experiment's file, or --seeds N",
     "evaluation.": "the section `evaluation` of the experiment's file",
 }
-"""Maps each setting that arms may not override to where the user should set it instead, for error messages."""
 
 
 class BaseSection(Section):
@@ -49,10 +49,10 @@ class BaseSection(Section):
 
 
 class DistillSection(Section):
-    """Settings for an arm (variant of the experiment) that trains offline, as `quorum distill` does.
+    """Settings for a variant of an experiment that trains offline, as `quorum distill` does.
 
-    The arm trains on completions of the frozen base model. For a fair comparison, the base model generates as many
-    groups of completions as an arm that uses reinforcement learning.
+    The frozen base model generates the training data. For a fair comparison, it answers as many prompts as the variants
+    that use reinforcement learning do.
     """
 
     method: Literal["sft", "dpo", "scpo"]
@@ -62,17 +62,18 @@ class DistillSection(Section):
 
 
 class ArmSection(Section):
-    """One arm of an experiment, which is a variant of the base configuration.
+    """One of the variants that an experiment compares, which is called an arm.
 
-    In the experiment file, an arm written as a list or a single string is short for `{overrides: ...}`.
+    An arm is the base configuration plus some overrides. The experiment file may give just the overrides, as a list or
+    a single string.
     """
 
     preset: str | None = None
-    """A different preset or YAML file for this arm, such as another task. None uses the base preset."""
+    """Preset or YAML file that this variant starts from. None uses the experiment's `base.preset`."""
     overrides: tuple[str, ...] = ()
     """Overrides in the form `section.field=value`, applied after the base overrides."""
     distill: DistillSection | None = None
-    """If set, the arm uses offline training instead of reinforcement learning."""
+    """Settings for training this variant offline, as `quorum distill` does. None uses reinforcement learning."""
 
     @model_validator(mode="before")
     @classmethod
@@ -85,7 +86,7 @@ class ManifestSection(Section):
     """Evaluation settings, which are the same for every arm (variant) of the experiment."""
 
     data: tuple[DataSource, ...] = ()
-    """Evaluation sets with ground-truth answers. Empty uses those of the base configuration."""
+    """Evaluation sets with ground-truth answers. If empty, the base configuration's `evaluation.data` is used."""
     completions: PositiveInt = 16
     """Number of completions per prompt, which is the n in avg@n and maj@n."""
     temperatures: Annotated[tuple[EvalTemperature, ...], Field(min_length=1)] = (1.0,)
@@ -116,7 +117,9 @@ class ExperimentConfig(Section):
     evaluation: ManifestSection = ManifestSection()
     """Evaluation settings for all arms (the variants being compared)."""
     figures: dict[str, Plugin] = {}
-    """Summary metrics to report, by name. Each is a function from `quorum.experiments.figures` with options."""
+    """Summary metrics to compute from the finished runs, keyed by the name to report them under. Each value names a
+    function in `quorum.experiments.figures` and gives its options.
+    """
 
     @model_validator(mode="after")
     def _check_arms(self) -> ExperimentConfig:
@@ -161,19 +164,19 @@ class ExperimentConfig(Section):
 
     @property
     def needs_models(self) -> bool:
-        """Whether computing the results needs the saved models, because the metrics that the runs log are not enough.
+        """Whether the experiment must evaluate the saved models after training to get its results.
 
-        This is the case if an arm (variant) trains offline, or if `evaluation.temperatures` lists more than one
-        temperature.
+        This is true if a variant trains offline, or if `evaluation.temperatures` lists several temperatures. Otherwise,
+        the metrics that the runs log are enough.
         """
         return len(self.evaluation.temperatures) > 1 or any(arm.distill for arm in self.arms.values())
 
     def preset_of(self, arm: str) -> str:
-        """Return the preset that an arm (variant) starts from: the arm's own if it names one, else the base preset."""
+        """Return the preset or YAML file that the variant named `arm` starts from, which defaults to `base.preset`."""
         return self.arms[arm].preset or self.base.preset
 
     def overrides_of(self, arm: str, seed: int, run_dir: Path) -> list[str]:
-        """Return the overrides for running one arm (variant) with one seed, in the order in which they apply."""
+        """Return the `section.field=value` overrides for one run of the variant named `arm`, in the order of use."""
         manifest = self.evaluation
         words = [f"run.dir={json.dumps(str(run_dir))}", f"run.seed={seed}"]
         if manifest.data:
@@ -241,10 +244,10 @@ def load_experiment(
 
 
 def _check_global_override(word: str, arms: Mapping[str, ArmSection]) -> list[str]:
-    """Check that an override for the whole experiment does not conflict with the overrides of an arm (variant).
+    """Return an error message, in a list, if a variant in `arms` changes the same setting as the override `word`.
 
-    `word` has the form `section.field=value`. Return one error message if an arm sets the same setting, and an empty
-    list otherwise.
+    `word` has the form `section.field=value` and applies to the whole experiment. The list is empty if there is no
+    conflict.
     """
     field = _field(word)
     own = [name for name, arm in arms.items() if any(_field(other) == field for other in arm.overrides)]

@@ -63,6 +63,8 @@ _OPERATIONAL = (
 )
 """Settings and sections that may change on resume. Any setting that is not listed here must stay the same."""
 
+# These settings were added after the first releases. Hashes omit them while they are empty, so that the hashes of older
+# runs do not change.
 _OMITTED_WHEN_UNSET = (
     "voting.columns",
     "voting.rewards",
@@ -73,22 +75,18 @@ _OMITTED_WHEN_UNSET = (
     "evaluation.min_p",
     "evaluation.max_completion_tokens",
 )
-"""Settings that are left out of a run's hashes while they are empty, so that runs from earlier releases keep theirs."""
 
+# These data source settings were also added later. Hashes omit them while they have these default values.
 _ADDED_SOURCE_SETTINGS = {
     "system_prompt": None,
     "prompt_suffix": None,
     "continue_final_message": False,
     "columns.tools": None,
 }
-"""Settings of a data source that the first releases lacked, with their defaults. Hashes leave out these defaults."""
 _SOURCE_SETTING = re.compile(r"(?:data\.train|evaluation\.data)\.\d+\.(.+)")
 
+# These settings may change on resume, but they affect the reported metrics, so `result_hash` covers them.
 _MEASURED = ("run.num_steps", "evaluation", "guard")
-"""Settings that may change on resume but affect the metrics that a run reports.
-
-An experiment does not reuse a finished run that differs in one of these settings (see `result_hash`).
-"""
 
 _PATHS = (
     "model.path",
@@ -129,15 +127,19 @@ def config_identity_hash(config: RunConfig) -> str:
 
 
 def identity_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """List the settings that prevent resuming a run with the configuration `new` after it started with `old`.
+    """Return the sorted dotted names of the settings that changed although a resumed run must keep them.
 
-    These settings must stay the same on resume, but differ. The result holds their dotted names, sorted.
+    `old` is the configuration that the run started with, and `new` is the one to resume it with.
     """
     return _differing(config_identity(old), config_identity(new))
 
 
 def bit_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Return the dotted names of changed settings that are allowed on resume but break bitwise reproducibility."""
+    """Return the dotted names of the changed settings that make a resumed run lose bitwise reproducibility.
+
+    `old` is the configuration that the run started with, and `new` is the one to resume it with. These changes are
+    allowed. One example is `learner.num_ranks`.
+    """
     before, after = (dict(flattened(config.model_dump(mode="json"))) for config in (old, new))
     return [name for name in _differing(before, after) if _is_under(name, _BIT_AFFECTING)]
 
@@ -163,10 +165,10 @@ def result_differences(old: RunConfig, new: RunConfig) -> list[str]:
 
 
 def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
-    """Return whether `config` agrees with an earlier run in every setting that affects results.
+    """Return whether `config` matches an earlier run in every setting that affects results.
 
-    `stored` is the output of `result_fields` that was saved for the earlier run. It lacks any setting that was added to
-    Quorum later. Such a setting counts as equal if `config` leaves it at its default.
+    `stored` holds the earlier run's settings by dotted name, as `result_fields` returned them. If a newer release added
+    a setting that `stored` lacks, `config` matches only if it leaves that setting at its default.
     """
     fields = result_fields(config)
     given = dict(flattened(config.model_dump(mode="json", exclude_defaults=True)))
@@ -174,7 +176,7 @@ def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
 
 
 def result_fields(config: RunConfig) -> dict[str, Any]:
-    """Return the settings that `result_hash` covers, as JSON values keyed by dotted name."""
+    """Return the settings that affect a run's results, as JSON values keyed by dotted name."""
     fields = dict(flattened(config.model_dump(mode="json")))
     measured = {name: value for name, value in fields.items() if _is_under(name, _MEASURED)}
     measured = {name: value for name, value in measured.items() if value or name not in _OMITTED_WHEN_UNSET}

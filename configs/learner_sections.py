@@ -46,7 +46,9 @@ class KLSection(Section):
     is below (arXiv 1909.08593). None keeps the coefficient fixed.
     """
     horizon: PositiveInt = 10000
-    """Number of completions over which the KL coefficient adapts to `target`. Larger values adapt more slowly."""
+    """Controls how fast the KL coefficient adapts when `target` is set. The value is a number of completions, and a
+    larger number adapts more slowly.
+    """
     measure: bool = False
     """Log the KL to the reference model even if the coefficient is 0. This costs memory for the reference model and an
     extra forward pass.
@@ -71,8 +73,8 @@ class ImportanceSection(Section):
     can also be written as `rollout_correction`.
     """
     level: Literal["token", "sequence"] = "token"
-    """`token` gives each token an importance weight. `sequence` gives each completion one weight, the product over its
-    tokens.
+    """Whether importance weights apply to tokens or to whole completions. With `sequence`, a completion's weight is the
+    product of its tokens' weights.
     """
     low: NonNegativeFloat = 0.0
     """Minimum importance weight for `mode: mask`. Tokens with a lower weight are excluded."""
@@ -91,11 +93,11 @@ class CovarianceSection(Section):
     (Clip-Cov) removes their gradient. `kl` (KL-Cov) penalizes their distance from the old policy.
     """
     share: Annotated[float, Field(gt=0, le=1)] = 0.0002
-    """Fraction of an update's tokens that Clip-Cov or KL-Cov selects."""
+    """Fraction of the tokens in each update that Clip-Cov or KL-Cov restrains to counter entropy collapse."""
     low: float = 1.0
-    """Clip-Cov picks tokens at random among those whose covariance lies in a range. This is the lower bound."""
+    """Lowest covariance between log-probability and advantage at which Clip-Cov may select a token."""
     high: float = 5.0
-    """Clip-Cov picks tokens at random among those whose covariance lies in a range. This is the upper bound."""
+    """Highest covariance between log-probability and advantage at which Clip-Cov may select a token."""
     coefficient: PositiveFloat = 1.0
     """Weight of KL-Cov's penalty, |logprobs - old_logprobs|, on the selected tokens."""
 
@@ -173,7 +175,7 @@ class LearnerSection(Section):
     from the available GPUs, as described for `rollout.num_samplers`.
     """
     zero_stage: Annotated[int, Field(ge=0, le=3)] = 2
-    """DeepSpeed ZeRO stage. A single float32 rank without offloading always uses stage 0."""
+    """DeepSpeed ZeRO stage. It is ignored, and stage 0 is used, if one rank trains in float32 without offloading."""
     offload: Literal["none", "optimizer", "all"] = "none"
     """CPU offload. `optimizer` keeps the optimizer state in host memory (ZeRO stages 1 to 3). `all` also offloads the
     parameters (stage 3).
@@ -194,14 +196,16 @@ class LearnerSection(Section):
     `aggregation_length`, then averages over completions (Dr. GRPO). Alias: `loss_aggregation`.
     """
     aggregation_length: PositiveInt | None = None
-    """Constant length by which `sequence_constant` divides. None uses `rollout.max_completion_tokens`."""
+    """Number of tokens by which each completion's summed loss is divided if `aggregation` is `sequence_constant`. None
+    uses `rollout.max_completion_tokens`.
+    """
     updates_per_step: PositiveInt = 1
-    """Number of optimizer updates (mini-batches) per step. The step's groups are divided evenly among the updates, in
+    """Number of optimizer updates (mini-batches) per step. The step's prompts are divided evenly among the updates, in
     order. The SRT paper uses 1, and the TTRL (test-time reinforcement learning) paper uses 8.
     """
     epochs_per_step: PositiveInt = 1
-    """Number of passes over a step's groups (PPO epochs). `updates_per_step` counts the updates of all passes together,
-    so it must be a multiple of this number.
+    """Number of passes over each step's batch (PPO epochs). `updates_per_step` must be a multiple of this number,
+    because it counts the updates of all passes. For example, 2 epochs of 4 mini-batches need `updates_per_step: 8`.
     """
     old_logprobs: Literal["auto", "current", "rollout", "recompute"] = "auto"
     """Source of the old log-probabilities in the policy ratio. `rollout` uses the values that the samplers reported.
@@ -214,8 +218,8 @@ class LearnerSection(Section):
     kl: KLSection = KLSection()
     """KL penalty against a reference model."""
     average_decay: Annotated[float, Field(gt=0, lt=1)] = 0.99
-    """Per-step decay of the exponential moving average (EMA) of the policy's weights. The average is kept, in float32,
-    only if it serves as the KL reference or as a teacher model. Alias: `ema_decay`.
+    """Per-step decay of the exponential moving average (EMA) of the policy's weights. Quorum keeps this average, in
+    float32, only if the run uses it as the KL reference or to generate pseudo-labels. Alias: `ema_decay`.
     """
     entropy_coefficient: float = 0.0
     """Coefficient of the entropy bonus, which rewards a high mean token entropy. In the SRT paper (arXiv 2505.21444),
@@ -228,14 +232,14 @@ class LearnerSection(Section):
     critic: CriticSection = CriticSection()
     """The value model for `ppo`."""
     learning_rate: NonNegativeFloat = 1e-6
-    """Peak learning rate. On CPUs, the default is 5e-6, because they train only small models."""
+    """Peak learning rate. In CPU runs, which train only small models, the default is 5e-6."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """Learning rate schedule after warm-up. `linear` and `cosine` decay to `min_learning_rate` over `decay_updates`.
     Alias: `lr_schedule`.
     """
     warmup_steps: NonNegativeInt = 0
-    """Length of the linear learning rate warm-up. Despite the name, it counts optimizer updates, of which each training
-    step makes `updates_per_step`. Alias: `warmup_updates`.
+    """Length of the linear learning rate warm-up, in optimizer updates. One training step makes `updates_per_step`
+    updates. Alias: `warmup_updates`.
     """
     decay_updates: PositiveInt | None = None
     """Optimizer update at which the learning rate reaches `min_learning_rate`. The count includes the warm-up updates.
@@ -250,7 +254,7 @@ class LearnerSection(Section):
     max_grad_norm: PositiveFloat = 1.0
     """Maximum gradient norm for gradient clipping."""
     non_finite: Literal["stop", "skip"] = "stop"
-    """Response if the loss or gradient is NaN or infinite on any rank: stop the run, or skip the
+    """What to do if the loss or gradient is NaN or infinite on any rank. `stop` ends the run, and `skip` skips the
     update on all ranks.
     """
     max_restarts: NonNegativeInt = 3
@@ -271,23 +275,28 @@ class LearnerSection(Section):
     lora: LoraSection = LoraSection()
     """LoRA adapters."""
     deepspeed: dict[str, Any] = {}
-    """Additional DeepSpeed configuration, in the format of its JSON file, merged over Quorum's. For example,
-    `{zero_optimization: {zero_hpz_partition_size: 8}}` keeps a copy of the weights on each node of 8 GPUs.
+    """Extra DeepSpeed options, written as in DeepSpeed's JSON file. They are merged into the configuration that Quorum
+    generates. For example, `{zero_optimization: {zero_hpz_partition_size: 8}}` keeps a copy of the weights on each node
+    of 8 GPUs.
     """
 
     @property
     def stage(self) -> int:
-        """The ZeRO stage that is actually used: `zero_stage`, or 0 for a single float32 rank without offloading.
+        """The ZeRO stage that the learner uses, which is normally `zero_stage`.
 
-        Such a rank has nothing to partition, and a higher stage would only keep extra copies of the weights and
-        gradients.
+        The stage is 0 if one rank trains in float32 without offloading. There is then nothing to partition, and a
+        higher stage would only keep extra copies of the weights and gradients.
         """
         is_alone = self.num_ranks == 1 and self.precision == "float32" and self.offload == "none"
         return 0 if is_alone else self.zero_stage
 
     @property
     def old_source(self) -> Literal["current", "rollout", "recompute"]:
-        """The value of `old_logprobs`, with `auto` resolved."""
+        """Where the old log-probabilities in the policy ratio come from.
+
+        This is the setting `old_logprobs`. Its value `auto` becomes `current` if there is one update per step, and
+        `rollout` otherwise.
+        """
         if self.old_logprobs != "auto":
             return self.old_logprobs
         return "current" if self.updates_per_step == 1 else "rollout"
@@ -349,7 +358,7 @@ class LearnerSection(Section):
             yield "learner.kl.target scales learner.kl.coefficient, which is 0 and would stay 0; set it above 0"
 
     def _truncation_problems(self, top_p: float, top_k: int, min_p: float) -> Iterator[str]:
-        """Yield an error for each sampling limit that would distort a ratio to the samplers' probabilities."""
+        """Yield an error message if top-p, top-k or min-p sampling would make the importance ratios wrong."""
         if self.importance.mode == "off" and self.old_source != "rollout":
             return
         setting = "learner.importance.mode" if self.importance.mode != "off" else "learner.old_logprobs=rollout"

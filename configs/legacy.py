@@ -1,6 +1,6 @@
-"""Makes runs from earlier releases keep extracting answers and rendering prompts as they originally did.
+"""Lets a run from an earlier release keep that release's answer extraction and prompt rendering.
 
-Each old implementation is still available under its name plus `_1`, such as `boxed_1` for the extractor `boxed`.
+Old implementations have the suffix `_1`. For example, `boxed_1` is the old version of the answer extractor `boxed`.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
   that were typed with a single backslash in a JSON file.
 """
 LATEX_REPAIR_VERSION = 5
-"""First `EXTRACTION_VERSION` that reads `\\neq` in a JSON file as LaTeX instead of a line break followed by "eq"."""
+"""Runs with at least this `EXTRACTION_VERSION` read `\\neq` in a JSON file as LaTeX, not as a newline and "eq"."""
 DISTINCT_SOURCES_VERSION = 5
-"""First `EXTRACTION_VERSION` that scores evaluation sets separately even if their files have the same name."""
+"""Runs with at least this `EXTRACTION_VERSION` score two evaluation files of the same name separately."""
 RECORDED_OVERRIDES_VERSION = 4
-"""First `EXTRACTION_VERSION` whose runs record the overrides of their first command line in run.json."""
+"""Runs with at least this `EXTRACTION_VERSION` save their initial command-line overrides in run.json."""
 SINGLE_FORMAT_VERSION = 4
-"""First `EXTRACTION_VERSION` that avoids asking for two answer formats in one prompt.
+"""Runs with at least this `EXTRACTION_VERSION` avoid asking for two answer formats in one prompt.
 
-From this version on, the format instruction in `data.prompt_suffix` is left out if the prompt already has one.
+If a prompt already asks for a format, these runs omit the format instruction of `data.prompt_suffix`.
 """
 _EXTRACTORS = frozenset(
     ("answer_tags", "boxed", "chain", "choice", "final_answer", "json_field", "last_number", "reasoning_gym")
@@ -54,7 +54,10 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
 
 
 def without_legacy_names(config: RunConfig, readers: int) -> RunConfig:
-    """Undo `with_legacy_names`, turning `boxed_1` back into `boxed`, so that a run stores its original names."""
+    """Remove the suffixes that `with_legacy_names` added, so that the extractor `boxed_1` becomes `boxed` again.
+
+    A run stores its configuration without these suffixes. `readers` is the run's `EXTRACTION_VERSION`.
+    """
     return _renamed(config, readers, lambda name, known: one if (one := name.removesuffix("_1")) in known else name)
 
 
@@ -62,7 +65,7 @@ def _renamed(
     config: RunConfig, readers: int, rename: Callable[[str, frozenset[str]], str], kept: Collection[str] = ()
 ) -> RunConfig:
     def extractor(plugin: Plugin) -> Plugin:
-        """Rename an answer extractor. A `chain` extractor holds other extractors, which are renamed too."""
+        # A `chain` extractor holds other extractors, which are renamed too.
         options = plugin.options
         if plugin.name.removesuffix("_1") == "chain" and "of" in options:
             members = [extractor(Plugin.model_validate(member)).model_dump() for member in options["of"]]

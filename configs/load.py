@@ -65,7 +65,7 @@ class _Loader(yaml.SafeLoader):
 
 
 class _Dumper(yaml.SafeDumper):
-    """A safe YAML dumper that quotes any string that `_Loader` would read back as another type."""
+    """A YAML writer that quotes strings such as "1e-6", which would otherwise be read back as another type."""
 
 
 _Loader.yaml_implicit_resolvers = {
@@ -128,17 +128,14 @@ def write_yaml(value: Any) -> str:
 
 PRESET_DIR = Path(__file__).parent / "presets"
 ONE_VIEW = "evaluation.data.0.columns.paraphrase=null"
-"""Override that disables paraphrases in the first evaluation set, so that each question gives only one prompt."""
+"""A command-line override that makes the first evaluation set ignore its column of paraphrased questions."""
 _SHIPPED_ROOT = PRESET_DIR.parent.parent
 """Root of the installed package. A relative path that is missing from the working directory is looked up here."""
+# The folder of the demo's model and prompts within the package. A demo run stores paths that contain this text, so its
+# files can be found again after Quorum has been moved.
 _DEMO = "data/demo/"
-"""Location of the demo's model and prompts within the package.
-
-A demo run stores paths that contain this text. If Quorum has moved since, the text identifies the files to look up in
-the current installation.
-"""
+# These fields of a data source control how much data is used, as opposed to how it is read.
 _SAMPLING_FIELDS = ("size", "seed", "share")
-"""Data source fields that control how much data is used, as opposed to how it is read."""
 _COMMENT = re.compile(r"\s#")
 _MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
 """The smallest valid configuration, with placeholders for the required settings."""
@@ -162,8 +159,8 @@ def load_config(
             the next free index appends.
         registries: Plug-in registries keyed by the dotted name of their setting, such as "voting.rule". The modules in
             `run.plugins` are imported before lookup. If None, plug-ins are not validated.
-        stored: For a resume, (run directory, overrides of the run's earlier commands). They are applied before
-            `overrides`. The run may be someone else's, so any code, download or upload that they add needs approval.
+        stored: For a resume, (run directory, overrides that the run saved from its earlier commands). These are
+            applied before `overrides`. If they execute code, download or upload, the user must approve the run.
 
     Returns:
         The immutable configuration.
@@ -193,7 +190,10 @@ def load_config(
 
 
 def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunConfig | None:
-    """Apply overrides to a configuration tree and fill in missing required settings. Return None if it is invalid."""
+    """Build a configuration from the nested settings `tree` and `overrides`, or return None if they are invalid.
+
+    Required settings that are missing, such as `model.path`, get dummy values.
+    """
     tree = merged(deepcopy(_MINIMAL_CONFIG), tree)
     for override in overrides:
         apply_override(tree, override)
@@ -201,15 +201,15 @@ def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunCon
 
 
 def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) -> str:
-    """Describe the data set at `path` as JSON, for use as the value of an override such as `evaluation.data=[...]`.
+    """Return the data source entry for the data set at `path` as JSON text, such as `{"path": "test.jsonl"}`.
 
-    If the configuration `source` already lists this path, the result reads the data with the same options.
+    The text can be used in an override such as `evaluation.data=[...]`.
 
     Args:
-        source: Preset name or YAML file. If it has a data source with this path, its options (such as columns, split
-            and references) are copied, except for `size`, `seed` and `share`.
+        source: Preset name or YAML file. If it already lists `path`, the options of that entry are copied, such as its
+            columns and split. Only `size`, `seed` and `share` are left out.
         path: Any value that `data.train.N.path` accepts.
-        is_evaluated: Prefer the evaluation source if the configuration both trains and evaluates on this path.
+        is_evaluated: Copy the evaluation entry if `source` lists `path` for both training and evaluation.
 
     Raises:
         ConfigError: The preset or file does not exist.
@@ -242,10 +242,13 @@ def plugin_fields(config: BaseModel, prefix: str = "") -> Iterator[tuple[str, Pl
 
 
 def import_plugins(modules: Sequence[str], setting: str = "run.plugins") -> None:
-    """Import the user's plug-in modules, which register their entries on import. The working directory is searched.
+    """Import the user's plug-in modules so that they register their plug-ins.
 
-    Raises ConfigError if any module cannot be imported, or if one is inside a run directory and is not approved.
-    The message names `setting` as the source of the modules.
+    The modules may be in the working directory. `setting` is the setting that lists them, for error messages.
+
+    Raises:
+        ConfigError: A module cannot be imported, or it lies in a run directory and the user has not approved it with
+            `quorum trust`.
     """
     if modules:
         sys.path[:] = trust.with_working_directory(sys.path)
@@ -305,9 +308,10 @@ def preset_names(folder: Path = PRESET_DIR) -> list[str]:
 
 
 def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset") -> Path:
-    """Resolve a preset name in `folder`, or a path, to a YAML file.
+    """Return the YAML file that `source` refers to. `source` is a path, or the name of a built-in file in `folder`.
 
-    Raises ConfigError, suggesting the closest name, if there is no such file.
+    `kind` is the word for the built-in files in error messages, such as "preset" or "experiment". Raises ConfigError,
+    suggesting the closest name, if there is no such file.
     """
     path, names = Path(source), preset_names(folder)
     if isinstance(source, str) and source in names:
@@ -361,9 +365,9 @@ def _read_source(source: str | Path | RunConfig) -> tuple[dict[str, Any], list[s
 
 
 def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any], list[str]]:
-    """Read a configuration file and merge it over the preset or file that it `extends`. Return (tree, problems).
+    """Read a configuration file, including the settings that it inherits through its `extends` key.
 
-    `chain` lists the files that extend this one, to detect cycles.
+    Return (settings as nested dicts, error messages). `chain` lists the files read so far, to detect cycles.
     """
     if path.resolve() in chain:
         names = " -> ".join(one.name for one in (*chain, path))
@@ -411,7 +415,7 @@ def _merge_trees(base: dict[str, Any], tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def _anchor_shipped_paths(tree: dict[str, Any]) -> None:
-    """Point model and data paths that do not exist at Quorum's built-in files of the same name, if there are any.
+    """Replace each model or data path that does not exist with the same path inside the Quorum package, if it exists.
 
     `tree` is changed in place. This lets built-in presets work from any working directory. It also lets a demo run find
     its files after Quorum is reinstalled elsewhere.
@@ -461,7 +465,10 @@ def check_overrides(overrides: Sequence[str]) -> None:
 
 
 def _concerns_setting(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
-    """Return whether a pydantic error concerns the setting at `keys`, or an unknown section that contains it."""
+    """Return whether the pydantic error `detail` is about the setting `keys`, such as ("learner", "kl").
+
+    An error about an unknown section that contains the setting also counts.
+    """
     location: tuple[Any, ...] = detail["loc"]
     is_below = location[: len(keys)] == keys
     is_on_the_way = keys[: len(location)] == location
@@ -488,10 +495,11 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
 
 
 def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
-    """Set `value` at the path `keys[depth:]` below `node`, and return the updated node.
+    """Set a value inside the nested dicts and lists of `node`, and return the updated node.
 
-    Missing containers are created, and a plug-in given as a bare name becomes a mapping. Raises LookupError if the path
-    does not fit the tree.
+    `keys` is the setting's full path, such as ["data", "train", "0"]. Its first `depth` keys lead to `node`. Missing
+    containers are created, and a plug-in given as a bare name becomes a mapping. Raises LookupError if the path does
+    not fit the structure of `node`.
     """
     if depth == len(keys):
         return value
@@ -529,7 +537,7 @@ def _validate(tree: dict[str, Any]) -> tuple[RunConfig | None, list[str]]:
 
 
 def _contradictions(tree: dict[str, Any], error: ValidationError) -> list[str]:
-    """Find conflicts between the valid settings of a configuration that also has invalid ones, and return messages.
+    """Return messages about settings that conflict with each other, in a configuration that failed validation.
 
     This lets the user see both kinds of error at once. Pydantic checks for conflicts only when every field is valid.
     The fields that `error` reports are therefore reset to their defaults, and `tree` is validated again. Conflicts that

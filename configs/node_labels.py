@@ -1,4 +1,4 @@
-"""Node label selectors in Ray's syntax, validated and matched without importing Ray."""
+"""Validates and matches Ray label selectors, which choose the nodes that an actor may run on. Does not import Ray."""
 
 from __future__ import annotations
 
@@ -26,11 +26,17 @@ def _validate(selector: dict[str, str]) -> dict[str, str]:
 
 
 LabelSelector = Annotated[dict[str, str], AfterValidator(_validate)]
-"""Maps label names to conditions. A node must satisfy all of them, so an empty selector matches every node."""
+"""Conditions on a Ray node's labels, such as `{"role": "sampler", "zone": "!a"}`.
+
+A node must satisfy all conditions, so an empty selector matches every node.
+"""
 
 
 def matches(selector: Mapping[str, str], labels: Mapping[str, str]) -> bool:
-    """Return whether a node with `labels` satisfies `selector`. A missing label satisfies only negated conditions."""
+    """Return whether a Ray node with `labels` satisfies every condition in `selector`, such as `{"zone": "in(a,b)"}`.
+
+    If the node lacks a label, it satisfies only the conditions on that label that start with "!".
+    """
     for key, condition in selector.items():
         values = condition.removeprefix("!").removeprefix("in(").removesuffix(")").replace(" ", "").split(",")
         if (labels.get(key) in values) == condition.startswith("!"):

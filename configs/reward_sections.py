@@ -1,4 +1,4 @@
-"""Settings for reward functions and for a verifier that weights votes."""
+"""Settings for the user's reward functions, and for a verifier, which is a function that weights each vote."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from pydantic import Field, model_validator
 from .sections import Section
 
 VOTE, SELF_CERTAINTY = "vote", "self_certainty"
-"""The built-in terms of `voting.rewards`, which need no Python function."""
+"""Names of the two built-in rewards that the setting `voting.rewards` can list besides the user's functions."""
 VERIFIER, TOTAL = "verifier", "total"
-"""The names under which the verifier's values and the weighted sum of all reward terms are logged."""
+"""Names in the metrics for the scores of `voting.verifier` and for the total reward."""
 
 
 class RewardFunction(Section):
@@ -22,16 +22,17 @@ class RewardFunction(Section):
     options: dict[str, Any] = {}
     """Extra keyword arguments for every call, like verl's `reward_kwargs`."""
     needs_label: bool | None = None
-    """Whether the function compares completions with the pseudo-label. Such a function is skipped for a group without a
-    label. None means true if the function has a parameter named `solution`, `ground_truth` or `answer`.
+    """Whether the function needs the pseudo-label. If so, it is skipped when a prompt's vote selects no label. If
+    unset, this is true for a function with a parameter named `solution`, `ground_truth` or `answer`.
     """
     label_template: Annotated[str, Field(pattern=r"\{label\}")] = "{label}"
     """The text that the function receives as the label, in which `{label}` stands for the answer. For example,
     `${label}$` suits a function that reads LaTeX only between dollar signs.
     """
     format: Literal["auto", "chat", "text"] = "auto"
-    """Whether a TRL function receives prompts and completions as chat messages or as strings. `auto` follows the type
-    annotation of its parameter `completions`. Without one, `auto` means chat messages if a chat template is used.
+    """Whether a TRL reward function receives prompts and completions as chat messages or as strings. `auto` follows the
+    type annotation of the function's `completions` parameter. If that has no annotation, `auto` passes chat messages
+    when the run uses a chat template.
     """
 
     @model_validator(mode="before")
@@ -68,7 +69,9 @@ class RewardTerm(RewardFunction):
     weight: Annotated[float, Field(allow_inf_nan=False)] = 1.0
     """The factor by which the term is multiplied. A term with weight 0 is only logged."""
     name: Annotated[str, Field(pattern=r"^[A-Za-z0-9_]+$")] | None = None
-    """The name in the term's metric, `reward/NAME_mean`. None uses the function's name. Built-in terms keep theirs."""
+    """Name under which this reward is logged, as the metric `reward/NAME_mean`. None uses the function's name. The
+    built-in rewards cannot be renamed.
+    """
 
     @property
     def is_built_in(self) -> bool:

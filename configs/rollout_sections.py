@@ -21,18 +21,18 @@ from .sections import (
 
 
 class DispatchSection(Section):
-    """Settings for assigning groups to samplers. They do not affect the sampled tokens."""
+    """Settings for distributing prompts among the samplers. They do not affect the sampled tokens."""
 
     max_completions_per_sampler: PositiveInt = 1024
-    """Maximum number of concurrent completions per sampler. Others wait in the driver for the first free sampler."""
+    """Maximum number of completions that one sampler generates at a time. Further requests wait for a free sampler."""
     order: Literal["admitted", "longest_first"] = "admitted"
-    """Order in which a step's groups are dispatched. `admitted` keeps the prompt order. `longest_first` starts with
-    prompts whose earlier completions were long.
+    """Order in which a step's prompts are sent to the samplers. `admitted` keeps the prompts in order. `longest_first`
+    starts with the prompts whose earlier completions were long.
     """
     split_groups: Literal["never", "tail"] = "never"
-    """Whether several samplers may share the completions of one group. `never` generates each group on one sampler.
-    `tail` splits a group across samplers that would otherwise be idle. Each of those samplers must then process the
-    prompt.
+    """Whether the completions of one prompt may be generated on several samplers. `never` uses one sampler per prompt.
+    `tail` spreads the completions over samplers that would otherwise be idle, at the cost of repeating the prompt's
+    prefill on each of them.
     """
 
 
@@ -40,7 +40,8 @@ class RestartSection(Section):
     """Settings for replacing samplers that crash or hang."""
 
     max_restarts: NonNegativeInt = 100
-    """Maximum number of sampler restarts per hour, over all samplers. Beyond it, failed samplers are not replaced."""
+    """Maximum number of sampler restarts per hour, over all samplers. At the limit, a failed sampler is not replaced.
+    """
     backoff_seconds: NonNegativeFloat = 1.0
     """Delay before restarting a sampler that keeps failing. The delay applies if the sampler has done no work since its
     last restart, and it doubles with each further failure.
@@ -57,9 +58,9 @@ class AutoscaleSection(Section):
     max_samplers: PositiveInt
     """Maximum number of samplers that autoscaling starts."""
     target_wait_ratio: Annotated[float, Field(gt=0, lt=1)] = 0.1
-    """Acceptable waiting time, as a fraction of the step time. With 0.1, samplers are added if the learner waits for
-    completions for more than 10% of a step. Samplers are removed if they are idle for more than 10% while the learner
-    waits for less than half of that, 5%.
+    """Fraction of the step time that the learner or the samplers may spend waiting for each other. With 0.1, samplers
+    are added if the learner waits for more than 10% of a step. Samplers are removed if they are idle for more than 10%
+    of a step and the learner waits for less than 5% (half the ratio).
     """
     interval_steps: PositiveInt = 2
     """Number of steps over which waiting times are averaged before each scaling decision."""
@@ -95,7 +96,9 @@ class RolloutSection(Section):
     tensor_parallel_size: PositiveInt = 1
     """Tensor-parallel size, which is the number of workers (GPUs) per sampler."""
     fleet: tuple[FleetSection, ...] = ()
-    """Heterogeneous samplers, as a list of kinds. If empty, the run has `num_samplers` identical samplers."""
+    """Use this to mix samplers with different devices or tensor-parallel sizes. Each item describes one kind of
+    sampler. If empty, the run has `num_samplers` identical samplers.
+    """
     prompts_per_step: PositiveInt = 16
     """Batch size in prompts per step. Each prompt gives one group of completions. On CPUs, the default is 8."""
     completions_per_prompt: PositiveInt = 16
@@ -105,15 +108,14 @@ class RolloutSection(Section):
     asynchronous training: the samplers keep generating during the learner's update and load new weights in flight.
     """
     carried_groups: NonNegativeInt = 0
-    """Maximum number of slow groups that a step may defer to a later step, in asynchronous training. The step trains on
-    groups that finished sooner instead. Deferred groups must still stay within `max_off_policy_steps`, so the samplers
-    generate this many fewer groups in advance. Values above 0 make the run non-reproducible. Alias:
-    `max_deferred_groups`.
+    """In asynchronous training, the maximum number of slow prompts that a step may defer to a later step. The step
+    trains on prompts that finished sooner instead. To keep deferred prompts within `max_off_policy_steps`, the samplers
+    work ahead by this many fewer prompts. Values above 0 make the run non-reproducible. Alias: `max_deferred_groups`.
     """
     stop_decided: bool = False
-    """Save generation time by aborting a group's unfinished completions once they can no longer change the vote's
-    winner. Completions that are trained on always finish (see `voting.train.num_completions`). Aborted completions cast
-    no vote, so the reported agreement is a lower bound.
+    """Whether to save time by aborting a prompt's unfinished completions once they cannot change the majority answer.
+    This requires `voting.train.num_completions`, because the completions that are trained on always finish. Aborted
+    completions do not vote, so the reported agreement (the majority's fraction of the votes) is a lower bound.
     """
     speculate: Literal["auto", True, False] = False
     """Speculative decoding on CPUs, with earlier completions of the same prompt as drafts. It gives the same
@@ -144,14 +146,14 @@ class RolloutSection(Section):
     max_model_len: PositiveInt | None = None
     """Context length of the inference engine. None uses `data.max_prompt_tokens` + `max_completion_tokens`."""
     dispatch: DispatchSection = DispatchSection()
-    """How groups are assigned to samplers."""
+    """How prompts are distributed among the samplers."""
     restart: RestartSection = RestartSection()
     """How failed samplers are replaced."""
     autoscale: AutoscaleSection | None = None
     """Autoscaling of the samplers. None keeps their number fixed unless `quorum scale` changes it."""
 
     def off_policy_reasons(self) -> Iterator[str]:
-        """Yield a description of each setting that makes the training tokens off-policy."""
+        """Yield a phrase for each setting that makes training off-policy, for use in error messages."""
         if self.max_off_policy_steps:
             yield f"rollout.max_off_policy_steps {self.max_off_policy_steps} trains on tokens of older policies"
         if any(self.engine.options.get(name) for name in ("quantization", "quantization_config")):

@@ -1,7 +1,7 @@
-"""The typed, immutable configuration of a run.
+"""Defines the typed, immutable configuration of a run.
 
-A value that follows from other settings is a property, not a separate setting. This module imports no pipeline stage
-and no heavy library, so it cannot inspect the model, the data or the cluster. The driver checks those before training
+Values that follow from other settings are properties. This module imports neither the training code nor any heavy
+library, so it validates only the settings themselves. The model, the data and the cluster are checked when a run
 starts.
 """
 
@@ -27,21 +27,21 @@ class RunSection(Section):
     dir: UserPath
     """Local directory for the run's output. It must not exist yet, unless the run is resumed."""
     mode: Literal["train", "rollout_only", "train_only"] = "train"
-    """Stages that the run performs. `train` generates, votes and learns. `rollout_only` generates and votes, but never
-    updates the weights. Its groups are recorded as `dropped:vote_only`. `train_only` starts no samplers. It votes on
-    and learns from the groups of an earlier run, which `data.groups` names.
+    """Which parts of training the run performs. `train` generates completions, votes and updates the weights.
+    `rollout_only` only generates and votes, and records each prompt's outcome as `dropped:vote_only`. `train_only`
+    starts no samplers. It votes and trains on the stored completions of the run that `data.groups` names.
     """
     seed: NonNegativeInt = 0
     """Random seed for the prompt order and for all sampling."""
     num_steps: PositiveInt = 100
-    """Number of training steps. Each step trains on one batch of groups and produces one new policy version."""
+    """Number of training steps. Each step trains the policy on the completions of one batch of prompts."""
     plugins: tuple[str, ...] = ()
     """Python modules that register custom plug-ins. Quorum imports them in the driver, the samplers, the voting
     workers, the learner ranks and the process that measures accuracy.
     """
     max_empty_steps: PositiveInt = 5
-    """End the run with an error after this many consecutive steps without a trainable group. A value above `num_steps`
-    disables the check.
+    """End the run with an error after this many consecutive steps that have no completions to train on. A value above
+    `num_steps` disables the check.
     """
     copy_to: str = ""
     """Object store URL, such as `s3://BUCKET/PREFIX`, to which the run directory is uploaded during training. `quorum
@@ -80,7 +80,9 @@ class ColumnNames(Section):
     id: str | None = None
     """Column that holds a unique, stable ID for each row. None uses the row index."""
     data_source: str | None = None
-    """Column that names the data set a row belongs to. None tries `data_source`, then uses the file name."""
+    """Column that holds the name of each row's data set. If unset, Quorum uses the column `data_source` if there is
+    one, and otherwise the file name.
+    """
     tools: str | None = None
     """Column that holds the tools that the model may call, as a list of JSON Schema definitions or as JSON text. The
     chat template inserts them into the prompt. None passes no tools, even if the data has a column named `tools`.
@@ -102,8 +104,8 @@ class DataSource(Section):
     """Names of the columns that hold the prompt, the answer and other fields."""
     references: UserPath | None = None
     """Separate Parquet or JSONL file with the ground-truth answers. Its rows are matched to the prompts by
-    `columns.id`. If unset, prompts prepared by `quorum data` use the answer file that was written with them. Other data
-    uses its answer column.
+    `columns.id`. If unset, the answers come from the data's answer column, or from the answer file that `quorum data`
+    wrote next to the prompts.
     """
     task_options: dict[str, Any] = {}
     """Options of a reasoning-gym task, under the names that reasoning-gym uses."""
@@ -120,8 +122,8 @@ class DataSource(Section):
     prompt_suffix: str | None = None
     """Text appended to this data set's questions. None uses `data.prompt_suffix`, and "" appends nothing."""
     continue_final_message: bool = False
-    """Whether a chat's final assistant turn is the start of an answer, which the model continues. Enable this only if
-    such turns do not reveal the answer. A turn that is only an opening tag, such as `<think>`, is always continued.
+    """Whether the model continues a prompt's final assistant turn (a prefill). Enable this only if those turns do not
+    reveal the answer. A turn that is only an opening tag, such as `<think>`, is always continued.
     """
 
 
@@ -131,8 +133,8 @@ class DataSection(Section):
     train: tuple[DataSource, ...] = Field(min_length=1)
     """The data sets to train on. They are concatenated."""
     groups: UserPath | None = None
-    """For `run.mode: train_only`, the run whose stored groups are trained on, in their original order. Give a directory
-    or a name under `runs/`.
+    """The earlier run whose stored completions are trained on if `run.mode` is `train_only`. Give a directory or a name
+    under `runs/`. The completions are used in their original order.
     """
     shuffle: bool = True
     """Whether to shuffle the prompts in each epoch, using `run.seed`. If false, they are used in file order."""
@@ -146,9 +148,9 @@ class DataSection(Section):
     system_prompt: str = ""
     """System prompt for every prompt that does not already have one."""
     prompt_suffix: str = ""
-    """Text appended to the last user turn, such as "Think step by step. Put the final answer in a box." A prompt that
-    already ends with this text is unchanged. A prompt that already asks for an answer format gets only the other
-    sentences, here "Think step by step."
+    """Text appended to the last user turn, such as "Think step by step. Put the final answer in a box." It is not
+    appended to a prompt that already ends with it. If a prompt already asks for an answer format, the sentence about
+    the format is omitted, which leaves "Think step by step." in this example.
     """
     max_prompt_tokens: PositiveInt = 1024
     """Maximum prompt length in tokens. `on_long_prompt` decides what happens to longer prompts."""
@@ -162,9 +164,9 @@ class DataSection(Section):
 
     @property
     def renders_as_first(self) -> bool:
-        """Whether prompts and stop tokens are handled as in Quorum's first release, to keep an old run unchanged.
+        """Whether to use the prompt rendering and stop tokens of Quorum's first release, which old runs need.
 
-        The `chat_template` values `auto_1` and `never_1` select this behavior.
+        This is true if `chat_template` is `auto_1` or `never_1`.
         """
         return self.is_template_named and self.chat_template.endswith("_1")
 
@@ -210,13 +212,13 @@ class SyncSection(Section):
     learner, and NCCL otherwise.
     """
     bucket_mib: PositiveInt = 256
-    """Size in MiB of the buckets in which weights are sent. On CPUs it is capped at 32, so that sending overlaps with
-    loading.
+    """Size in MiB of the chunks (buckets) in which weights are sent. On CPUs it is capped at 32, so that samplers can
+    load one chunk while the next is being sent.
     """
     port: Annotated[int, Field(ge=0, le=65535)] = 0
-    """First of the ports that the learner opens for weight sync. 0 picks free ports. With the value P, the learner uses
-    P and P+1. It alternates between them when it reconnects to the samplers, because the previous port may still be in
-    use. CPU samplers in a `rollout.fleet` use P+2 and P+3.
+    """First port that the learner opens for weight sync. 0 picks free ports. For any other value P, allow ports P and
+    P+1: the learner switches between them on each reconnection, because the previous port may still be busy. If
+    `rollout.fleet` includes CPU samplers, they use P+2 and P+3.
     """
     verify_every: NonNegativeInt = 1
     """Compare the learner's and the samplers' weight checksums every N syncs, starting with the first. 0 disables the
@@ -244,17 +246,17 @@ class EvaluationSection(Section):
     every_steps: NonNegativeInt = 0
     """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
     on_warning: bool = False
-    """Whether to run extra evaluations when a collapse may be starting, so that a drop in accuracy is seen early. They
-    run while the collapse guard warns, and after a step in which the KL rose sharply. At most one runs every
-    `guard.patience_steps` steps.
+    """Whether to run extra evaluations when a collapse may be starting, to notice a drop in accuracy early. They run
+    while the collapse guard warns, and after a step in which the KL rose sharply. They are at least
+    `guard.patience_steps` steps apart.
     """
     completions_per_prompt: PositiveInt = 16
     """Number of completions per evaluation prompt, which is the n in avg@n and maj@n."""
     max_completion_tokens: PositiveInt | None = None
     """Maximum length of an evaluation completion in tokens. None uses `rollout.max_completion_tokens`."""
     temperature: EvalTemperature = 1.0
-    """Sampling temperature for evaluation. 0 is greedy decoding. Greedy answers cannot give `eval/health`, the accuracy
-    estimate without labels. If `checkpoint.keep_best` or a guard action needs that estimate, each greedy evaluation
+    """Sampling temperature for evaluation. 0 is greedy decoding. The label-free accuracy estimate `eval/health` needs
+    sampled answers. If `checkpoint.keep_best` or the collapse guard uses that estimate, a greedy evaluation therefore
     also samples 8 completions per prompt.
     """
     top_p: Annotated[float, Field(gt=0, le=1)] = 1.0
@@ -285,9 +287,9 @@ class CheckpointSection(Section):
     best_metric: Literal[
         "eval/health", "eval/agreement_mean", "eval/average_accuracy", "eval/majority_accuracy", "eval/pass_accuracy"
     ] = "eval/health"
-    """Metric that ranks checkpoints for `keep_best`. `eval/health` (estimated accuracy) and `eval/agreement_mean` need
-    no labels. Agreement is a risky choice, because it is highest after a collapse. The accuracy metrics need
-    ground-truth answers and `report.audit`.
+    """Metric that ranks checkpoints for `keep_best`. `eval/health` is an estimate of accuracy that needs no labels.
+    `eval/agreement_mean`, the majority's mean fraction of the votes, needs none either, but it is risky because it is
+    highest after a collapse. The accuracy metrics need ground-truth answers and `report.audit=true`.
     """
 
 
@@ -301,11 +303,11 @@ class GuardSection(Section):
     detectors: tuple[Plugin, ...] = ()
     """Collapse detectors to run, with their options. Empty runs all built-in detectors with default options."""
     warn_at: Annotated[float, Field(gt=0, le=1)] = 0.5
-    """Combined detector score, from 0 to 1, at which the guard issues a warning."""
+    """The guard warns when the combined score of its collapse detectors, from 0 to 1, reaches this value."""
     alarm_at: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Combined score of the collapse detectors, from 0 to 1, at which the guard raises an alarm. Detectors are classed
-    as strong or weak evidence of a collapse. One strong detector can bring the score to 1. Two weak detectors can do so
-    only if they fire on different metrics.
+    """The guard raises an alarm when the combined score of its collapse detectors, from 0 to 1, reaches this value.
+    Each detector counts as either strong or weak evidence. A score of 1 takes one strong detector, or two weak
+    detectors that watch different metrics.
     """
     on_warning: tuple[GuardAction, ...] = ()
     """Actions to take on a warning. Several can be combined. `lower_lr` multiplies the learning rate by
@@ -314,19 +316,22 @@ class GuardSection(Section):
     takes the pseudo-labels from `safe_labels` instead, and requires `rollback`. `stop` ends the run with exit code 6.
     """
     on_alarm: tuple[GuardAction, ...] = ()
-    """Actions to take on an alarm, as for `on_warning`. If empty, the alarm is only logged."""
+    """Actions to take when the guard raises an alarm. The choices are those of `on_warning`. If empty, the alarm is
+    only logged.
+    """
     patience_steps: PositiveInt = 20
     """Interval, in steps, at which the guard repeats its actions while a warning or alarm stays active."""
     max_rollbacks: NonNegativeInt = 2
     """Maximum number of rollbacks in the whole run. Rolling back does not reset the count."""
     when_spent: Literal["stop", "log"] = "stop"
-    """What to do if a rollback is due but `max_rollbacks` is used up: stop the run, or log this and continue."""
+    """What to do if the guard needs a rollback but has already made `max_rollbacks` of them. `stop` ends the run, and
+    `log` logs a message and keeps training.
+    """
     learning_rate_factor: Annotated[float, Field(gt=0, lt=1)] = 0.5
     """Factor by which each `lower_lr` action multiplies the learning rate."""
     safe_labels: Plugin = Plugin(name="anchored")
-    """Source of the pseudo-labels after the guard's `switch_vote` action. Choose one of the values of `voting.labels`
-    that use a teacher model. The samplers that run the teacher start with the run, but stay idle until `switch_vote`
-    happens.
+    """Source of the pseudo-labels after the guard takes its `switch_vote` action. The value must be a choice of
+    `voting.labels` that uses a teacher model. The teacher's samplers start with the run and stay idle until then.
     """
     kl_factor: Annotated[float, Field(gt=1)] = 2.0
     """Factor by which each `raise_kl` action multiplies the KL coefficient."""
@@ -347,8 +352,8 @@ class ClusterSection(Section):
     """Device to train and generate on. `auto` uses CUDA if the cluster has GPUs."""
     cpus_per_sampler: PositiveInt = 1
     """Logical CPUs reserved for each tensor-parallel worker of a sampler. In a CPU run, this is also the worker's
-    thread count. If unset in a local, synchronous run, the samplers share all cores, because the learner is idle while
-    they generate.
+    thread count. If unset, a synchronous run on one machine lets the samplers use all cores, because the learner is
+    idle during generation.
     """
     cpus_per_rank: PositiveInt = 1
     """Logical CPUs reserved for each learner rank. In a CPU run, this is also the rank's thread count. If unset in a
@@ -364,13 +369,16 @@ class ClusterSection(Section):
     instead of failing. `device` must be set explicitly.
     """
     sampler_labels: LabelSelector = {}
-    """Ray node labels that a node needs to host samplers or teachers, for example `{quorum-role: sampler}`. A condition
-    is `VALUE`, `"!VALUE"`, `"in(A,B)"` or `"!in(A,B)"`. Empty allows every node. Ignored when `address` is local."""
+    """Run samplers, including those of teacher models, only on Ray nodes with these labels, for example `{quorum-role:
+    sampler}`. Each value has the form `VALUE`, `"!VALUE"`, `"in(A,B)"` or `"!in(A,B)"`. Empty allows every node. The
+    setting is ignored if `address` is `local`.
+    """
     learner_labels: LabelSelector = {}
-    """Ray node labels that a node needs to host learner ranks, written like `sampler_labels`. With `colocate`, samplers
-    run on the ranks' GPUs, so these labels apply to them too."""
+    """Run learner ranks only on Ray nodes with these labels. The syntax is that of `sampler_labels`. With `colocate`,
+    the labels also apply to the samplers, which share the learner's GPUs.
+    """
     voter_labels: LabelSelector = {}
-    """Ray node labels that a node needs to host voting workers, written like `sampler_labels`."""
+    """Run voting workers only on Ray nodes with these labels. The syntax is that of `sampler_labels`."""
     kv_cache_gib: PositiveFloat = 1.0
     """KV cache size in GiB for each sampler that runs on CPUs."""
 
@@ -388,16 +396,18 @@ class DeadlineSection(Section):
     probe_seconds: PositiveFloat = 15
     """Timeout for an idle sampler's engine to answer a health check. It is also the interval between checks."""
     vote_seconds: PositiveFloat = 120
-    """Timeout for voting on one group and computing its rewards. It also limits the time for scoring an evaluation
-    against the ground truth.
+    """Timeout for voting on one prompt's completions and computing their rewards. It also limits the time for scoring
+    an evaluation against the ground truth.
     """
     learn_seconds: PositiveFloat = 1800
     """Timeout for the learner to finish one micro-batch."""
     sync_seconds: PositiveFloat = 300
-    """Timeout for each bucket of a weight sync, and for a colocated engine to sleep or wake up."""
+    """Timeout for sending one chunk of weights to the samplers. It also limits the time that a sampler may take to
+    sleep or wake up when it shares a GPU with the learner.
+    """
     save_seconds: PositiveFloat = 600
-    """Timeout for storage operations. It limits the time for writing one group to the run's log. It also limits how
-    long a checkpoint, a model export or the final upload to `run.copy_to` may go without progress.
+    """Timeout for saving one prompt's completions to disk. A checkpoint, a model export or the final upload to
+    `run.copy_to` also fails if it makes no progress for this long.
     """
     stop_seconds: PositiveFloat = 30
     """Timeout for actors to shut down at the end of the run. After it, they are killed."""
@@ -453,7 +463,7 @@ class RunConfig(Section):
 
     @property
     def max_training_len(self) -> int:
-        """The context length in tokens that the inference engine would have without evaluations."""
+        """Context length in tokens for training alone. `max_model_len` is larger if evaluation needs more."""
         return self.rollout.max_model_len or self.data.max_prompt_tokens + self.rollout.max_completion_tokens
 
     @property
@@ -463,7 +473,7 @@ class RunConfig(Section):
 
     @property
     def longest_completion(self) -> tuple[str, int]:
-        """The higher of the completion length limits of training and evaluation, as (setting name, tokens)."""
+        """The larger of the completion length limits for training and evaluation, as (setting name, tokens)."""
         is_evaluated = self.evaluation.data and self.run.mode != "train_only"
         if is_evaluated and self.evaluation_completion_tokens > self.rollout.max_completion_tokens:
             return "evaluation.max_completion_tokens", self.evaluation_completion_tokens
@@ -489,9 +499,10 @@ class RunConfig(Section):
     @model_validator(mode="before")
     @classmethod
     def _correct_for_coarse_weights(cls, given: Any) -> Any:
-        """Default to truncated importance sampling for quantized samplers, whose policy differs from the learner's.
+        """Turn on truncated importance sampling if the samplers use quantized weights.
 
-        An explicit `learner.importance` or `learner.old_logprobs` takes precedence.
+        Quantization makes the samplers' policy differ from the learner's. The raw settings `given` are returned
+        unchanged if they set `learner.importance` or `learner.old_logprobs`.
         """
         match given:
             case {"rollout": {"engine": {"options": {"quantization": str()}}}, **others}:
@@ -546,7 +557,7 @@ class RunConfig(Section):
             )
 
     def _transfer_problems(self) -> Iterator[str]:
-        """Yield conflicts between the device placement and the weight sync settings."""
+        """Yield an error message for each invalid combination of the `cluster` and `sync` settings."""
         cluster, sync = self.cluster, self.sync
         if cluster.can_grow and cluster.device == "auto":
             yield (
@@ -569,7 +580,6 @@ class RunConfig(Section):
             yield "sync.lora=adapters needs LoRA, which is off; set learner.lora.rank, or set sync.lora=merged"
 
     def _overlap_problems(self) -> Iterator[str]:
-        """Yield an error message for each setting that conflicts with asynchronous or otherwise off-policy training."""
         rollout, learner = self.rollout, self.learner
         has_ratio = learner.loss.name != "policy_gradient"  # a ratio to the sampling policy is itself a correction
         is_corrected = learner.importance.mode != "off" or (has_ratio and learner.old_source == "rollout")

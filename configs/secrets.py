@@ -27,10 +27,10 @@ Words, paths, numbers and short values are excluded, because they can occur in a
 
 
 def refuse_secrets(values: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> None:
-    """Raise ConfigError if a value contains a known token format, a URL password or a secret from the environment.
+    """Raise ConfigError if the nested settings `values` contain a secret. The error never shows the secret.
 
-    Environment secrets are the values of variables with names like `..._TOKEN` or `..._API_KEY`. `environment` defaults
-    to that of this process. The error names the setting but never shows the secret.
+    A secret is an access token in a known format, a password in a URL, or the value of an environment variable with a
+    name like `..._TOKEN` or `..._API_KEY`. `environment` defaults to `os.environ`.
     """
     known = secrets_of(os.environ if environment is None else environment)
     problems = [
@@ -55,7 +55,10 @@ def secrets_of(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def _secret_in(text: str, known: Mapping[str, str]) -> str | None:
-    """Describe the kind of secret that a text contains, or return None if it contains none."""
+    """Return a description of the secret in `text`, such as "a URL with a password", or None if it has none.
+
+    `known` holds the environment variables that are secrets, by name.
+    """
     if _KNOWN.search(text):
         return "what looks like an access token"
     if _PASSWORD_IN_URL.search(text):

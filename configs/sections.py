@@ -63,17 +63,17 @@ class Plugin(Section):
     name: str
     """Name under which the plug-in is registered."""
     options: dict[str, Any] = {}
-    """Options of the plug-in. They are validated against its options model before the run starts."""
+    """Options of the plug-in. Before the run starts, they are checked against the options that the plug-in declares."""
 
     @model_validator(mode="before")
     @classmethod
     def _accept_bare_name(cls, value: Any) -> Any:
-        """`rule: majority` is short for `rule: {name: majority}`."""
+        """Accept a plug-in's name alone, so that `rule: majority` means `rule: {name: majority}`."""
         return {"name": value} if isinstance(value, str) else value
 
 
 class Ramp(Section):
-    """A fraction that changes over the course of training, moving from `start` to `end` during a range of steps.
+    """A schedule for a value between 0 and 1, which moves from `start` to `end` over a range of training steps.
 
     The value is constant before and after that range. A plain number in the configuration gives a constant value.
     """
@@ -128,7 +128,10 @@ class Ramp(Section):
 
 
 def changed(section: AnySection, values: Mapping[str, Any]) -> AnySection:
-    """Return a copy of a section or configuration with `values` set by dotted name. The values are not validated."""
+    """Return a copy of `section` with some settings replaced, without validating the new values.
+
+    `values` is keyed by dotted name, as in `changed(config, {"run.seed": 1})`.
+    """
     for name, value in values.items():
         field, _, rest = name.partition(".")
         inner = changed(getattr(section, field), {rest: value}) if rest else value

@@ -1,4 +1,4 @@
-"""Tells a misspelled setting name from the name of a different setting, such as `top_a` from `top_p`."""
+"""Finds the setting that a misspelled name refers to, without suggesting an unrelated setting of similar name."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import re
 from collections.abc import Iterable
 from difflib import SequenceMatcher, get_close_matches
 
+# Minimum similarity, from 0 to 1, at which one word counts as a misspelling of another. `min` and `max` score 0.33.
 _SAME_WORD = 0.65
-"""Minimum similarity, from 0 to 1, between a word and its misspelling. The words `min` and `max` have 0.33."""
+# Minimum similarity for names with different numbers of words, which are compared without their underscores.
 _SAME_LETTERS = 0.9
-"""Minimum similarity, from 0 to 1, between two spellings of a name that differ in their underscores."""
 _MIN_ABBREVIATION = 3
-"""The fewest letters with which a word can be abbreviated, as in `coef`."""
+"""Minimum number of letters in an abbreviation, such as `coef` for `coefficient`."""
 
 
 def intended_name(typed: str, names: Iterable[str]) -> str | None:

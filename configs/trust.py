@@ -42,32 +42,31 @@ The extension must start with a letter, so that the ".5B" of a name such as Qwen
 """
 _GENERATED = "reasoning_gym:"
 PLACEHOLDER = "model"
-"""Dummy `model.path` for presets that have no model of their own. A command such as `quorum eval` replaces it."""
+"""Dummy value of `model.path` in presets that name no model. Commands such as `quorum eval` supply the real one."""
 _LOGIN = re.compile(r"//[^/\s]*@")
 """Matches the credentials in a URL, which are removed before an approval is written to disk."""
 _MODEL_FILES = ("*.py", "config.json", "tokenizer_config.json")
 """Files that contain a model's custom code or specify where it is downloaded from."""
 
+# Maps each unapproved model or data set to the run directory whose configuration names it. `ask` adds entries when a
+# run is opened only for inspection, and `check_name` then refuses to load them.
 _unapproved: dict[str, Path] = {}
-"""Maps the name of an unapproved model or data set to the directory of the run whose configuration mentions it.
-
-`ask` fills this mapping when a stored run is opened only for inspection. If a later step tries to load one of these
-names, `check_name` raises an error.
-"""
 
 
 @dataclass(frozen=True, slots=True)
 class ApprovalRequest:
-    """One action of a stored run that requires the user's approval, such as executing code or downloading a model."""
+    """An action that a run directory asks for and the user must approve, such as executing code or downloading."""
 
     subject: str
     """The model, data set, file or URL involved, as the run names it."""
     text: str
-    """Description of the action. It is hashed into `key`, so rewording it invalidates stored approvals."""
+    """What the run would do, such as "fetches the model X from the hub". Approvals are stored under a hash of this
+    text, so rewording it makes users approve the action again.
+    """
     version: str = ""
     """Hash of the code to be executed, so that changed code needs a new approval."""
     cache: str = ""
-    """Name of the download's folder in the Hub cache. A download that is already cached needs no approval."""
+    """For a download, the name of its folder in the Hugging Face cache. If the folder exists, no approval is needed."""
 
     @property
     def key(self) -> str:
@@ -129,9 +128,10 @@ def missing(wanted: Iterable[ApprovalRequest]) -> list[ApprovalRequest]:
 
 
 def agree(wanted: Sequence[ApprovalRequest]) -> bool:
-    """Record the user's approval of these actions, both in an environment variable and in the approvals file.
+    """Record that the user approves the actions in `wanted`, and return whether the approval was saved to disk.
 
-    Return False if the file cannot be written. The approvals then apply only to this process and its children.
+    If the approvals file cannot be written, the approval applies only to this process and its children, through an
+    environment variable.
     """
     held = _approved_keys()
     new = [need for need in wanted if need.key not in held]
@@ -151,7 +151,10 @@ def agree(wanted: Sequence[ApprovalRequest]) -> bool:
 
 
 def consents() -> str:
-    """Return all of this user's approvals as a value for `TRUSTED`, to pass to processes on other machines."""
+    """Return the hashes of all actions that the user has approved, separated by spaces.
+
+    Processes on other machines receive this text in the environment variable QUORUM_TRUSTED.
+    """
     return " ".join(sorted(_approved_keys()))
 
 
@@ -182,26 +185,31 @@ def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, i
 
 
 def ask_about_stored(home: Path, config: RunConfig, supplied: RunConfig | None, words: Sequence[str]) -> None:
-    """Raise ConfigError if the overrides stored in a run add an action that the user has not approved.
+    """Require the user's approval for downloads, uploads or code that a resumed run's saved overrides add.
 
     Args:
-        home: The run directory that stores the overrides.
-        config: The configuration with the stored overrides applied.
-        supplied: The configuration without them, or None if it is invalid without them.
-        words: The overrides that the user typed now. A model, data set or URL in them counts as approved.
+        home: The run directory, which stores the overrides of the run's earlier commands.
+        config: The configuration with the saved overrides applied.
+        supplied: The configuration without the saved overrides, or None if that configuration is invalid.
+        words: The overrides on the current command line. A model, data set or URL in them counts as approved.
+
+    Raises:
+        ConfigError: An added action has not been approved.
     """
     own = needs(supplied) if supplied is not None else []
     _require(home, [need for need in needs(config) if need not in own], words)
 
 
 def _require(home: Path, wanted: Sequence[ApprovalRequest], words: Sequence[str]) -> None:
-    """Approve the actions that the overrides `words` name, then raise ConfigError if any other lacks approval."""
+    """Raise ConfigError if the user has not approved every action in `wanted` for the run in the directory `home`.
+
+    `words` are the command-line overrides. A model, data set or URL that the user typed there counts as approved.
+    """
     agree([need for need in missing(wanted) if any(need.subject in word.partition("=")[2] for word in words)])
     _refuse(home, missing(wanted))
 
 
 def _refuse(home: Path, refused: Sequence[ApprovalRequest]) -> None:
-    """Raise ConfigError if `refused` is not empty, listing the unapproved actions and the command to approve them."""
     if refused:
         listed = "; it ".join(need.text for need in refused)
         raise ConfigError(
@@ -212,7 +220,7 @@ def _refuse(home: Path, refused: Sequence[ApprovalRequest]) -> None:
 
 
 def check_name(name: str) -> None:
-    """Raise DataError if the model, data set or function `name` was requested by an untrusted run's configuration.
+    """Raise DataError if the model, data set or function `name` comes from a run that the user has not approved.
 
     Loading it could download files or execute code, so the user must first approve the run with `quorum trust`.
     """
@@ -244,7 +252,7 @@ def _approved_keys() -> set[str]:
 
 
 def _modules_in(options: Any) -> Iterator[str]:
-    """Yield each string in the engine options that could be a module name.
+    """Yield each string in the nested vLLM engine `options` that could be the name of a Python module.
 
     vLLM imports classes that its options name, so these strings can cause code to be executed.
     """
@@ -278,9 +286,10 @@ def with_working_directory(folders: Sequence[str]) -> list[str]:
 
 
 def module_files_in_runs(module: str) -> list[ApprovalRequest]:
-    """Return an approval request for each file inside a run directory that importing `module` would execute.
+    """List the files in run directories that importing `module` would execute, as actions for the user to approve.
 
-    This includes the files of the module's parent packages. The check itself imports nothing.
+    A run directory may come from someone else, so its code is untrusted. The files of parent packages are included.
+    This function imports nothing.
     """
     found: list[ApprovalRequest] = []
     folders = with_working_directory(sys.path)

@@ -20,7 +20,7 @@ _MAX_SHOWN = 60
 
 
 def dotted(location: Iterable[str | int]) -> str:
-    """Join a location with dots, so that `("data", "train", 0, "path")` becomes `data.train.0.path`."""
+    """Join the parts of a setting's path with dots: `("data", "train", 0, "path")` becomes `data.train.0.path`."""
     return ".".join(str(part) for part in location)
 
 
@@ -37,7 +37,10 @@ def field_names(model: type[BaseModel] = RunConfig, prefix: str = "") -> Iterato
 
 
 def section_at(location: Sequence[str | int], root: type[BaseModel] = RunConfig) -> type[BaseModel] | None:
-    """Return the pydantic model of the section at `location` within `root`, or None if that is not a section."""
+    """Return the class of the configuration section at a path such as ("learner", "kl"), starting from `root`.
+
+    Return None if the path does not lead to a section.
+    """
     model = root
     is_key = False  # whether the next part is a list index or a mapping key
     for part in location:
@@ -87,7 +90,10 @@ def describe(
 
 
 def check_plugin(plugin: Plugin, registry: Registry, location: str) -> list[str]:
-    """Validate a plug-in's name and options against its registry. Return the error messages, if any."""
+    """Return error messages for an unknown plug-in name or invalid plug-in options. The list is empty if all is well.
+
+    `location` is the setting that selects the plug-in, such as "voting.rule".
+    """
     entry = registry.get(plugin.name)
     if entry is None:
         return [f"{location}.name: {unknown_name(plugin.name, registry)}"]
@@ -106,7 +112,11 @@ def unknown_name(name: str, registry: Mapping[str, object]) -> str:
 
 
 def _section_of(annotation: Any) -> tuple[type[BaseModel] | None, bool]:
-    """Return (section model or None, whether the field is a collection of sections) for a type annotation."""
+    """Find the configuration section class in a field's type annotation.
+
+    Return (that class or None, whether the field holds a collection of sections). For example, `tuple[DataSource, ...]`
+    gives (DataSource, True).
+    """
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation, False
     for argument in typing.get_args(annotation):
@@ -116,23 +126,20 @@ def _section_of(annotation: Any) -> tuple[type[BaseModel] | None, bool]:
     return None, False
 
 
+# These command-line options of other trainers match no Quorum setting. Each value says what to write instead.
 _NO_SETTINGS = {
     "config": "only the file name, without an option",
     "config_file": "only the file name, without an option",
     "resume_from_checkpoint": "--resume RUN",
     "load_checkpoint": "--resume RUN",
 }
-"""Maps a command-line option of another trainer to advice on what to write in Quorum instead.
-
-These options, such as `--config`, have no matching Quorum setting.
-"""
 
 
 def suggest_override_syntax(word: str) -> str:
-    """Return a hint that shows how to write a mistyped override as `section.field=value`.
+    """Return a hint such as "write run.seed=1" for a command-line argument in another tool's syntax.
 
-    `word` is an argument in another tool's syntax, such as `--learner.lr=1e-6` or Hydra's `+learner.lr=1e-6`. Return an
-    empty string if no setting that it could mean is found.
+    `word` is the argument, such as `--run.seed=1` or Hydra's `+run.seed=1`. The hint is empty if the argument matches
+    no setting.
     """
     typed, equals, value = word.lstrip("+-").partition("=")
     name = typed.replace("-", "_")
@@ -160,9 +167,9 @@ def _guess_setting(name: str) -> str | None:
 
 
 def _scope_of(name: str) -> str:
-    """Return the section that a dotted `name` restricts its setting to, or "" if it may mean any section.
+    """Return the Quorum section in which to look for the unknown setting `name`, or "" to look in all sections.
 
-    For example, `val_kwargs.n` is about evaluation, so a setting that changes training would be a wrong suggestion.
+    For example, verl's `val_kwargs.n` gives "evaluation", so that no training setting is suggested for it.
     """
     parent = ["0" if part.isdigit() else part for part in name.split(".")[:-1]]
     if len(parent) > 1 and ".".join(parent[:2]) in field_names():
@@ -173,7 +180,10 @@ def _scope_of(name: str) -> str:
 
 
 def _translated(name: str, value: object) -> list[str]:
-    """Suggest Quorum equivalents for the settings in another trainer's section. Return an empty list if none match."""
+    """Return "did you mean" messages for the settings in an unknown section, which may come from another trainer.
+
+    `name` is the section's name and `value` is its content. The list is empty if no setting has a Quorum equivalent.
+    """
     if not isinstance(value, dict):
         return []
     inside = list(leaves(name, value))
@@ -185,7 +195,10 @@ def _translated(name: str, value: object) -> list[str]:
 
 
 def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: type[BaseModel] | None) -> str:
-    """Return the end of the message about an unknown key: the setting that was meant, or the fact that none exists."""
+    """Return a hint for the unknown setting at the path `location`, such as "; did you mean run.seed?".
+
+    `root` is the class that was validated, and `prefix` is the part of `location` that leads to it.
+    """
     parent, key = location[:-1], str(location[-1])
     siblings = section_at(location[len(prefix) : -1], root) if root is not None else None
     own = list(siblings.model_fields) if siblings else []
@@ -208,7 +221,10 @@ def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: t
 
 
 def _named_alike(key: str) -> list[str]:
-    """Return the settings whose last part is `key` or its correct spelling. Only the least nested ones are listed."""
+    """Return the dotted names of the settings called `key` in any section, allowing for a typo in `key`.
+
+    If the matches are nested to different depths, only the shallowest are returned.
+    """
     fields = list(field_names())
     leaf = intended_name(key, {field.rpartition(".")[2] for field in fields})
     found = [field for field in fields if field.rpartition(".")[2] == leaf]
@@ -222,7 +238,7 @@ def _description_suffix(location: Sequence[str | int]) -> str:
 
 
 def _shape(location: Sequence[str | int], detail: Any) -> str:
-    """Describe the list or section that a setting needs, for the error shown when the user gave a single value."""
+    """Describe the form that a setting expects, such as "a list, as in [x]", after the user gave a single value."""
     section = section_at(location)
     fields = list(section.model_fields) if section else []
     if detail["type"] in ("tuple_type", "list_type"):
@@ -232,7 +248,7 @@ def _shape(location: Sequence[str | int], detail: Any) -> str:
 
 
 def _is_side_effect(detail: Any, error: ValidationError) -> bool:
-    """Return whether a "list too short" error is only a side effect of invalid items, which are reported separately."""
+    """Return whether `detail` reports a list as too short only because pydantic rejected the list's items."""
     location = detail["loc"]
     return detail["type"] == "too_short" and any(
         len(other["loc"]) > len(location) and other["loc"][: len(location)] == location for other in error.errors()

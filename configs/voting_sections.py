@@ -1,4 +1,4 @@
-"""Settings for voting: pseudo-label selection, filtering of groups and completions, and the voting workers."""
+"""Settings for voting: how pseudo-labels are selected, which completions are trained on, and the voting workers."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from .sections import (
 
 
 class ElectionSection(Section):
-    """Settings for selecting a group's pseudo-label from its votes."""
+    """Settings for selecting a prompt's pseudo-label from the votes of its completions."""
 
     denominator: Literal["all", "parsed"] = "all"
-    """Denominator of agreement, which is the winning answer's share of the votes. `all` counts every completion that is
-    eligible to vote, even one without an answer. `parsed` counts only those from which an answer was extracted.
+    """Which completions count when computing agreement, the winning answer's fraction of the votes. `all` counts every
+    completion that may vote, even one without an answer. `parsed` counts only those with an extracted answer.
     """
     tie: Literal["nobody", "first", "seeded"] = "nobody"
     """How to break a tie for the most votes. `nobody` selects no label, `first` takes the answer that appears first
     among the completions, and `seeded` picks one at random.
     """
     tie_seed: int = 0
-    """Random seed for `tie: seeded`. It is combined with the group ID and the answers. The order of the completions
-    does not affect which answer wins.
+    """Random seed for breaking ties if `tie` is `seeded`. The choice also depends on the answers and on the ID of the
+    prompt's group of completions, but not on the order of the completions.
     """
     min_agreement: Share = 0.0
     """Minimum fraction of the votes that an answer needs to become the pseudo-label."""
@@ -43,60 +43,66 @@ class ElectionSection(Section):
 
 
 class BatchSection(Section):
-    """Settings that filter the groups of a step before training."""
+    """Settings that remove some prompts, with all their completions, from a step's batch before training."""
 
     unlabeled: Literal["drop", "zero_reward"] = "drop"
-    """How to treat a group without a pseudo-label. `drop` removes it from the batch and from the loss normalization.
-    `zero_reward` keeps its tokens in the batch, with reward 0 and no KL penalty.
+    """What to do with a prompt's completions if the vote selects no pseudo-label. `drop` removes them from the batch
+    and from the loss normalization. `zero_reward` keeps them in the batch, with reward 0 and no KL penalty.
     """
     no_signal: Literal["keep", "drop"] = "keep"
-    """Whether to keep or drop groups with zero advantage, in which all rewards are equal."""
+    """Whether to keep or drop a prompt whose completions all have the same reward, and so have zero advantage."""
     keep_fraction: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Train only on this fraction of each step's groups, choosing those with the highest agreement."""
+    """Train only on this fraction of each step's prompts, choosing those with the clearest majority answer."""
     max_rounds: PositiveInt = 1
-    """Maximum number of generation rounds per step. Above 1, dropped groups are replaced by sampling more prompts
-    (dynamic sampling).
+    """Maximum number of generation rounds per step. Each round after the first samples new prompts to replace those
+    that were filtered out (dynamic sampling).
     """
 
 
 class TrainSubsetSection(Section):
-    """Settings for training on only some completions of each group. All completions still vote."""
+    """Settings for training on only some of each prompt's completions. All completions still vote."""
 
     num_completions: PositiveInt | None = None
-    """Number of completions per group to train on. None uses all of them."""
+    """Number of completions per prompt to train on. None uses all of them."""
     choose: Literal["first", "random", "stratified"] = "first"
     """How to choose the completions to train on. `first` takes them in index order. `random` samples uniformly.
-    `stratified` gives each answer about the same share of the chosen completions as it has in the whole group.
+    `stratified` keeps the answers in about the same proportions as among all of the prompt's completions.
     """
     seed: int = 0
-    """Random seed for `random` and `stratified`. It is combined with the group ID."""
+    """Random seed for choosing the completions to train on, if `choose` is `random` or `stratified`. It is combined
+    with the ID of each group of completions.
+    """
     entropy_iqr: NonNegativeFloat | None = None
-    """Exclude chosen completions whose mean token entropy is below Q1 - entropy_iqr * (Q3 - Q1), where Q1 and Q3 are
-    the group's quartiles. M-GRPO (arXiv 2512.13070) uses 0.75. This costs one extra forward pass in the learner. None
-    disables the filter.
+    """Exclude completions with unusually low entropy from training. A completion is excluded if its mean token entropy
+    is below Q1 - entropy_iqr * (Q3 - Q1), where Q1 and Q3 are the quartiles over the prompt's completions. M-GRPO
+    (arXiv 2512.13070) uses 0.75. The filter costs one extra forward pass in the learner, and None disables it.
     """
 
 
 class GateSection(Section):
-    """A filter that drops groups whose agreement is too low (ambiguous prompts) or too high (easy prompts).
+    """A filter that skips training on prompts that are too ambiguous or too easy (arXiv 2505.21444, appendix I.7).
 
-    The method is from arXiv 2505.21444, appendix I.7. A dropped group's pseudo-label is still selected and recorded.
-    Groups that train on a ground-truth label are never dropped. Each bound is a number, or a schedule
-    `{start, end, steps, begin, shape}` over the training steps.
+    The filter looks at agreement, the fraction of a prompt's votes that go to the majority answer. Each bound is a
+    number, or a schedule `{start, end, steps, begin, shape}` over the training steps. The pseudo-label of a skipped
+    prompt is still recorded. Prompts that train on a ground-truth label are never skipped.
     """
 
     min_agreement: Ramp = Ramp.constant(0.0)
-    """Drop groups with lower agreement, recording them as `dropped:below_threshold`. 0 drops none."""
+    """Skip a prompt if its majority answer has less than this fraction of the votes. The outcome is recorded as
+    `dropped:below_threshold`. 0 skips none.
+    """
     max_agreement: Ramp = Ramp.constant(1.0)
-    """Drop groups with higher agreement, recording them as `dropped:above_threshold`. 1 drops none."""
+    """Skip a prompt if its majority answer has more than this fraction of the votes. The outcome is recorded as
+    `dropped:above_threshold`. 1 skips none.
+    """
 
     @property
     def is_open(self) -> bool:
-        """Whether the agreement filter is effectively off, because its bounds let every group pass at every step."""
+        """Whether this filter is off, which means that `min_agreement` is 0 and `max_agreement` is 1 at every step."""
         return self.min_agreement.greatest == 0 and self.max_agreement.least == 1
 
     def problems(self) -> Iterator[str]:
-        """Yield an error message if the bounds conflict."""
+        """Yield an error message if the highest `min_agreement` of the run is above its lowest `max_agreement`."""
         low, high = self.min_agreement.greatest, self.max_agreement.least
         if low > high:
             yield (
@@ -108,52 +114,55 @@ class GateSection(Section):
 class FlipSection(Section):
     """Down-weights prompts whose pseudo-label keeps changing during training (TTRL-Guard, arXiv 2605.19444).
 
-    A prompt occurs once for each step in which it gets a pseudo-label. A flip is a change of that label from one
-    occurrence to the next. The flip rate is the fraction of the last `window` occurrences that were flips, counting the
-    current occurrence. A prompt that occurs for the first time keeps its full weight in the loss.
+    Each time a prompt gets a pseudo-label, the label is compared with the prompt's previous one. A change is called a
+    flip. The flip rate is the fraction of flips among the prompt's last `window` labels, including the current one. A
+    prompt keeps its full weight in the loss the first time it is labeled.
     """
 
     window: PositiveInt = 5
-    """Number of most recent pseudo-labels of a prompt that are used to compute how often its label changes (the flip
-    rate) and its mean agreement.
+    """Number of recent pseudo-labels per prompt to look back on. They determine how often the prompt's label changes
+    and how large its majority is on average.
     """
     threshold: Share = 0.3
     """A prompt's pseudo-label counts as unstable if it changed in more than this fraction of the last `window` steps
     that labeled the prompt. `confident_discount` and `minority_share` apply only to such prompts.
     """
     discount: Share = 0.5
-    """Strength of the down-weighting. A group's loss is multiplied by 1 - discount * flip rate. The flip rate is how
-    often the prompt's pseudo-label changed, as a fraction of the last `window` steps that labeled the prompt.
+    """How strongly to down-weight a prompt whose pseudo-label keeps changing. Its loss is multiplied by 1 - discount *
+    r, where r is the fraction of its last `window` labels that differed from the label before.
     """
     confident_discount: Share = 0.3
-    """Extra down-weighting for a prompt whose pseudo-label keeps changing despite high agreement. If such a prompt's
-    agreement is above `confident`, its loss is also multiplied by 1 - confident_discount.
+    """Extra down-weighting for a prompt whose pseudo-label keeps changing although it wins by a large majority. If the
+    label has more than the fraction `confident` of the votes, the loss is also multiplied by 1 - confident_discount.
     """
     confident: Share = 0.6
-    """Agreement above which a prompt whose pseudo-label keeps changing is down-weighted further, by
-    `confident_discount`.
+    """Fraction of the votes above which a majority counts as confident. A prompt whose pseudo-label is confident but
+    keeps changing is down-weighted further, by `confident_discount`.
     """
     minority_share: Share = 0.3
-    """For a prompt with an unstable pseudo-label, the fraction of the reward that goes to minority answers, in
+    """Fraction of the reward that goes to minority answers if a prompt's pseudo-label keeps changing. They divide it in
     proportion to their votes. 0 rewards only the majority answer.
     """
     minority_votes: Share = 0.25
-    """Minimum fraction of the completions that a minority answer needs to receive part of `minority_share`."""
+    """A minority answer is rewarded only if at least this fraction of the prompt's completions give it. See
+    `minority_share`.
+    """
     skip_share: Share = 0.7
-    """Probability of skipping a prompt whose pseudo-label changed earlier but has become stable again. The label is
-    stable if the mean agreement of the prompt's last `window` groups is above `locked`. The skipped prompt's group is
-    recorded as `dropped:relocked`. 0 skips none.
+    """Probability of skipping a prompt whose pseudo-label changed earlier but is now stable, as `locked` defines it.
+    The outcome is recorded as `dropped:relocked`. 0 skips none.
     """
     skip_at_most: Share = 0.25
-    """Maximum fraction of the groups in one round of generation that are skipped because their pseudo-label has become
-    stable again (see `skip_share`). The limit always allows at least one group.
+    """Maximum fraction of the prompts in one round of generation that `skip_share` may skip. At least one prompt can
+    always be skipped.
     """
     locked: Share = 0.7
-    """Mean agreement above which a pseudo-label that changed earlier counts as stable again. Such a prompt is skipped
-    with probability `skip_share`.
+    """A pseudo-label that changed earlier counts as stable again if the majority's fraction of the votes is above this
+    value, averaged over the prompt's last `window` labels. The prompt is then skipped with probability `skip_share`.
     """
     seed: NonNegativeInt = 0
-    """Random seed for choosing which prompts to skip. It is combined with the group ID."""
+    """Random seed for choosing which prompts to skip (see `skip_share`). It is combined with the ID of each group of
+    completions.
+    """
 
     @property
     def memory(self) -> int:
@@ -162,16 +171,17 @@ class FlipSection(Section):
 
 
 class PromptSection(Section):
-    """Settings that weight a group's loss by how consistently the model has answered its prompt in the past."""
+    """Settings that weight each prompt's loss by how consistently the model has answered that prompt in the past."""
 
     table: UserPath | None = None
-    """Path of a table of per-prompt agreement, made by running `quorum label` with the run's initial model. Prompts
-    with lower agreement get a lower weight in the loss, as in RESTRAIN (arXiv 2510.02172). For the agreement a, the
-    weight is exp(-(1 - a)^2 / (2 sigma^2)). Prompts missing from the table have weight 1. None disables this weighting.
+    """Path of a table that `quorum label` wrote for the run's initial model. It is used to down-weight prompts that
+    this model answers inconsistently, as in RESTRAIN (arXiv 2510.02172). If the majority answer has the fraction a of
+    the votes, the prompt's loss weight is exp(-(1 - a)^2 / (2 sigma^2)). Prompts missing from the table have weight 1.
+    None disables this weighting.
     """
     sigma: PositiveFloat = 0.5
-    """Width of the Gaussian that turns a prompt's agreement in `table` into its loss weight. Smaller values down-weight
-    low-agreement prompts more.
+    """Width of the Gaussian in the formula for loss weights under `table`. A smaller value gives less weight to prompts
+    that the initial model answers inconsistently.
     """
     flips: FlipSection | None = None
     """Weight prompts by how often their pseudo-label changes (TTRL-Guard). None disables this weighting."""
@@ -183,11 +193,11 @@ class VotingServiceSection(Section):
     num_replicas: PositiveInt = 1
     """Number of voting workers (Ray actors)."""
     max_replicas: PositiveInt | None = None
-    """Maximum number of voting workers under autoscaling. Workers are added while groups wait for a vote, and removed
-    when they are idle. None keeps the number fixed at `num_replicas`.
+    """Maximum number of voting workers under autoscaling. Workers are added while completions are waiting for a vote,
+    and idle workers are removed. None keeps the number fixed at `num_replicas`.
     """
     max_open_groups: PositiveInt = 64
-    """Maximum number of groups that one voting worker processes concurrently. Others wait in the driver."""
+    """Maximum number of prompts whose completions one voting worker processes at a time. Further prompts wait."""
     num_workers: PositiveInt = 1
     """Number of subprocesses per voting worker for parsing and comparing answers. Subprocesses are used so that a
     comparison that hangs can be killed. Slow comparisons run in a second pool of the same size, which starts when it is
@@ -196,18 +206,19 @@ class VotingServiceSection(Section):
     cpu_seconds: PositiveFloat = 2.0
     """CPU time limit for parsing one answer or comparing two answers in a subprocess."""
     group_seconds: PositiveFloat = 60.0
-    """Time limit for parsing and comparing all answers of one group in subprocesses. Time spent waiting in a queue does
-    not count. Answers that are still unprocessed at the limit count as timed out.
+    """Time limit for parsing and comparing all answers to one prompt in subprocesses. Time spent waiting in a queue
+    does not count. Answers that are still unprocessed at the limit count as timed out.
     """
     reward_workers: PositiveInt = 8
-    """Maximum number of subprocesses per voting worker that run reward functions. Each scores one group at a time.
-    Increase the number for a function that waits for a server, and lower it for one that loads a model.
+    """Maximum number of subprocesses that each voting worker starts for reward functions. A subprocess scores one
+    prompt's completions at a time. Raise the number if the function waits for a server, and lower it if the function
+    loads a model.
     """
     reward_seconds: PositiveFloat = 60.0
-    """Time limit for one reward function to score one group. Time spent waiting in a queue does not count."""
+    """Time limit for one reward function to score one prompt's completions, not counting time spent in a queue."""
     reward_retries: NonNegativeInt = 0
-    """Number of times that a reward function is called again after it fails or times out on a group. The run ends with
-    an error if the last attempt fails too.
+    """Number of times to retry a reward function that fails or times out. The run ends with an error if the last
+    attempt fails too.
     """
 
 
@@ -241,31 +252,32 @@ class VotingSection(Section):
     equivalence: Plugin = Plugin(name="exact")
     """The check that decides whether two answers are equivalent."""
     labels: Plugin = Plugin(name="vote")
-    """Source of the labels, such as the group's majority vote, a teacher model, a label table or the ground truth."""
+    """Source of the labels, such as the policy's majority vote, a teacher model, a label table or the ground truth."""
     rule: Plugin = Plugin(name="majority")
     """The vote rule, which weights the votes and computes rewards from agreement with the label."""
     rewards: tuple[RewardTerm, ...] = ()
-    """Terms whose weighted sum is a completion's reward: reward functions of TRL or verl, `vote` and `self_certainty`.
-    An empty list means the vote alone.
+    """Rewards to combine in a weighted sum. Each item is a reward function in the style of TRL or verl, `vote` (the
+    majority-vote reward) or `self_certainty` (the policy's confidence). An empty list uses only the vote's reward.
     """
     verifier: RewardFunction | None = None
-    """A function whose score multiplies the weight of each completion's vote, so that 0 rejects an answer. It has the
-    signature of a reward function, and receives the completion's own answer in place of the pseudo-label.
+    """A function that checks each completion before the vote. Its score multiplies the weight of the completion's vote,
+    so 0 rejects the answer. It has the signature of a reward function, but receives the completion's own answer instead
+    of the pseudo-label.
     """
     columns: tuple[str, ...] = ()
-    """Data columns whose values are passed to voting with each prompt, for example to reward functions. A dotted name
-    selects a nested field. Columns that can hold the ground-truth answer are refused.
+    """Extra data columns to pass to reward functions and other voting code with each prompt. A dotted name selects a
+    nested field. Naming a column that can hold the ground-truth answer is an error.
     """
     elect: ElectionSection = ElectionSection()
     """Tie-breaking and thresholds for selecting the pseudo-label."""
     batch: BatchSection = BatchSection()
-    """Filtering and resampling of groups."""
+    """Which prompts are removed from a step's batch, and whether new prompts replace them."""
     gate: GateSection = GateSection()
-    """A scheduled filter that drops groups with too little or too much agreement."""
+    """A filter that skips prompts whose majority is too small or too large. Its bounds can follow a schedule."""
     prompts: PromptSection = PromptSection()
     """Per-prompt weights for the loss."""
     train: TrainSubsetSection = TrainSubsetSection()
-    """Training on a subset of the completions that vote."""
+    """Settings for training on only some of each prompt's completions. All completions still vote."""
     service: VotingServiceSection = VotingServiceSection()
     """Number of voting workers and their time limits."""
     alarms: AlarmSection = AlarmSection()
@@ -280,19 +292,19 @@ class VotingSection(Section):
                 term.key in (VERIFIER, TOTAL, VOTE, SELF_CERTAINTY) and not term.is_built_in
             ):
                 raise ValueError(
-                    f"the name {term.key!r} of the term {term.function} is already in use. Remove the term, or give it "
-                    "another `name`."
+                    f"each reward term needs a unique name for its metrics, but the name {term.key!r} of the term "
+                    f"{term.function} is already in use. Remove this term from the list, or give it another `name`."
                 )
         if terms and not any(term.weight for term in terms):
             raise ValueError(
-                "every term has the weight 0, so no completion would earn a reward. To train on the vote and only log "
-                f"these terms, add the term {VOTE}."
+                "every term has the weight 0, so no completion would earn a reward. To train on the majority vote and "
+                f"only log the listed rewards, add `{VOTE}` to the list."
             )
         return terms
 
     @property
     def functions(self) -> dict[str, RewardFunction]:
-        """The user's reward functions and verifier, by the name under which their values are stored."""
+        """The user's reward functions and the optional `verifier` function, keyed by the names used in the metrics."""
         terms: dict[str, RewardFunction] = {term.key: term for term in self.rewards if not term.is_built_in}
         return terms if self.verifier is None else terms | {VERIFIER: self.verifier}
 
@@ -302,7 +314,10 @@ class VotingSection(Section):
         return any(term.function == SELF_CERTAINTY for term in self.rewards)
 
     def problems(self, k: int, *, vote_seconds: float, stop_decided: bool = False) -> Iterator[str]:
-        """Yield an error message for each conflict between settings, given `k` completions per prompt."""
+        """Yield an error message for each conflict between settings, given `k` completions per prompt.
+
+        `vote_seconds` is the setting `deadlines.vote_seconds`, and `stop_decided` is `rollout.stop_decided`.
+        """
         batch, service, flips = self.batch, self.service, self.prompts.flips
         if self.train.num_completions is not None and not 2 <= self.train.num_completions <= k:
             yield (
@@ -348,9 +363,10 @@ class VotingSection(Section):
         yield from self._stop_problems(k) if stop_decided else ()
 
     def _stop_problems(self, k: int) -> list[str]:
-        """Return an error message for each setting that conflicts with early stopping (`rollout.stop_decided`).
+        """Return an error message for each setting that rules out `rollout.stop_decided`.
 
-        Conflicts with `voting.rule` and `voting.equivalence` are checked elsewhere.
+        That setting aborts a prompt's `k` completions early once the majority is certain. Conflicts with `voting.rule`
+        and `voting.equivalence` are checked elsewhere.
         """
         m = self.train.num_completions
         unfit = {

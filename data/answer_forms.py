@@ -50,7 +50,9 @@ def is_no_answer(value: Any) -> bool:
 
 
 def accepted_answers(value: Any) -> tuple[str, ...]:
-    """Return every string that counts as correct for a ground-truth cell. The first one is used for display.
+    """Return every answer that counts as correct, given the `value` in a row's ground-truth column.
+
+    The first answer is the one to display.
 
     - For a list, each item is accepted.
     - For a list of numbers, the whole list is accepted too, because it may be one answer, such as two roots.
@@ -90,9 +92,10 @@ def _final_answer(solution: str) -> str | None:
 
 
 def _stated_answer(text: str) -> str | None:
-    """Return the value after the last "answer is" or "Answer:", or None.
+    """Return the text after the last "answer is" or "Answer:", so "The answer is 42." gives "42".
 
-    The value must be on the last line. A number or formula may also be followed by further text without digits.
+    Return None if there is no such phrase, or if more lines follow the answer. As an exception, a number or formula may
+    be followed by more text if that text has no digits.
     """
     markers = list(_STATED.finditer(text))
     rest = text[markers[-1].end() :].strip() if markers else ""
@@ -103,7 +106,7 @@ def _stated_answer(text: str) -> str | None:
 
 
 def is_unread_solution(answer: str) -> bool:
-    """Return whether an accepted answer is still a whole worked solution, because no final answer was found in it."""
+    """Return whether a ground-truth answer looks like a whole worked solution instead of a short final answer."""
     return len(_PLAIN_WORD.findall(answer)) > 2 and "=" in answer and _WORKED_SOLUTION.search(answer) is not None
 
 
@@ -148,10 +151,10 @@ def last_box(text: str) -> str | None:
 AUTO_EXTRACTOR = "auto"
 """Name of the answer extractor that accepts every answer format."""
 MARKS = ("####", "\\boxed{", "</answer>", '"Answer:"', "Answer: $")
-"""Substrings that show that a prompt asks for an answer format.
+"""Substrings, such as "####", whose presence in a prompt shows that the prompt asks for an answer format.
 
-The chat template of an exported model searches for them, to avoid asking for a second format. The template cannot use
-this module's regular expressions, because Jinja has none.
+An exported model's chat template looks for them so that it does not ask for a second format. Jinja has no regular
+expressions, so the template cannot use the more precise patterns below.
 """
 _QUOTE = r"[\"'`\u2018\u201c]"
 _PLACEHOLDER = r"(?:(?:your|the|my|final|correct|option)[\s_-]+)*(?:answer|number|result|solution|letter|value|x|n)?"
@@ -231,11 +234,12 @@ def requested_formats(prompt: str) -> tuple[RequestedFormat, ...]:
 
 
 def compatible_suffix(suffix: str, prompt: str, extractor: str) -> str:
-    r"""Return the part of `suffix` to append to a prompt, so that the prompt does not request two answer formats.
+    r"""Return the sentences of `suffix` to append to `prompt`, avoiding a second request for an answer format.
 
-    If the prompt requests no format, the whole suffix is returned. Otherwise, the result depends on the extractor:
+    `extractor` is the name of the run's answer extractor. If the prompt requests no format, the whole suffix is kept.
+    Otherwise:
 
-    - `auto` reads every format, so all sentences of the suffix that request a format are removed.
+    - With `auto`, which reads every format, all sentences that request a format are removed.
     - Any other extractor may need the suffix's format, so only sentences that repeat the prompt's format are removed.
 
     Example:
@@ -271,7 +275,10 @@ def adds_second_format(suffix: str, prompt: str) -> bool:
 
 
 def example_completion(name: str, answer: str, prompt: str = "") -> str:
-    """Return a completion that gives `answer` in the format `name`, using the JSON field that `prompt` asks for."""
+    """Return a made-up completion that states `answer` in the answer format `name`, such as "####" or "JSON".
+
+    For JSON, the field's name is taken from `prompt` and defaults to "answer".
+    """
     field = _FIELD.search(prompt)
     return _FORMS[name][2].replace("ANSWER", answer).replace("FIELD", field[1] if field else "answer")
 

@@ -1,4 +1,8 @@
-"""Tells short answers from records, classes, queries and free text, whose ground truth must be kept whole."""
+"""Decides how to read ground-truth answers, based on the kind of answer that a task expects.
+
+A short answer may be extracted from a worked solution. JSON records, tool calls, class labels, SQL queries and free
+text are kept whole.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ _BY_EXTRACTOR = {"json": AnswerKind.RECORD, "tool_call": AnswerKind.TOOL_CALL, "
 
 
 def answer_kind(section: VotingSection, extractor: str | None = None) -> AnswerKind:
-    """Return the kind of answer that the voting settings expect. `extractor` is a data source's own extractor name."""
+    """Return the kind of answer, such as a short answer or an SQL query, that the voting settings expect.
+
+    If given, `extractor` is the name of an answer extractor to assume instead of `voting.extractor`.
+    """
     name = extractor or section.extractor.name
     if name in _BY_EXTRACTOR:
         return _BY_EXTRACTOR[name]
@@ -40,15 +47,15 @@ def answer_kind(section: VotingSection, extractor: str | None = None) -> AnswerK
 
 
 def whole_answers(value: Any, kind: AnswerKind, *, has_fixed_fields: bool) -> tuple[str, ...]:
-    """Return the accepted answers in a ground-truth cell, without reducing any of them to a final number or a field.
+    """Return the correct answers in a row's ground-truth column, without extracting a final answer from them.
 
-    For records and tool calls, a list is one answer. For the other kinds, each item of a list is accepted.
+    If `kind` is RECORD or TOOL_CALL, a list is one answer. Otherwise, each item of a list is a correct answer.
 
     Args:
-        value: The content of the cell.
+        value: The row's value in the ground-truth column.
         kind: The kind of answer, which must not be SHORT.
-        has_fixed_fields: Whether the file gives all rows the same fields and fills absent ones with null, as Parquet
-            does. A nested record is then accepted both with and without its null fields.
+        has_fixed_fields: Whether the file format fills absent fields with null, as Parquet does. A record then counts
+            as correct both with and without its null fields.
     """
     if kind not in (AnswerKind.RECORD, AnswerKind.TOOL_CALL):
         items = value if isinstance(value, list | tuple) and value else [value]

@@ -1,4 +1,4 @@
-"""Finds values in the rows of a data set: the prompt, the row's key and the data set's name.
+"""Finds values in the rows of a data set: the prompt, the row's ID and the data set's name.
 
 This module never reads answers. `data.references` looks up the answer column separately.
 """
@@ -57,7 +57,7 @@ SEPARATE_QUESTION_COLUMNS = (
 For example, a data set may keep the answer choices or a reading passage in another column.
 """
 DATA_SOURCE_COLUMN = "data_source"
-"""Column read when `columns.data_source` is unset. verl uses the same name."""
+"""Default name of the column that says which data set a row belongs to. verl uses the same name."""
 MAX_LISTED_COLUMNS = 12
 
 
@@ -67,7 +67,7 @@ class Row(NamedTuple):
     where: str
     """Location of the row for error messages, such as "train.jsonl line 3"."""
     key: str
-    """Stable key based on the row's index in its source. It identifies the row if no ID column is configured."""
+    """Default ID of the row, based on its position in the data set. It is used if no ID column is configured."""
     values: Mapping[str, Any]
     columns: tuple[str, ...]
     """Names of all columns in the source, including unread ones. They are listed in error messages."""
@@ -98,10 +98,10 @@ def fold(name: str) -> str:
 
 
 def match_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict[str, str]:
-    """Find the `wanted` columns among a file's `columns`, and return {name in the file: wanted name}.
+    """Match the `wanted` column names to a file's `columns`, and return {name in the file: wanted name}.
 
-    Case, spaces and hyphens are ignored if that leaves one match, so "Data Source" matches "data_source". If `wanted`
-    is None, all columns are returned.
+    If a name has no exact match, case, spaces and hyphens are ignored, so "data_source" finds "Data Source". Ambiguous
+    matches are skipped. If `wanted` is None, all columns are returned.
     """
     if wanted is None:
         return {name: name for name in columns}
@@ -114,22 +114,22 @@ def match_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict
 
 
 def top_level(names: Iterable[str]) -> frozenset[str]:
-    """Return the top-level columns that must be read to look up the given dotted names."""
+    """Return the columns to read for the given dotted names. For "a.b", these are "a" and "a.b" itself."""
     return frozenset(part for name in names for part in (name, name.partition(".")[0]))
 
 
 @lru_cache(maxsize=256)
 def _companion_columns(prompt_column: str) -> tuple[str, ...]:
-    """Return the columns that supplement a prompt column: an instruction's input and the row's system prompt."""
+    """Return the names of other columns that may hold part of the prompt, such as `system_prompt` or `input`."""
     instruction_input = (_INPUT_COLUMN,) if fold(prompt_column) == "instruction" else ()
     return (*instruction_input, *(_SYSTEM_COLUMNS if fold(prompt_column) in RECORDS else _SYSTEM_COLUMNS[:1]))
 
 
 def prompt_columns(source: DataSource) -> frozenset[str]:
-    """Return the top-level columns needed to build a source's prompts.
+    """Return the names of the columns that must be read to build a data set's prompts.
 
     Raises:
-        DataError: An answer column is configured for another role, which would leak answers into the prompts.
+        DataError: A setting such as `columns.prompt` names an answer column, which would leak answers into training.
     """
     answers = {fold(one) for one in (source.columns.answer, *ANSWER_COLUMNS) if one is not None}
     roles = source.columns.model_dump(exclude={"answer"}, exclude_none=True)
@@ -153,11 +153,18 @@ def read_question(
     is_text: bool = False,
     is_continued: bool = False,
 ) -> ParsedPrompt:
-    """Parse a row's prompt and add the parts of it that are stored in other columns.
+    """Parse a row's prompt, and add the system prompt and the Alpaca-style `input` column if the row has them.
 
-    `value` is the prompt or its paraphrase, and `values` is the whole row. A system prompt is added if the row has one.
-    If the prompt column is named `instruction`, the row's `input` column is added too, as in the Alpaca data set.
-    `is_text` and `is_continued` are passed to `read_prompt`. Raises DataError if `value` is not a valid prompt.
+    Args:
+        values: The whole row, by column name.
+        value: The row's prompt or its paraphrase.
+        prompt_column: Name of the prompt column. The `input` column is added only if this is `instruction`.
+        where: Location of the row, for error messages.
+        is_text: Treat a string as plain text, even if it looks like a chat in JSON.
+        is_continued: Treat a final assistant turn as the start of the model's answer.
+
+    Raises:
+        DataError: `value` is not a valid prompt.
     """
     beside = {name: values.get(name) for name in _companion_columns(prompt_column)}
     instruction_input = beside.pop(_INPUT_COLUMN, None)
@@ -179,9 +186,10 @@ def first_column(there: Sequence[str], names: Sequence[str]) -> str | None:
 
 
 def detect_prompt_column(source: DataSource, there: Sequence[str]) -> DataSource:
-    """Return the source with its prompt column auto-detected from the column names in `there`.
+    """Return `source` with `columns.prompt` set to a likely prompt column, such as `question` or `problem`.
 
-    The source is unchanged if it configures a prompt column or has a column named `prompt`.
+    `there` lists the data set's columns. The source is unchanged if it already configures a prompt column or has a
+    column named `prompt`.
     """
     name = first_column(there, PROMPT_COLUMNS)
     if source.columns.prompt != "prompt" or name is None or fold(name) == "prompt":
@@ -190,7 +198,10 @@ def detect_prompt_column(source: DataSource, there: Sequence[str]) -> DataSource
 
 
 def require(row: Row, name: str, setting: str) -> Any:
-    """Return the value of a required column. Raises DataError if the column is missing or the value is null."""
+    """Return a row's value in the column `name`. Raises DataError if the column is missing or the value is null.
+
+    `setting` is the key under `columns` that names this column, such as "prompt". The error message mentions it.
+    """
     value = lookup(row.values, name)
     if value is MISSING:
         raise DataError(
@@ -213,7 +224,7 @@ def describe(columns: Sequence[str], name: str) -> str:
 
 
 def row_key(row: Row, source: DataSource) -> str:
-    """Return a row's key: the value of its ID column if one is configured, otherwise its position in the source.
+    """Return a row's ID within its data set: the value of the ID column if one is configured, else the position.
 
     Raises DataError if the ID is neither a string nor an integer.
     """
@@ -229,15 +240,16 @@ def row_key(row: Row, source: DataSource) -> str:
 
 
 class NamedSource(DataSource):
-    """A data source that needs another name than its path gives, because a second source has that name too."""
+    """A data source with an explicit name, used when two sources would get the same name from their file names."""
 
     distinct_name: str
 
 
 def data_source_name(row: Row, source: DataSource) -> str:
-    """Return the name of the data set that a row belongs to, from its data source column or else from the path.
+    """Return the name of the data set that a row belongs to.
 
-    Raises DataError if the column's value is not a non-empty string.
+    The name comes from the row's `data_source` column, or from the file name if there is no such column. Raises
+    DataError if the column's value is not a non-empty string.
     """
     configured = source.columns.data_source
     value = require(row, configured, "data_source") if configured else lookup(row.values, DATA_SOURCE_COLUMN)

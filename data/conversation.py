@@ -32,8 +32,8 @@ _ROLES = {
 RECORDS = ("messages", "conversations", "conversation")
 """Names of columns or keys that hold a complete conversation, including the final answer."""
 _TAG = re.compile(r"\s*<\w+>\s*")
+# An assistant turn that ends with such a tag has only begun its reasoning, so it cannot be a finished answer.
 _OPENS_REASONING = re.compile(r"<(?:think|thinking|reasoning|thought)>\s*\Z")
-"""Matches the end of an assistant turn that has only begun its reasoning, and so cannot be a finished answer."""
 _TOOL_KEYS = ("tool_calls", "tool_call_id", "name")
 _BROKEN = re.compile(r"""\s*\[?\s*\{(?=.*['"](role|from)['"]\s*:)(?=.*['"](content|value)['"]\s*:)""", re.DOTALL)
 _QUOTED_TWICE = ('\\"role\\"', '\\"from\\"')
@@ -44,8 +44,8 @@ _DAMAGED_LATEX = re.compile(
 )
 """Matches a LaTeX command damaged by an unescaped backslash. For example, JSON and YAML read \\f as a form feed."""
 _LETTERS = {"\x08": "\\b", "\x0c": "\\f", "\x07": "\\a", "\x0b": "\\v", "\t": "\\t"}
+# NumPy prints a list of dicts without the commas between them.
 _ADJACENT_RECORDS = re.compile(r"\}\s*\n\s*\{")
-"""Matches the gap between two records in a list printed by NumPy, which omits the commas."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,11 +53,11 @@ class ToolMessage(Message):
     """A chat turn that calls tools or returns a tool's result."""
 
     fields: Mapping[str, Any]
-    """The turn's `tool_calls`, `tool_call_id` and `name`, as far as the data has them."""
+    """Whichever of the fields `tool_calls`, `tool_call_id` and `name` the turn has in the data set."""
 
 
 class ParsedPrompt(NamedTuple):
-    """A parsed prompt, before the suffix and the chat template are applied."""
+    """A prompt as read from the data set, before `data.prompt_suffix` and the chat template are applied."""
 
     text: str | None
     """The prompt as plain text, or None for a chat."""
@@ -66,7 +66,7 @@ class ParsedPrompt(NamedTuple):
     is_answer_left_out: bool = False
     """Whether trailing assistant turns were removed to keep the answer out of the prompt."""
     begun: str = ""
-    """Text with which the data already starts the assistant's answer, such as <think>. Empty if there is none."""
+    """The start of the assistant's answer (a prefill), such as "<think>". Empty if the data set gives none."""
     system: str = ""
     """The row's system prompt, if it is stored in a separate column."""
     tools: tuple[Mapping[str, Any], ...] = ()
@@ -74,14 +74,14 @@ class ParsedPrompt(NamedTuple):
 
     @property
     def begins_with_tag_only(self) -> bool:
-        """Whether `begun` is a single tag, such as <think>."""
+        """Whether the prefilled start of the assistant's answer is just one tag, such as "<think>"."""
         return _TAG.fullmatch(self.begun) is not None
 
     def turns(self, system: str = "") -> tuple[Message, ...]:
-        """Return the prompt as chat turns.
+        """Return the prompt as chat turns, adding a system turn if it has none.
 
-        If the prompt has no system turn, one is added from the row's system prompt. If the row has none either, the
-        `system` argument is used.
+        The added turn holds the row's own system prompt, or else the default `system`. If both are empty, none is
+        added.
         """
         turns, system = self.messages or (Message(role="user", content=self.text or ""),), self.system or system
         return (Message(role="system", content=system), *turns) if system and turns[0].role != "system" else turns
@@ -100,9 +100,9 @@ def read_prompt(
     Args:
         value: The cell to parse.
         where: Location of the row, for error messages.
-        is_record: The column holds complete conversations, so trailing assistant turns are removed.
-        is_text: Treat every string as plain text, even if it looks like serialized turns. The first release did this.
-        is_continued: A final assistant turn is the start of the model's answer, whatever it contains.
+        is_record: Whether the column holds complete conversations. Trailing assistant turns are then removed.
+        is_text: Treat every string as plain text, even if it looks like a chat in JSON. Old runs need this.
+        is_continued: Treat a final assistant turn as the start of the model's answer, whatever it contains.
 
     Raises:
         DataError: The value is neither text nor a chat, is empty, contains an image, or ends with the answer.
@@ -143,7 +143,11 @@ def read_prompt(
 
 
 def _begins_answer(last: Message, *, is_record: bool, is_continued: bool) -> bool:
-    """Return whether a chat's last turn is the start of an answer. `read_prompt` explains the two flags."""
+    """Return whether `last`, the final turn of a chat, is an unfinished answer that the model should continue.
+
+    `is_record` means that the data set stores complete conversations. `is_continued` means that the user asked for
+    every final assistant turn to be continued.
+    """
     if last.role != "assistant" or isinstance(last, ToolMessage):
         return False
     opens_reasoning = not is_record and _OPENS_REASONING.search(last.content)
@@ -161,7 +165,7 @@ def _turns_from_mapping(value: Mapping[str, Any]) -> list[Any]:
 
 
 def _parse_serialized_turns(text: str, where: str) -> list[Any] | None:
-    """Parse chat turns serialized as JSON or as a Python literal (as pandas writes to CSV). Return None for prose."""
+    """Parse a chat that is stored as JSON text or as a Python literal. Return None if `text` is not a chat."""
     start = text.lstrip()[:1]
     if start == '"' and any(name in text for name in _QUOTED_TWICE):  # The JSON was encoded twice.
         value = json.loads(text) if text.rstrip().endswith('"') else None
@@ -264,9 +268,10 @@ def restore_backslashes(text: str) -> str:
 
 
 def validate_text(text: str, where: str) -> str:
-    """Validate and repair a prompt's text. Restores LaTeX backslashes and composes decomposed accents (from macOS).
+    """Return a prompt's text with lost LaTeX backslashes restored and accented letters in Unicode's composed form.
 
-    Raises DataError if the text contains a media placeholder, NUL bytes or a lone surrogate.
+    Raises DataError if the text contains a media placeholder such as "<image>", NUL bytes or invalid Unicode. `where`
+    is the row's location, for the error message.
     """
     if (found := next((one for one in _PLACEHOLDERS if one in text), None)) is not None:
         raise DataError(

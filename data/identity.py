@@ -1,4 +1,4 @@
-"""Builds prompt IDs from the data set's name and the row's key, so that IDs stay the same when files are moved.
+"""Builds prompt IDs from the data set's name and the row's ID or position, so that moving files keeps the IDs.
 
 This module also reads the metadata of prompt files written by `quorum data`. The metadata names the data set and its
 ground-truth file, so users need to configure only the path. Explicit settings override the metadata.
@@ -29,18 +29,19 @@ class PreparedNote:
     """Metadata that `quorum data` stores in a prepared prompt file."""
 
     name: str
-    """Data set name used in prompt IDs.
+    """The data set's name, from which its prompt IDs are built.
 
-    A subset keeps the name of the full data set, so tables keyed by prompt ID, such as label tables, apply to both.
+    A subset has the same name as the full data set. A prompt therefore has the same ID in both, and one table of labels
+    serves both.
     """
     references: str | None
     """Name of the ground-truth file in the same directory as the prompts, or None if there is none."""
 
 
 def read_note(path: str | Path) -> PreparedNote | None:
-    """Return the metadata note of a prepared Parquet file, or None if the file is missing or has no note.
+    """Return the metadata that `quorum data` stored in a Parquet file of prompts.
 
-    Raises DataError if this release cannot parse the note.
+    Return None if the file is missing or has no such metadata. Raises DataError if the metadata cannot be parsed.
     """
     if Path(path).suffix != ".parquet" or not Path(path).is_file():
         return None
@@ -100,7 +101,7 @@ def _last_part(path: str) -> str:
 
 
 def extractors_by_prompt(config: RunConfig | None) -> dict[str, str]:
-    """Map prompt IDs to answer extractors, for the data sources that set an extractor. Reads only the ID column."""
+    """Return {prompt ID: name of the answer extractor} for the data sets that choose their own extractor."""
     found: dict[str, str] = {}
     sections = (config.data.train, config.evaluation.data) if config else ()
     # Read only the sections that name an extractor, because the data of the others may no longer exist.
@@ -113,7 +114,10 @@ def extractors_by_prompt(config: RunConfig | None) -> dict[str, str]:
 
 
 def row_ids(row: Row, source: DataSource, identity: str) -> list[str]:
-    """Return the prompt IDs of a row's prompt and, if configured, its paraphrase. `identity` is the source's name."""
+    """Return the ID of a row's prompt, followed by the ID of its paraphrase if the data set has paraphrases.
+
+    `identity` is the data set's name, as returned by `source_identities`.
+    """
     key = row_key(row, source)
     keys = [key, f"{key}\0paraphrase"] if source.columns.paraphrase else [key]
     return [prompt_id_of(identity, one) for one in keys]

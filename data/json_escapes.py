@@ -12,10 +12,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 _DISABLED: ContextVar[bool] = ContextVar("latex_repair_disabled")
+# A backslash that does not follow another one.
 _BACKSLASH = r"\\(?<!\\\\)"
-"""The pattern for a backslash that does not follow another one."""
+# The pattern for the end of a command's name. An accented letter may be written as an escape, such as `\u00e9`.
 _END = r"(?![^\W\d_]|\\u00[c-f])"
-"""The pattern for the end of a command's name. An accented letter may be written as an escape, such as `\\u00e9`."""
+# Matches a backslash that starts an invalid JSON escape, or a LaTeX command that is unlikely to be a valid escape
+# followed by an ordinary word.
 _COMMAND = re.compile(
     _BACKSLASH + r"(?=[^\"\\/bfnrtu\s]| |u(?![0-9A-Fa-f]{4})|b[a-z]{2}|bf\b|bm\b|(?:"
     r"frac|forall|flat|fbox|frown"
@@ -27,22 +29,24 @@ _COMMAND = re.compile(
     r"|(?:tan|tau)(?:(?<=[ \"(={]\\t..)(?! [a-z]{2})|(?=[(^_\\]))|to(?<= \\to)(?= )"
     rf"){_END})"
 )
-"""Matches the backslash of an invalid JSON escape, or of a LaTeX command that cannot be an escape before a word."""
+# Matches the backslash of a command that could also be a line break or tab before a word, such as `\ne`.
 _SHORT_COMMAND = re.compile(rf"{_BACKSLASH}(?=(?:ne[gq]|ne(?![)^_.])|nu|not|nexists|nless|tan|tau|top?){_END})")
-"""Matches the backslash of a command that could also be a line break or tab before a word, such as `\\ne`."""
+# Matches math between delimiters. Only inline math is captured, because display math often has real line breaks.
 _INLINE_MATH = re.compile(r"\$\$[^$\"]*+\$\$|(\$(?! )[^$\"]{1,200}+(?<! )(?<!\\n)\$(?![0-9])|\\\([^\"]{1,200}?\\\))")
-"""Matches delimited math, and captures it if it is inline. Display math often contains real line breaks."""
 _ESCAPED_COMMAND = re.compile(r"(?<!\\)\\\\(?:[A-Za-z]{2}|[(\[])")
 """Matches LaTeX with a correctly doubled backslash."""
+# Matches a LaTeX environment, such as a matrix, typed with single backslashes. Two backslashes in it end a row.
 _ENVIRONMENT = re.compile(rf'{_BACKSLASH}begin\{{([a-zA-Z*]++)\}}[^"]{{0,4000}}?(?:(?<!\\)|(?<=\\\\))\\end\{{\1\}}')
-"""Matches an environment with single backslashes, such as a matrix. Two backslashes in it are a LaTeX row break."""
 _WINDOWS_PATH = re.compile(r"[ \"'`(](?:[A-Z]:|\.\.?|%\w++%)\\[A-Za-z]|\w\\[A-Za-z]\w++\\\w++\.[a-z]{2,4}\b")
-"""Matches a path with single backslashes that starts at a drive, a dot or a variable, or that ends in a file name."""
+"""Matches a Windows path whose backslashes are not escaped for JSON."""
 
 
 @contextmanager
 def latex_repair(*, enabled: bool) -> Iterator[None]:
-    """Turn the repair on or off inside a `with` block. An older run needs it off to get its original prompts."""
+    """Choose whether unescaped LaTeX backslashes are repaired in JSON files that are read inside the `with` block.
+
+    Runs from older releases turn the repair off, so that their prompts do not change.
+    """
     token = _DISABLED.set(not enabled)
     try:
         yield
@@ -51,12 +55,12 @@ def latex_repair(*, enabled: bool) -> Iterator[None]:
 
 
 def repairs_latex() -> bool:
-    """Return whether the repair is on, which it is unless an enclosing `latex_repair` block turned it off."""
+    """Return whether unescaped LaTeX backslashes in JSON are repaired. `latex_repair` can turn this off."""
     return not _DISABLED.get(False)
 
 
 def _double_row_breaks(environment: re.Match[str]) -> str:
-    r"""Escape each row break `\\`, and the backslash of a command that directly follows one, as in `\\\hline`."""
+    r"""Escape the row breaks (`\\`) of a matched LaTeX environment for JSON, by doubling each run of backslashes."""
     return re.sub(r"\\{2,}", lambda run: run[0] * 2, environment[0])
 
 

@@ -22,24 +22,24 @@ from .answer_forms import MARKS, compatible_suffix
 from .render import EXPORT_MARKER, ChatTemplate, Instructions, Renderer, custom_template, uses_chat_template
 
 WEIGHT_PATTERNS = {"*.safetensors": "model.safetensors", "pytorch_model*.bin": "pytorch_model.bin"}
-"""Maps each weight file pattern, in order of preference, to the name of the unsharded file.
+"""Maps a glob for a model's weight files to the file name that is used if the weights are not sharded.
 
-The index of a sharded checkpoint has that name plus `.index.json`.
+The preferred format comes first. For sharded weights, the index file has that name plus `.index.json`.
 """
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "tokenizer_config.json")
 """A model directory has a tokenizer if it contains any of these files."""
 HUB_SECONDS = 5.0
 """Timeout for checking that the Hugging Face Hub is reachable."""
+# Each pair is a pattern for the Hub name of a quantized model, and the name of the same model in bfloat16.
 _BFLOAT16_COPIES = (
     (re.compile(r"(?:.*/)?(gpt-oss-\d+b)"), r"unsloth/\1-BF16"),
     (re.compile(r"((?:Qwen|unsloth|zai-org)/.+?)-(?:FP8|AWQ|GPTQ-Int[48]|(?:unsloth-)?bnb-4bit)"), r"\1"),
 )
-"""Pairs of (pattern for a quantized model's name, Hub name of the same model in bfloat16)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelFacts:
-    """Model properties needed for planning, read without loading the weights."""
+    """The model's properties that are needed to plan a run. They are read without loading the weights."""
 
     path: str
     max_positions: int | None
@@ -73,7 +73,7 @@ def load_tokenizer(model: ModelSection) -> Any:
 
 
 def check_model_dir(model: ModelSection) -> ModelFacts:
-    """Check that a model can be loaded, and return its properties. Of local weight files, only headers are read.
+    """Check that a model's files are complete, and return its properties. The weights are not loaded.
 
     Raises:
         DataError: The model does not exist, lacks its configuration, weights, tokenizer or vocabulary size, or has a
@@ -104,7 +104,7 @@ def check_model_dir(model: ModelSection) -> ModelFacts:
 
 
 def check_trainable(model: ModelSection) -> None:
-    """Reject a model that the learner cannot train.
+    """Raise DataError if the model is quantized, or is a vision-language model that the learner cannot load.
 
     The learner would leave quantized weights (for example FP8, AWQ or MXFP4) untrained, or send tensors that the
     samplers cannot load. It can load a model with a vision tower only if transformers treats it as a causal language
@@ -134,7 +134,10 @@ def check_trainable(model: ModelSection) -> None:
 
 
 def bfloat16_copy(path: str) -> str | None:
-    """Return the Hub name of a quantized model's bfloat16 copy, or None if no naming convention applies."""
+    """Guess the Hub name of the bfloat16 version of the quantized model `path`. Return None if there is no guess.
+
+    For example, "Qwen/Qwen3-8B-FP8" gives "Qwen/Qwen3-8B".
+    """
     found = (match.expand(copy) for pattern, copy in _BFLOAT16_COPIES if (match := pattern.fullmatch(path)))
     return next(found, None)
 
@@ -218,7 +221,7 @@ def require_model_path(model: ModelSection) -> None:
 
 
 def _export_hint(path: Path) -> str | None:
-    """Explain how to get a model from `path` if it is a run directory or part of a checkpoint, else return None."""
+    """Return advice on getting a usable model if `path` is a run directory or a training checkpoint, else None."""
     if not path.exists() or (path / "config.json").exists():
         return None
     export = "Export a model with `quorum export {} OUT{}`, then set model.path=OUT."
@@ -404,7 +407,10 @@ Then send the request:"""
 
 
 def has_training_template(model: str) -> bool:
-    """Return whether `model` is a Quorum export whose chat template already applies the run's prompt settings."""
+    """Return whether the directory `model` holds a Quorum export with a modified chat template.
+
+    A modified template adds the system prompt, prompt suffix and template arguments that were used in training.
+    """
     template = Path(model) / "chat_template.jinja"
     return template.is_file() and template.read_text(encoding="utf-8").startswith(EXPORT_MARKER)
 
@@ -412,11 +418,14 @@ def has_training_template(model: str) -> bool:
 def write_prompt_format(
     directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None
 ) -> None:
-    """Update the exported model in `directory` so that other tools prompt it as the run did during training.
+    """Write the chat template, stop tokens and model card of an exported model, so that it is prompted as in training.
 
-    This writes the chat template, the stop tokens and a model card. `path` is the model's final location, which the
-    card shows. `extractor` is the name of the run's answer extractor. If `extractor` is given, the template avoids
-    adding a conflicting format instruction to a prompt that already asks for an answer format.
+    Args:
+        directory: The directory that holds the exported model now.
+        config: The configuration of the run that trained the model.
+        path: The model's final location, which the model card shows. None uses `directory`.
+        extractor: Name of the run's answer extractor. If given, the template avoids asking for a second answer format
+            in a prompt that already asks for one.
 
     Raises:
         DataError: The tokenizer or chat template cannot be read.
@@ -443,7 +452,10 @@ def write_prompt_format(
 
 
 def _describe_format(section: DataSection) -> str:
-    """Return the model card's advice on prompting. It lists the texts that differ between the training sources."""
+    """Return the paragraph of the model card that explains how to prompt the model.
+
+    If the training data sets used different system prompts or suffixes, the paragraph lists them.
+    """
     each = [Instructions.of(section, source) for source in section.train]
     columns = zip(("prompt_suffix", "system_prompt"), zip(*each, strict=True), strict=True)
     differing = {name: texts for name, texts in columns if len({text or "" for text in texts}) > 1}
@@ -455,7 +467,7 @@ def _describe_format(section: DataSection) -> str:
 
 
 def _shared_instructions(section: DataSection) -> Instructions:
-    """Return the suffix and system prompt that all training sources share. A text that differs becomes empty."""
+    """Return the prompt suffix and system prompt of the training data. Each is "" if the data sets differ in it."""
     each = [Instructions.of(section, source) for source in section.train]
     return Instructions(*(texts[0] if len(set(texts)) == 1 else "" for texts in zip(*each, strict=True)))
 
@@ -465,9 +477,9 @@ def _build_export_template(
 ) -> str | None:
     """Build a chat template for an exported model that formats prompts as the run did during training.
 
-    A template cannot tell which data source a question resembles, so it adds only the texts that all sources share.
-    `named` is the text of one of the tokenizer's named templates, to build on instead of its default template.
-    Return None if the tokenizer's own template already formats prompts that way.
+    The template adds a system prompt or suffix only if all training data sets used the same one. It extends the
+    tokenizer's default template, or the template text in `named` if that is given. Return None if the tokenizer's
+    template needs no change.
     """
     shared = _shared_instructions(section)
     suffix, system = (text or "" for text in shared)

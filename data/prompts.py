@@ -47,19 +47,19 @@ from .voting_columns import columns_to_read, encode_columns
 # ---- Prompt order: a pure function of the seed and the position, so resuming needs only an index
 
 TURNS = 1000
-"""Number of prompts after which the pattern for interleaving several data sources repeats.
+"""Length, in prompts, of the repeating pattern in which several data sets are interleaved.
 
-With 1,000, each source's `share` of the prompts is rounded to a multiple of 0.1%.
+A length of 1,000 means that each data set's fraction of the prompts is rounded to a multiple of 0.1%.
 """
 
 
 class Part(NamedTuple):
-    """The index range that one data source occupies in the concatenated prompts."""
+    """The position of one data set's prompts within the list of all prompts, as a range of indices."""
 
     start: int
     stop: int
     share: float | None = None
-    """Fraction of scheduled prompts that come from this source. None means in proportion to its size."""
+    """Fraction of the training prompts to take from this data set. None means in proportion to its size."""
 
 
 class PromptOrder:
@@ -82,8 +82,8 @@ class PromptOrder:
         """
         if not prompts or len(prompts) % unit:
             raise ValueError(
-                f"cannot order {len(prompts)} prompts. There must be at least one prompt. Prompts are shuffled in "
-                f"blocks of {unit}, so their number must be a multiple of that size."
+                f"there must be at least one prompt, and the number of prompts must be a multiple of {unit}, the size "
+                f"of the blocks in which they are shuffled. Got {len(prompts)} prompts."
             )
         self._prompts, self._seed, self._shuffle, self._unit = prompts, seed, shuffle, unit
         is_mixed = any(part.share is not None for part in parts)
@@ -113,10 +113,10 @@ def _permutation(seed: int, epoch: int, index: int, size: int) -> np.ndarray:
 
 
 def _mixing_schedule(parts: Sequence[Part]) -> list[int]:
-    """Return the repeating pattern of data sources to take prompts from, as about `TURNS` indices into `parts`.
+    """Return the order in which to take prompts from the data sets, as a repeating list of indices into `parts`.
 
-    Each source appears in proportion to its share and is spread evenly, so two equal shares give 0, 1, 0, 1 and so on.
-    Sources without a share divide the remainder in proportion to their sizes.
+    Each data set appears in proportion to its `share` and is spread evenly, so two equal shares give 0, 1, 0, 1 and so
+    on. Data sets without a `share` divide the remainder in proportion to their sizes.
     """
     left = max(0.0, 1.0 - sum(part.share or 0.0 for part in parts))
     others = sum(part.stop - part.start for part in parts if part.share is None)
@@ -147,7 +147,7 @@ FOLDER = ".prompts"
 FORMAT = 3
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 MIN_CACHED_BYTES = 1 << 18
-"""Minimum size of a data set whose tokenized prompts are cached. Smaller ones take only a second or two to redo."""
+"""Tokenized prompts are cached only for data of at least this size. Less data is tokenized in a second or two."""
 MAX_CACHE_FILES = 8
 
 
@@ -159,7 +159,8 @@ class PromptFacts:
     """Number of distinct prompt texts."""
     num_dropped_too_long: int
     remarks: Mapping[str, int]
-    """Counts of prompts by kind of warning or automatic correction, such as "answer_left_out" (see `render.Remark`)."""
+    """Maps each kind of warning or automatic correction, such as "answer_left_out", to the number of prompts affected.
+    """
     end_token_ids: tuple[int, ...]
     """Token IDs that end a completion, in addition to the tokenizer's EOS token."""
     notes: tuple[str, ...]
@@ -172,7 +173,11 @@ class PromptTable(Sequence[Prompt]):
     """A sequence of prompts backed by an Arrow table. Each access creates new `Prompt` objects."""
 
     def __init__(self, batches: Iterable[pa.RecordBatch], facts: Callable[[], PromptFacts]) -> None:
-        """Build the table from record batches that follow `SCHEMA`. `facts` is called after the last batch is read."""
+        """Build the table from Arrow `batches` of prompts.
+
+        `facts` is a function that returns statistics about the prompts. It is called after the last batch is read,
+        because producing the batches collects the statistics.
+        """
         self._table = pa.Table.from_batches(batches, SCHEMA)
         self.facts = facts()
 
@@ -218,7 +223,11 @@ def _read_cache(path: Path) -> PromptTable:
 
 
 def _write_cache(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[], PromptFacts]) -> PromptTable:
-    """Write a table to the cache atomically and evict the least recently used files. Raises StorageError on failure."""
+    """Save tokenized prompts to the cache file `path` atomically, and return them as a memory-mapped table.
+
+    `facts` returns the statistics to save with them. The least recently used cache files are deleted. Raises
+    StorageError if the file cannot be written.
+    """
     with replacing(path) as beside, pa.ipc.new_file(str(beside), SCHEMA) as file:
         for batch in batches:
             file.write_batch(batch)
@@ -274,15 +283,16 @@ class PromptSet:
         return self.prompts.facts if isinstance(self.prompts, PromptTable) else None
 
     def column(self, name: str) -> Iterator[Any]:
-        """Iterate over one field of every prompt."""
+        """Iterate over the values of the `Prompt` field `name`, such as "text", for all prompts."""
         if isinstance(self.prompts, PromptTable):
             return self.prompts.column(name)
         return (getattr(prompt, name) for prompt in self.prompts)
 
     def content_hash(self) -> str:
-        """Return a hash that shows on resume whether the prompts have changed.
+        """Return a hash of the prompts, which a resumed run uses to check that they have not changed.
 
-        The hash has 32 hex digits. It covers the prompts' IDs, extractors, tokens, columns for voting and order.
+        The hash has 32 hex digits. It covers the order of the prompts and each prompt's ID, tokens, answer extractor
+        and values of `voting.columns`.
         """
         digest = hashlib.blake2b(digest_size=16)
         for prompt_id, extractor, token_ids in zip(
@@ -321,7 +331,7 @@ class PromptSet:
         return None not in self.column("other_view")
 
     def order(self, seed: int, shuffle: bool, *, in_pairs: bool = False) -> PromptOrder:
-        """Return the endless order in which prompts are scheduled. `in_pairs` keeps each prompt next to its paraphrase.
+        """Return the order in which to train on the prompts. `in_pairs` keeps each prompt next to its paraphrase.
 
         Raises:
             DataError: `in_pairs` is set and a prompt has no paraphrase.
@@ -397,21 +407,25 @@ class _Loader:
         self._sources, self._section, self._stop = sources, section, stop
         self._renderers = [Renderer(tokenizer, section, stop, source) for source in sources]
         self._limit, self._extractor = limit, extractor
+        # Maps each prompt ID to its row location, for sources that could contain duplicate IDs.
         self._seen: dict[str, str] = {}
-        """Maps each prompt ID to its row location, for sources that could contain duplicate IDs."""
+        # Hashes of the prompt texts that were kept.
         self._texts: set[int] = set()
-        """Hashes of the prompt texts that were kept."""
+        # Token counts of the prompts that were dropped as too long.
         self._dropped: list[int] = []
-        """Token counts of the prompts that were dropped as too long."""
         self._parts: list[Part] = []
+        # Whether any row of the current source has had the column that `columns.tools` names.
         self._has_tools = False
-        """Whether any row of the current source has had the column that `columns.tools` names."""
         self._remarks: Counter[Remark] = Counter()
+        # Counts, for each (data path, column), the prompts in which the column's content does not appear.
         self._unseen: Counter[tuple[str, str]] = Counter()
-        """Maps (data path, column) to the number of prompts that lack the content of that column."""
 
     def batches(self, identities: Sequence[str], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        """Yield the prompts of all sources as batches that follow `SCHEMA`. Raises DataError like `load_prompts`."""
+        """Read, render and tokenize the prompts of all data sets, and yield them as Arrow batches.
+
+        `identities` holds each data set's name for its prompt IDs. `columns` names extra data columns to store with the
+        prompts. Raises DataError if the data is invalid.
+        """
         for given, identity, renderer in zip(self._sources, identities, self._renderers, strict=True):
             there = columns_of(given)
             source = detect_prompt_column(given, there)
@@ -440,9 +454,10 @@ class _Loader:
         columns: Sequence[str],
         unused: Sequence[str],
     ) -> Iterator[dict[str, Any]]:
-        """Yield a record for each prompt that fits.
+        """Render and tokenize `rows`, and yield the fields of each prompt that is within the token limit.
 
-        `columns` names the columns to store for voting. `unused` names those that may hold part of the question.
+        `identity` is the data set's name for prompt IDs. `columns` names extra data columns to store with the prompts.
+        `unused` names columns, such as `choices`, that cause a warning if their content is not in the prompt.
         """
         settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
         reader = self._extractor and (source.extractor or self._extractor)
@@ -472,7 +487,7 @@ class _Loader:
                 }
 
     def _read(self, row: Row, source: DataSource, setting: str) -> ParsedPrompt:
-        """Parse the row's prompt or paraphrase, as `setting` selects, together with the row's tools."""
+        """Parse a row's prompt and tool definitions. `setting` is "prompt" or "paraphrase" and selects the column."""
         _check_text_only(row)
         value, is_text = require(row, getattr(source.columns, setting), setting), self._section.renders_as_first
         asked = read_question(
@@ -496,7 +511,8 @@ class _Loader:
                 continue
             if source.columns.id is None:
                 raise DataError(
-                    f"{source.path}: listed twice ({first} and {row.where} are the same row). List each file only once."
+                    f"{source.path}: this data set is listed twice, so its rows would be repeated ({first} and "
+                    f"{row.where} are the same row). List each file only once."
                 )
             raise DataError(
                 f"{row.where}: the id {row_key(row, source)!r} occurs twice, first at {first}. Give each row a unique "
@@ -504,7 +520,7 @@ class _Loader:
             )
 
     def _fits(self, row: Row, lengths: Sequence[int]) -> bool:
-        """Return whether all prompts of a row are within the token limit.
+        """Return whether a row's prompt and its paraphrase, if any, fit the limit. `lengths` are their token counts.
 
         Raises DataError if a prompt has no tokens, or is too long and `data.on_long_prompt` is `error`.
         """
@@ -576,9 +592,9 @@ class PromptSample:
     asks_for: tuple[str, ...] = ()
     """Names of the answer formats that the prompt requests."""
     is_read: bool | None = None
-    """Whether the configured answer extractor can read answers in the format that the prompt requests.
+    """Whether the run's answer extractor can read the answer format that the prompt asks for. None means unknown.
 
-    For a prompt that requests no format, this is true if the extractor finds an unmarked answer. None means unknown.
+    If the prompt asks for no format, this says whether the extractor can find an answer in plain prose.
     """
     extractor_setting: str = "voting.extractor"
     """Name of the setting that selects the prompt's answer extractor."""

@@ -14,7 +14,7 @@ NEEDS_PYCOSAT = ("zebra_puzzles",)
 
 
 def generate_rows(source: DataSource) -> list[dict[str, Any]]:
-    """Generate `source.size` entries of a task. The same source always gives the same entries.
+    """Generate `source.size` problems of a reasoning-gym task. The same settings always give the same problems.
 
     Returns:
         Entries in index order, with the keys `question`, `answer` and `metadata`. The metadata of some tasks reveals

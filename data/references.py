@@ -28,7 +28,7 @@ from .rows import read_rows, source_format
 LABEL_COLUMNS = ("prompt_id", "label", "agreement")
 """Required columns of a label table written by `quorum label`."""
 REVEAL = "reveal"
-"""Salt for the hash that picks which prompts train on their ground-truth answer instead of a pseudo-label."""
+"""Hash salt for randomly choosing the prompts that train on their ground truth instead of a pseudo-label."""
 
 _LOG = logging.getLogger(__name__)
 _ROUNDED = re.compile(r"-?[0-9][.,][0-9]{5}E\+[1-9][0-9]")
@@ -45,11 +45,11 @@ class References:
     """Ground-truth answers by prompt ID. Instances can be pickled and sent to the process that measures accuracy."""
 
     def __init__(self, answers: Mapping[str, str | tuple[str, ...]]) -> None:
-        """Store answers by prompt ID. If a prompt has several accepted answers, the first is the canonical one."""
+        """Store one or several correct answers for each prompt ID. Of several answers, `get` returns the first."""
         self._answers = {key: (one,) if isinstance(one, str) else one for key, one in answers.items()}
 
     def get(self, prompt_id: str) -> str | None:
-        """Return a prompt's canonical answer, or None if it has none."""
+        """Return a prompt's first correct answer, or None if the prompt has no ground truth."""
         return next(iter(self.accepted(prompt_id)), None)
 
     def accepted(self, prompt_id: str) -> tuple[str, ...]:
@@ -83,11 +83,11 @@ class Dispenser:
 
         Args:
             references: The answers to choose from.
-            prompt_ids: Prompts whose answers may be revealed.
+            prompt_ids: Prompts whose answers training may use.
             provenance: Origin of the labels, stored with each one.
             noise: Fraction of the labels that are replaced by a different answer from another allowed prompt.
             seed: Random seed for `noise` and `share`.
-            share: Fraction of the prompts whose label is revealed, as a function of the step. None reveals all allowed
+            share: Schedule for the fraction of these prompts whose label is given out at each step. None gives out all
                 labels. A larger fraction includes every prompt that a smaller one does.
         """
         answers = {one: answer for one in sorted(set(prompt_ids)) if (answer := references.get(one)) is not None}
@@ -96,11 +96,11 @@ class Dispenser:
 
     @property
     def num_allowed(self) -> int:
-        """Number of prompts whose label may be revealed."""
+        """Number of prompts whose known label training is allowed to use."""
         return len(self._answers)
 
     def reveal(self, prompt_id: str, step: int = 0) -> RevealedLabel | None:
-        """Return a prompt's label, or None if it has no answer or its label may not be revealed at this step."""
+        """Return a prompt's known label for training, or None if it has none or must stay hidden at this step."""
         answer = self._answers.get(prompt_id)
         if answer is None or (
             self._share is not None and not is_in_random_fraction(prompt_id, self._share.at(step), self._seed, REVEAL)
@@ -110,9 +110,10 @@ class Dispenser:
 
 
 def is_in_random_fraction(prompt_id: str, share: float, seed: int, purpose: str) -> bool:
-    """Return whether a prompt belongs to a reproducible random subset that holds a fraction `share` of all prompts.
+    """Return whether a prompt is in a random subset that contains the fraction `share` of all prompts.
 
-    The choice hashes the prompt ID with `seed` and `purpose`, so different purposes get independent subsets.
+    The same `seed` and `purpose` always give the same subset. `purpose` is any string, such as "noise". Different
+    strings give independent subsets.
     """
     digest = hashlib.blake2b(f"{purpose}/{seed}/{prompt_id}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") < share * 2**64
@@ -180,12 +181,13 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
 
 
 def _warn_of_doubtful_answers(answers: Sequence[tuple[str, str]], skipped: Sequence[str]) -> None:
-    """Log one warning for each kind of ground truth that may not mean what its author intended.
+    """Warn about ground-truth answers that look wrong, such as a fraction that a spreadsheet turned into a date.
 
-    A warning names a row and never quotes its answer, because the audit passes these warnings to the training driver.
+    Each kind of problem is logged once. A warning names a row but never quotes its answer, because the training process
+    sees these warnings and must not see the ground truth.
 
     Args:
-        answers: The location and the answer of each row of one source, such as ("train.csv line 3", "43").
+        answers: The location and the answer of each row of one data set, such as ("train.csv line 3", "43").
         skipped: The locations of the rows whose answer is a placeholder, such as "N/A".
     """
 
@@ -236,7 +238,10 @@ def first_answer(values: Mapping[str, Any], names: Sequence[str]) -> Any:
 
 
 def load_label_table(path: str, min_agreement: float = 0.0) -> References:
-    """Load the labels written by `quorum label`, skipping those below `min_agreement`. Raises DataError on failure."""
+    """Load the pseudo-labels that `quorum label` wrote to `path`. Raises DataError if the file cannot be read.
+
+    Labels that won less than the fraction `min_agreement` of the votes are skipped.
+    """
     rows = read_label_rows(path)
     labels = {row["prompt_id"]: row["label"] for row in rows if (row["agreement"] or 0.0) >= min_agreement}
     # A table that was edited with pandas or a spreadsheet may store its labels as numbers.
@@ -250,7 +255,10 @@ def load_label_table(path: str, min_agreement: float = 0.0) -> References:
 
 
 def load_agreements(path: str) -> dict[str, float]:
-    """Load each prompt's agreement from a `quorum label` table, using 0 if it is null. Raises DataError on failure."""
+    """Return {prompt ID: the majority's fraction of the votes} from a table that `quorum label` wrote.
+
+    A missing value becomes 0. Raises DataError if the file cannot be read.
+    """
     return {row["prompt_id"]: float(row["agreement"] or 0.0) for row in read_label_rows(path)}
 
 

@@ -35,8 +35,8 @@ EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
 Such a template adds the run's prompt suffix, system prompt and template arguments itself. Do not reword the line,
 because Quorum recognizes existing exports by its exact text.
 """
+# Earlier releases exported chat templates that always add the prompt suffix. This pattern finds that suffix.
 _FIXED_SUFFIXES = re.compile(r'\{%- set added = (".*") if asked\.form else (".*") -%\}')
-"""Matches the prompt suffix in the template of a model that an earlier release exported. It cannot be switched off."""
 _ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
 """Texts of the test messages that are rendered to analyze a chat template.
 
@@ -68,18 +68,18 @@ class Delimiters(NamedTuple):
     """The generation prompt, which starts the assistant's turn."""
     after_answer: str = ""
     lacks_header: bool = False
-    """Whether the template seems to ignore `add_generation_prompt`.
+    """Whether the template seems to ignore `add_generation_prompt`, so the model gets no signal to start its answer.
 
-    Such a template prints a header like `<|im_start|>assistant` before a finished answer, but not at the end of a
-    prompt. The model then gets no signal to start its answer.
+    The sign of this is that a header like `<|im_start|>assistant` appears before finished answers, but not at the end
+    of a prompt.
     """
 
 
 class Instructions(NamedTuple):
-    """The texts that are added to the prompts of one data source.
+    """The prompt suffix and the system prompt that are added to the prompts of one data set.
 
-    None means that the configuration sets no such text. The chat template of a model that Quorum exported then adds
-    the text that the model was trained with. A string, even an empty one, replaces that text.
+    None and "" differ only if the model is a Quorum export, whose chat template adds the texts that it was trained
+    with. None keeps the template's text, and any string, even "", replaces it.
     """
 
     suffix: str | None = None
@@ -87,14 +87,18 @@ class Instructions(NamedTuple):
 
     @classmethod
     def of(cls, section: DataSection, source: DataSource | None = None) -> Instructions:
-        """Return a data source's own suffix and system prompt, with the values of `section` for those it omits."""
+        """Return the prompt suffix and system prompt for `source`. Its own settings take precedence over `section`."""
         own = (source.prompt_suffix, source.system_prompt) if source is not None else (None, None)
         shared = (section.prompt_suffix or None, section.system_prompt or None)
         texts = (default if text is None else text for text, default in zip(own, shared, strict=True))
         return cls(*(text if not text or section.renders_as_first else restore_backslashes(text) for text in texts))
 
     def switches(self) -> dict[str, bool]:
-        """Return the template arguments that stop an exported model's template from adding the replaced texts."""
+        """Return chat template arguments, such as `{"add_prompt_suffix": False}`, for each text that is not None.
+
+        The template of a model that Quorum exported adds the suffix and system prompt of its training run. These
+        arguments turn that off, so that the texts of this run replace them.
+        """
         names = ("add_prompt_suffix", "add_system_prompt")
         return {name: False for name, text in zip(names, self, strict=True) if text is not None}
 
@@ -153,7 +157,10 @@ class ChatTemplate:
         return found.group() if found and in_the_middle.strip().startswith(found.group()) else ""
 
     def _fixed_suffix(self) -> str:
-        """Return the text that an older export's template appends in addition to this run's suffix, if any."""
+        """Return the unwanted prompt suffix that the chat template adds to this run's suffix, or "" if it adds none.
+
+        This happens with models exported by earlier releases, whose templates always add the suffix used in training.
+        """
         if self._instructions.suffix is None:
             return ""
         question = _ASKED + self._instructions.suffix
@@ -204,10 +211,10 @@ class ChatTemplate:
             return ""
 
     def split_templated(self, text: str) -> tuple[str, str] | None:
-        """Find where a prompt suffix can be inserted into text that is already formatted with this chat template.
+        """Split a prompt that is already formatted with this chat template at the end of its last user message.
 
-        Return the text in two parts, split at the end of the last user message. If the text includes a finished answer
-        to that message, the answer is removed from the second part. Return None if the text does not use this template.
+        Return (text before that point, text after it), so that a suffix can be inserted between them. A finished
+        assistant answer is removed from the second part. Return None if the text does not use this template.
         """
         signs = self.signs
         before, header, end = signs.before_user.strip(), signs.header.strip(), signs.after_answer.strip()
@@ -301,9 +308,11 @@ class Renderer:
     ) -> None:
         """Create a renderer.
 
-        `stop` holds the stop strings from `rollout.stop`. If one of them is a special token, its ID is added to
-        `end_token_ids`, the tokens that end a completion. `source` is the data source of the prompts, which may have
-        its own prompt suffix and system prompt.
+        Args:
+            tokenizer: The model's tokenizer.
+            section: The settings that give the chat template, system prompt and prompt suffix.
+            stop: Stop strings. The IDs of those that are special tokens are added to `end_token_ids`.
+            source: The data set of the prompts, which may have its own system prompt and prompt suffix.
 
         Raises:
             DataError: `data.chat_template` is invalid.
@@ -353,7 +362,10 @@ class Renderer:
     def _render_turns(
         self, asked: ParsedPrompt, where: str, extractor: str | None, found: dict[Remark, bool]
     ) -> RenderedText:
-        """Render a prompt that the data set has not formatted, and record in `found` which remarks apply to it."""
+        """Add the system prompt and suffix to a prompt, and apply the chat template if there is one.
+
+        `found` is updated in place to say which warnings apply to the prompt.
+        """
         messages = asked.turns(self._system)
         prompt_text = "\n".join(message.content for message in messages if message.role != "assistant")
         messages = append_suffix(messages, self._suffix_for(prompt_text, extractor, found), where)
@@ -384,8 +396,8 @@ class Renderer:
     ) -> RenderedText | None:
         """Add the prompt suffix to a prompt that the data set has already formatted with the chat template.
 
-        The template is not applied a second time. Return None if the prompt is not formatted with the template.
-        `found` records which remarks apply to the prompt.
+        Return None if the prompt is not formatted that way. `found` is updated in place to say which warnings apply to
+        the prompt.
         """
         if len(asked.messages) > 1:
             return None
@@ -403,9 +415,9 @@ class Renderer:
         return RenderedText(text if asked.begins_with_tag_only else _append_begun(text, asked), (), is_whole=True)
 
     def _has_foreign_markers(self, text: str) -> bool:
-        """Return whether a text contains the turn markers of a chat template that this model does not use.
+        """Return whether a text contains turn markers, such as "[INST]", from another model's chat template.
 
-        Markers in ordinary words, such as "### Instruction:", suit any model that is prompted without a template.
+        If this run uses no chat template, plain-text markers such as "### Instruction:" do not count.
         """
         if (found := _KNOWN_USER_TURN.search(text)) is None:
             return False
@@ -450,10 +462,10 @@ def append_once(text: str, end: str) -> str:
 
 
 def _append_begun(text: str, asked: ParsedPrompt, separator: str = "") -> str:
-    """Append the start of the answer that the data provides to a rendered prompt.
+    """Append the prefilled start of the answer, `asked.begun`, to the rendered prompt `text`.
 
-    Some chat templates open a tag such as <think> themselves. If the provided text has that tag too, only its copy is
-    kept. `separator` is inserted before any provided text that is more than a tag.
+    A tag such as <think> is not repeated if the chat template has already added it. `separator` is inserted before the
+    prefill unless the prefill is only a tag.
     """
     if not asked.begun or asked.begins_with_tag_only:
         return append_once(text, asked.begun)

@@ -116,14 +116,11 @@ def _decompression_errors(path: Path) -> Iterator[None]:
 # ---- CSV with any common separator and optional lines above the header
 
 _SEPARATORS = ",;\t|"
+# The separator for CSV files with a single column. Normal text never contains it, so no line is split.
 _NO_SEPARATOR = "\x1f"
-"""CSV separator for files with a single column. Normal text never contains it, so no line is split."""
 _SAMPLE_LINES = 200
+# Characters to strip from cells. Concatenating files can leave a byte order mark in the middle of a file.
 _BLANK = " \t\r\n\ufeff"
-"""Characters stripped from both ends of a cell: whitespace and the byte order mark.
-
-A byte order mark can occur in the middle of a file that was made by concatenating other files.
-"""
 _RULER = re.compile(r":?-{3,}:?").fullmatch
 _NOTE = re.compile(r"#(?!\s*[,;\t|])|```|sep=|\s*$", re.IGNORECASE)
 """Matches a line to skip above a CSV header: a comment, a code fence, Excel's `sep=` line or a blank line.
@@ -306,7 +303,7 @@ def _no_json(path: Path, line: int, error: json.JSONDecodeError) -> DataError:
 
 
 def _rows_in_object(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:
-    """Return the rows of a file that contains a single JSON object.
+    """Return the rows of a JSON file whose whole content is the single object `holder`.
 
     These layouts are supported:
 
@@ -410,7 +407,7 @@ def columns_of(source: DataSource) -> tuple[str, ...]:
 
 
 def content_fingerprint(source: DataSource) -> tuple[float, list[str]]:
-    """Return a data source's approximate size in bytes and a fingerprint of its content, for use as a cache key.
+    """Return (approximate size in bytes, strings that identify the content) for a data set, to build a cache key.
 
     The fingerprint of local files stays the same when they move to another directory. Raises DataError if the source is
     missing or cannot be loaded.
@@ -512,17 +509,17 @@ def _matching_files(source: DataSource) -> list[Path]:
 
 
 def _name_inside(source: DataSource, path: Path) -> str:
-    """Return a name for a file matched by a glob, which stays the same when the data set's directory is moved.
+    """Return the `path` of a file relative to the directory in which the glob `source.path` starts.
 
-    The name omits the directories before the first wildcard. For the pattern `data/*/x.jsonl`, the file
-    `data/a/x.jsonl` gets the name `a/x.jsonl`.
+    For the pattern `data/*/x.jsonl`, the file `data/a/x.jsonl` gives `a/x.jsonl`. The result stays the same when the
+    data set is moved.
     """
     fixed = Path(*takewhile(lambda part: not glob.has_magic(part), Path(source.path).parts))
     return path.relative_to(fixed).as_posix()
 
 
 def _file_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
-    """Yield the rows of one or more files. For a glob, each row key starts with the file's relative path."""
+    """Yield the rows of one or more files. For a glob, each row's default ID starts with its file's relative path."""
     is_glob = glob.has_magic(source.path)
     for path in _matching_files(source):
         name = _name_inside(source, path)
@@ -598,7 +595,10 @@ def _load_saved(path: str, split: str) -> Any:
     try:
         loaded = datasets.load_from_disk(path)
     except (OSError, ValueError, KeyError, TypeError) as exc:
-        raise DataError(f"{path}: not a directory that `datasets` saved: {one_line(exc)}") from exc
+        raise DataError(
+            f"{path}: the `datasets` library cannot load this directory ({one_line(exc)}). Give a directory that was "
+            "written by `save_to_disk`."
+        ) from exc
     if isinstance(loaded, datasets.DatasetDict) and split not in loaded:
         raise DataError(f"{path}: no split {split!r}; it has {', '.join(loaded)}. Set `split` to one of these.")
     return loaded[split] if isinstance(loaded, datasets.DatasetDict) else loaded

@@ -1,4 +1,4 @@
-"""Gives different names to data sets whose paths would give them the same name, so that they are scored separately."""
+"""Gives distinct names to data sets whose files have the same name, so that their scores are reported separately."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from .rows import PACKED_SUFFIXES, format_of_name
 
 
 def with_distinct_names(sources: Sequence[DataSource]) -> list[DataSource]:
-    """Return the sources with a different name for each. Prompt IDs and a `data_source` column are not affected.
+    """Return the data sources, renaming those that would otherwise have the same name.
 
-    A source normally has the name of its file, up to the first dot. Sources that would share a name get as much of
-    their paths as tells them apart, such as `aime.2024` and `aime.2025`, or `short/test` and `long/test`.
+    A source is normally named after its file, up to the first dot. If names collide, more of the path is used, as in
+    `aime.2024` and `aime.2025`, or `short/test` and `long/test`. Prompt IDs do not change, and a `data_source` column
+    still takes precedence.
     """
     names = [path_name(source.path) for source in sources]
     renamed = list(sources)
@@ -30,7 +31,10 @@ def with_distinct_names(sources: Sequence[DataSource]) -> list[DataSource]:
 
 
 def _longer_names(sources: Sequence[DataSource]) -> Iterator[list[str]]:
-    """Yield lists with one name per source, adding directories first, then the split, then the file extension."""
+    """Yield candidate names for the data sources, as lists with one name per source.
+
+    Successive lists add parent directories, then the split, then the file extension.
+    """
     paths = [Path(source.path.removeprefix("reasoning_gym:")) for source in sources]
     stems = [_without_extension(path) for path in paths]
     with_splits = [Path(f"{stem}#{source.split}") for stem, source in zip(stems, sources, strict=True)]

@@ -52,7 +52,7 @@ def read_tool_fields(turn: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _decode(value: Any) -> Any:
-    """Parse a list or record that is stored as text. Return any other value as a copy without null fields.
+    """Parse `value` if it is a list or dict stored as text. If it is not text, return a copy without null fields.
 
     Parquet gives all records of a column the same fields, and fills the missing ones with null. Those nulls would
     otherwise appear in the prompt, for example as parameters that belong to another tool.

@@ -1,4 +1,4 @@
-"""Finds parts of a question, such as answer choices, that a data set keeps in columns which the model does not see."""
+"""Detects data sets that keep part of each question, such as the answer choices, outside the prompt column."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from .columns import SEPARATE_QUESTION_COLUMNS, fold
 from .conversation import parsed
 
 _TOOL_COLUMNS = ("tools", "functions")
+# The values under these keys, such as a turn's role, describe the content and need not appear in a prompt.
 _LABEL_KEYS = ("role", "from", "label", "type")
-"""Keys of a nested record whose values label the content and need not appear in a prompt."""
 
 
 def question_columns(source: DataSource, there: Sequence[str]) -> list[str]:
@@ -26,9 +26,9 @@ def question_columns(source: DataSource, there: Sequence[str]) -> list[str]:
 
 
 def is_missing_from(prompt: str, column: str, value: Any) -> bool:
-    """Return whether a cell holds text that does not occur in the rendered prompt. Differences in spacing are ignored.
+    """Return whether `value`, a row's entry in `column`, holds text that is missing from `prompt`.
 
-    For a column of tool definitions, only the tools' names must occur.
+    Differences in spacing are ignored. For a column of tool definitions, only the tools' names must appear.
     """
     texts = _texts(value, only_names=fold(column) in _TOOL_COLUMNS)
     return any(text not in prompt and "".join(text.split()) not in "".join(prompt.split()) for text in texts)
@@ -48,7 +48,7 @@ def _texts(value: Any, *, only_names: bool) -> Iterator[str]:
 
 
 def unused_column_note(path: str, column: str, count: int) -> str:
-    """Return the warning that `count` prompts of the data set at `path` lack the content of `column`."""
+    """Return a warning that the model does not see the content of `column` in `count` prompts of a data set."""
     fix = "If the model needs it, add it to the prompt column."
     if fold(column) in _TOOL_COLUMNS:
         fix = f"To pass the tools to the chat template, set columns.tools={column} for this data source."

@@ -1,4 +1,7 @@
-"""Reads the data columns that the setting `voting.columns` passes to voting, and refuses those that hold answers."""
+"""Reads the extra data columns that the setting `voting.columns` names, for example for reward functions.
+
+Columns that can hold the ground-truth answer are rejected, so that answers cannot leak into training.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _ANSWER_FIELDS = frozenset(name.rpartition(".")[2] for name in ANSWER_COLUMNS)
 
 
 def columns_to_read(source: DataSource, names: Sequence[str]) -> frozenset[str]:
-    """Return the top-level columns that must be read from `source` to get the possibly dotted column `names`.
+    """Return the columns to read from a data set to get the fields `names`. A name such as "a.b" needs column "a".
 
     Raises:
         DataError: A name selects the ground-truth answer or the prompt, whose chat messages can include the answer.
@@ -37,7 +40,7 @@ def columns_to_read(source: DataSource, names: Sequence[str]) -> frozenset[str]:
 
 
 def encode_columns(row: Row, names: Sequence[str]) -> str | None:
-    """Return a row's values for the column `names` as a JSON object, or None if `names` is empty.
+    """Return a row's values in the columns `names` as JSON text, keyed by column. Return None if `names` is empty.
 
     A column that the row lacks has the value null. A value that JSON cannot represent, such as a date, becomes text.
 
@@ -65,7 +68,10 @@ def _find_answer_field(value: Any) -> str | None:
 
 
 def require_columns(sources: Sequence[DataSource], names: Sequence[str], values: Iterable[Mapping[str, Any]]) -> None:
-    """Raise `DataError` if one of the column `names` is empty for every prompt. `values` has one entry per prompt."""
+    """Raise DataError if any column in `names` is empty for all prompts, which suggests a misspelled name.
+
+    `values` holds one {column: value} mapping per prompt. `sources` is used to list the available columns in the error.
+    """
     empty = list(names)
     for one in values:
         if not (empty := [name for name in empty if one.get(name) is None]):
@@ -77,10 +83,10 @@ def require_columns(sources: Sequence[DataSource], names: Sequence[str], values:
 
 
 def columns_by_prompt(config: RunConfig | None) -> dict[str, dict[str, Any]]:
-    """Map the ID of each training and evaluation prompt to its values of the columns in `voting.columns`.
+    """Return {prompt ID: {column: value}} for the data columns that the setting `voting.columns` names.
 
-    Stored groups do not include these values, so tools that vote on stored groups read them from the data again. The
-    result is empty if the setting is empty.
+    The result covers training and evaluation prompts, and is empty if the setting is empty. A run does not save these
+    values with its completions, so commands that vote on saved completions call this function to reload them.
     """
     found: dict[str, dict[str, Any]] = {}
     if config is None or not (names := config.voting.columns):
