@@ -1,4 +1,7 @@
-"""Finds out which text an extractor needs at the end of an answer, so that a stop string does not remove that text."""
+"""Tells which closing text, such as `</answer>`, an answer extractor needs to see in a completion.
+
+Generation can end at a stop string, which is normally cut from the text. Text that the extractor needs must be kept.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +18,11 @@ _WHITESPACE = list(_PARSER.parse(r"\s"))
 
 
 def reads_closing_marks(extractor: BoundExtractor) -> bool:
-    """Return whether an extractor should see a closing tag, bracket or code fence that is part of a stop string.
+    """Return whether a closing mark in a stop string, such as `</answer>`, must be kept for this extractor.
 
-    The `text` extractor should not, because the mark would become part of its answer. A `regex` extractor needs only
-    the endings that its pattern spells out (see `answer_endings`).
+    Closing marks are tags, brackets and code fences. The result is False for two extractors. The `text` extractor would
+    take the mark as part of the answer. The `regex` extractor needs only the text that its pattern ends with (see
+    `answer_endings`).
     """
     if isinstance(extractor.options, ChainOptions):
         return any(map(reads_closing_marks, extractor.options.members))
@@ -26,10 +30,10 @@ def reads_closing_marks(extractor: BoundExtractor) -> bool:
 
 
 def answer_endings(extractor: BoundExtractor) -> tuple[str, ...]:
-    """Return the literal strings, one of which must end a match of a `regex` extractor's pattern.
+    """Return the fixed text that a `regex` extractor expects after the answer, with one string per alternative.
 
-    For the pattern `<a>(.+)</a>`, this is `("</a>",)`. The result is empty if the pattern does not end in literal text,
-    and for extractors without a pattern. A chain has the endings of all its members.
+    For example, the pattern `<a>(.+)</a>` gives `("</a>",)`. The result is empty if the extractor has no pattern, or if
+    its pattern does not end in fixed text. For a chain of extractors, the results of all members are combined.
     """
     options = extractor.options
     if isinstance(options, ChainOptions):
@@ -41,10 +45,12 @@ def answer_endings(extractor: BoundExtractor) -> tuple[str, ...]:
 
 
 def _endings(items: Sequence[tuple[Any, Any]], *, is_answer: bool) -> tuple[str, ...]:
-    """Return the literal strings with which a parsed pattern must end, ignoring final anchors and optional whitespace.
+    """Return the fixed strings that a regular expression can end with: `<a>(.+)</a>` gives `("</a>",)`.
 
-    `is_answer` says that `items` match the answer itself. A final word, as in `(yes|no)`, is then a possible answer and
-    not an ending.
+    Args:
+        items: The expression as parsed by Python's `re` module. A final `$` or optional whitespace is ignored.
+        is_answer: Whether this part of the expression captures the answer. If so, a final word, as in `(yes|no)`, is
+            not returned, because it belongs to the answer.
     """
     if not items:
         return ()

@@ -60,7 +60,7 @@ T = TypeVar("T")
 # ---- Overriding voting settings with a rule name and flat options, as used by `vote(...)` and `quorum vote`
 
 SECTIONS = ("elect", "batch", "train")
-"""The subsections of the voting settings whose fields can be passed to `vote` without the subsection's name.
+"""The parts of the `voting` configuration whose fields `vote` accepts as plain keyword arguments.
 
 For example, `vote(groups, min_agreement=0.5)` sets `voting.elect.min_agreement`.
 """
@@ -100,7 +100,10 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
 
 
 def _changed(tree: dict[str, Any], rule: str | None, options: Mapping[str, Any] | None) -> VotingSection:
-    """Apply the arguments of `variant` to voting settings that are given as a dictionary, and validate the result."""
+    """Return validated voting settings, built from the dictionary `tree` with a new vote rule and changed values.
+
+    `rule` is the name of the new rule, or None to keep the current one. `options` maps setting names to new values.
+    """
     if rule is not None:
         tree["rule"] = {"name": rule, "options": {}}
     name = tree["rule"]["name"]
@@ -239,8 +242,8 @@ READING = ("extractor", "equivalence", "truncated")
 Every other voting setting can be changed without extracting and clustering the answers again.
 """
 
+# All calls share this object, so that a script that votes in a loop gets the warning only once.
 _SPLIT_NUMBERS = SplitNumberWarning()
-"""Shared by all calls, so that a script that votes in a loop gets the warning only once."""
 
 Group = RolloutGroup | Sequence[str]
 """The completions of one prompt, either as a `RolloutGroup` or as a list of texts."""
@@ -248,10 +251,10 @@ Group = RolloutGroup | Sequence[str]
 
 @dataclass(frozen=True, slots=True, repr=False)
 class VotedGroup:
-    """The result of voting on one group of k completions."""
+    """The result of voting on the k completions of one prompt: their answers, the pseudo-label and the rewards."""
 
     tally: Tally
-    """The answer of each completion, and the clusters of equivalent answers with their sizes."""
+    """The answer of each completion, which of the answers are equivalent, and how often each was given."""
     resolution: Resolution
     """The result of the vote: the pseudo-label, its fraction of the votes and whether the group stays in the batch."""
     scored: ScoredGroup | None
@@ -273,7 +276,10 @@ class VotedGroup:
 
     @property
     def clusters(self) -> tuple[int, ...]:
-        """For each of the k completions, the index of its cluster of equivalent answers, or -1 if it casts no vote."""
+        """For each completion, a number that it shares with all completions that gave an equivalent answer.
+
+        The number is -1 for a completion that casts no vote.
+        """
         return self.tally.cluster
 
     @property
@@ -293,7 +299,7 @@ class VotedGroup:
 
     @property
     def end_state(self) -> EndState | None:
-        """The reason why the group is dropped from the batch, or None if it is kept."""
+        """The reason why these completions are left out of training, such as a tied vote, or None if they are kept."""
         return self.resolution.end_state
 
     @property
@@ -303,7 +309,11 @@ class VotedGroup:
 
     @property
     def terms(self) -> dict[str, tuple[float | None, ...]]:
-        """The unweighted values of each reward function and of the verifier, by name. None means not applicable."""
+        """The score that each reward function gave to each completion, before weighting, keyed by function name.
+
+        The scores of the verifier, a function that weights the votes, are included. A score is None if the function
+        does not apply to that completion.
+        """
         return {term.name: term.values for term in self.tally.terms}
 
     @property
@@ -351,9 +361,9 @@ class Voting:
         Args:
             section: The voting settings. None uses the training defaults, with one worker process per core.
             plugins: Plug-in modules to import in this process and in the workers.
-            is_kept: Whether to reuse the worker processes that an earlier `Voting` object left running with its `leave`
-                method.
-            callables: Reward functions that need no import, by the "module:function" name that `section` gives them.
+            is_kept: Whether to reuse worker processes that an earlier `Voting` object left running (see `leave`).
+            callables: Reward functions given as Python objects. Each key is the "module:function" name by which
+                `section` refers to the function.
 
         Raises:
             ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
@@ -484,7 +494,11 @@ class Voting:
     def _run_functions(
         self, groups: Sequence[RolloutGroup], tallies: Sequence[Tally], section: VotingSection, context: StepContext
     ) -> list[Tally]:
-        """Run the verifier and the reward functions, and return `tallies` with their values and new vote weights."""
+        """Score the completions with the user's reward functions and verifier (a function that weights the votes).
+
+        `tallies` holds the counted answers of each prompt. Return copies that include the scores and the new vote
+        weights.
+        """
         if section.uses_self_certainty and not all(tally.self_certainties for tally in tallies):
             raise ConfigError(
                 "The reward term self_certainty needs token distributions from the learner, which are available only "
@@ -523,9 +537,9 @@ class Voting:
         self._phases.stop(timeout)
 
     def leave(self) -> None:
-        """Finish using the worker processes. If they were slow to start, leave them running for later reuse.
+        """Release the worker processes: stop them, or leave them running if they were slow to start.
 
-        The next call to the `vote` function can then skip the startup. Workers that start quickly are stopped.
+        The next call to the `vote` function reuses running workers, and so skips their startup.
         """
         self.pool.keep()
 
@@ -628,7 +642,10 @@ def vote(
 def _with_prompts(
     groups: list[RolloutGroup], prompts: Sequence[str | Sequence[Mapping[str, str]]] | None
 ) -> list[RolloutGroup]:
-    """Give each group its prompt. The text of a chat prompt is the content of its messages, joined by newlines."""
+    """Return copies of `groups` in which group i has the prompt `prompts[i]`. If `prompts` is None, return `groups`.
+
+    A prompt is a string or a list of chat messages.
+    """
     if prompts is None:
         return groups
     if isinstance(prompts, str) or len(prompts) != len(groups):
@@ -667,7 +684,9 @@ def as_groups(groups: Iterable[Group]) -> list[RolloutGroup]:
 
 
 def with_columns(groups: Iterable[Group], columns: Mapping[str, Sequence[Any]]) -> list[RolloutGroup]:
-    """Convert `groups` to `RolloutGroup` objects, and give each group its value of every data column.
+    """Attach data set columns to each prompt's completions, and return them as `RolloutGroup` objects.
+
+    `columns` maps a column name to one value per prompt, as in `{"unit": ["km", "kg"]}`.
 
     Raises:
         ValueError: A column does not have one value per group, or has a name that is reserved for the pseudo-label.
@@ -735,7 +754,10 @@ def group_of_texts(number: int, texts: Iterable[str], prompt_id: str | None = No
 
 
 def check_tokens(groups: Sequence[RolloutGroup], rule: str, options: Any) -> None:
-    """Raise `ConfigError` if the vote rule needs data that the groups lack: tokens, or entropies from the learner."""
+    """Raise `ConfigError` if a vote rule needs token IDs or entropies that the completions in `groups` do not have.
+
+    `rule` is the name of the rule, and `options` holds its validated options.
+    """
     if VOTE_RULES[rule].target.needs_scores(options) and any(group.scores is None for group in groups):
         instead = "weight=mean_logprob" if isinstance(options, WeightOptions) else "tau_low=0"
         raise ConfigError(

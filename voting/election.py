@@ -1,4 +1,4 @@
-"""Counts the votes of one group and selects its pseudo-label, after its answers have been clustered.
+"""Counts the votes among one prompt's completions and selects the winning answer as the pseudo-label.
 
 The functions are pure. The order of the completions does not affect their results, except with
 `voting.elect.tie=first`, which gives a tie to the answer that appears first.
@@ -17,35 +17,35 @@ from quorum.types import EndState, Outcome, Resolution, Tally
 
 NOBODY = -1
 MAJORITY = "majority"
-"""The value of `provenance`, which records where a pseudo-label came from, if the group's own vote chose the label."""
+"""The origin that is recorded for a pseudo-label if the prompt's own completions chose it by vote."""
 Electorate = Literal["own", "jury", "pooled", "backed"]
-"""The eligible voters of a group.
+"""Says whose answers count in the vote on a prompt's pseudo-label.
 
-- "own": the group's completions.
-- "jury": only external votes, such as a teacher's answers.
-- "pooled": the group's completions and the external votes together.
-- "backed": the group's completions whose answer also appears among the external votes.
+- "own": The policy's completions of the prompt.
+- "jury": Only outside voters, such as a teacher model.
+- "pooled": Both the policy's completions and the outside voters.
+- "backed": Only the policy's completions whose answer an outside voter also gave.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Ballots:
-    """The vote counts of one group."""
+    """The number of votes for each answer to one prompt."""
 
     votes: tuple[float, ...]
     """For each cluster of equivalent answers, the total weight of the votes that it received."""
     num_all: float
     """The total weight of all votes, including abstentions."""
     num_stopped: float = 0.0
-    """The total vote weight of completions whose generation was stopped early.
+    """The total vote weight of the completions that the sampler stopped early.
 
-    These completions support no answer, but they always count in the total by which agreement is divided.
+    They vote for no answer. They still count in the denominator when the winner's fraction of the votes is computed.
     """
     order: tuple[int, ...] = field(default=(), repr=False, compare=False)
-    """The indices of the answer clusters, in the order in which outside voters such as a teacher first gave them.
+    """The order in which answers win a tie, as indices into `votes`.
 
-    This order breaks ties when only the outside voters select the label. The tuple is empty if the group's own
-    completions vote. Ties then follow the cluster indices, which are already in the order of those completions.
+    It is set if only outside voters, such as a teacher model, select the label, and follows the order of their answers.
+    It is empty if the policy's completions vote. The lowest index then comes first.
     """
 
     @property
@@ -63,7 +63,7 @@ class Ballots:
 
 
 def count(tally: Tally, electorate: Electorate, min_backing: int = 1) -> Ballots:
-    """Count the votes for each cluster of equivalent answers in one group.
+    """Return the number of votes for each distinct answer to one prompt. `tally` holds the extracted answers.
 
     `electorate` says who votes:
 
@@ -125,10 +125,10 @@ def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: obj
 
 
 def elect_shared(tally: Tally, ballots: Ballots, section: ElectionSection, options: object = None) -> Resolution:
-    """Select the answer with the most votes as the pseudo-label, but do not drop a group because of a tie.
+    """Select the answer with the most votes as the pseudo-label. After a tie, keep the completions for training.
 
-    This serves rules such as `soft`, which can compute rewards without a single winner. A tied group is still dropped
-    if it misses `min_agreement` or `min_margin`.
+    A tie gives no label, but rules such as `soft` can compute rewards without one. Tied completions are still dropped
+    if they miss `section.min_agreement` or `section.min_margin`.
     """
     decided = elect(tally, ballots, section)
     if decided.end_state is not EndState.NO_LABEL or not any(ballots.votes):
@@ -158,9 +158,14 @@ def majority_decided(counts: Sequence[int], remaining: int) -> bool:
 
 
 def resolution(tally: Tally, winner: int, agreement: float, margin: float, end: EndState | None) -> Resolution:
-    """Build the vote result of a group whose winning answer cluster is `winner`.
+    """Build the result of the vote on one prompt.
 
-    `end` is the reason for dropping the group from the batch. If it is None, the group is kept and receives rewards.
+    Args:
+        tally: The prompt's answers, with equivalent ones merged.
+        winner: The index of the winning answer in `tally.representatives`, or `NOBODY` if no answer won.
+        agreement: The leading answer's fraction of the votes.
+        margin: Its lead over the runner-up, as a fraction of the votes.
+        end: The reason for leaving the completions out of training, or None to keep and reward them.
     """
     return Resolution(
         group_id=tally.group_id,
@@ -187,8 +192,8 @@ def _winner(tally: Tally, ballots: Ballots, section: ElectionSection) -> int:
 
 
 def lot(seed: int, group_id: int, name: str | int) -> bytes:
-    """Return 8 pseudo-random bytes for a reproducible random choice, such as breaking a tie.
+    """Hash the arguments to 8 bytes, for use as a reproducible random number, for example to break a tie.
 
-    The bytes depend only on the arguments, never on call order or time.
+    `name` says what the number is for, such as an answer or the index of a completion.
     """
     return hashlib.blake2b(f"{seed}/{group_id}/{name}".encode(errors="surrogatepass"), digest_size=8).digest()

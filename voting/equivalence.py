@@ -52,9 +52,9 @@ class Relation:
     num_undecided: int = 0
     """The number of comparisons that failed or timed out. Those pairs count as unequal."""
     apart: frozenset[tuple[int, int]] = frozenset()
-    """The index pairs (i, j), with i < j, of answers that must never share a cluster.
+    """The index pairs (i, j), with i < j, of answers that must never be counted as the same answer.
 
-    For example, "12 cm" and "12 m" must stay apart even though both equal "12".
+    For example, "12 cm" and "12 m" differ even though both equal "12".
     """
     results: Mapping[str, str] = field(default_factory=dict)
     """For answers that are executed, such as SQL queries, a summary of each answer's result.
@@ -72,9 +72,9 @@ class Equivalence:
     An entry is a module to import ("module") or a function to call ("module:function").
     """
     is_by_key: bool = False
-    """Whether two answers are equivalent only if `key` normalizes them to the same string.
+    """Whether two answers are equivalent only if the `key` method normalizes them to the same string.
 
-    If so, a new answer can never merge two existing clusters of answers, which makes it safe to stop a vote early.
+    If so, a later answer can never show that two earlier answers are the same, so a vote can safely stop early.
     """
 
     def __init__(self, options: Any = None, *, is_first: bool = False) -> None:
@@ -83,12 +83,15 @@ class Equivalence:
 
     @property
     def has_unique_answers(self) -> bool:
-        """Whether equivalent answers are always stored as the same text, so that votes from earlier steps can match."""
+        """Whether equivalent answers are always stored as identical strings.
+
+        Only then can votes from earlier training steps be matched with the current answers.
+        """
         return self.is_by_key
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The names of the data columns that `for_prompt` needs."""
+        """The names of the data set columns that are needed to compare a prompt's answers, such as a database path."""
         return ()
 
     def for_prompt(self, columns: Mapping[str, Any]) -> Equivalence:
@@ -104,9 +107,9 @@ class Equivalence:
         return answer.strip() or None
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
-        """Find which of the distinct, sorted, normalized answers in `keys` are equivalent.
+        """Compare the answers in `keys` with each other, and return which pairs are equivalent.
 
-        The result must depend only on the set of keys.
+        `keys` holds distinct, normalized answers in sorted order. The result must depend on nothing else.
         """
         return _unrelated(keys)
         yield  # Makes this method a generator.
@@ -223,7 +226,7 @@ class MathVerify(Equivalence):
 
     preload: tuple[str, ...] = ("quorum.voting.answers.mathematics:warm_up",)
     check = "quorum.voting.answers.comparison:check"
-    """The worker function that tests whether an answer can be parsed."""
+    """The "module:function" path of the function that tests, in a worker process, whether an answer can be parsed."""
     equal = "quorum.voting.answers.comparison:equal"
 
     def __init__(self, options: MathVerifyOptions, *, is_first: bool = False) -> None:
@@ -337,7 +340,11 @@ class Sql(Equivalence):
         return extract_sql(answer) if "```" in answer else trim_query(answer)  # Ground truth may be in a code block.
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
-        """Run each query once and pair those with equal results. A stored result summary stands for its query."""
+        """Run each SQL query in `keys`, and return which pairs of queries give the same rows.
+
+        An entry of `keys` may already be the summary of an earlier query's result. It is then compared without being
+        run.
+        """
         options: SqlOptions = self._options
         results = {key: key for key in keys if RESULT.fullmatch(key)}
         outcomes = dict.fromkeys(keys, Outcome.ANSWERED)
@@ -394,9 +401,15 @@ class Pairwise(Equivalence):
 def _compare_with_function(
     function: str, keys: Sequence[str], *, first: tuple[str, ...] = (), in_both_directions: bool = False
 ) -> Steps[Relation]:
-    """Compare every pair of normalized answers by calling `function(*first, one, other)` in worker processes.
+    """Compare the answers in `keys` pairwise in worker processes, and return which pairs are equal.
 
     Each answer is first compared with itself. If that call fails or times out, the answer casts no vote.
+
+    Args:
+        function: The comparison, as "module:function". It is called as `function(*first, one, other)`.
+        keys: The distinct, normalized answers.
+        first: Extra arguments that precede the two answers.
+        in_both_directions: Whether to also call the function with the two answers swapped.
     """
     if len(keys) < 2:
         return _unrelated(keys)
@@ -454,7 +467,7 @@ def _unrelated(keys: Sequence[str]) -> Relation:
 
 
 def outcome_of(result: JobResult) -> Outcome:
-    """Return the outcome (ANSWERED, TIMED_OUT or ERROR) of an answer, given the worker job that processed it."""
+    """Translate the status of a worker job into the status of the answer it handled: ANSWERED, TIMED_OUT or ERROR."""
     if result.is_late:
         return Outcome.TIMED_OUT
     return Outcome.ERROR if result.status is JobStatus.ERROR else Outcome.ANSWERED
@@ -477,7 +490,7 @@ def conflicting_pairs(
     explains: Callable[[int], bool] = lambda _: False,
     undecided: frozenset[tuple[int, int]] = frozenset(),
 ) -> frozenset[tuple[int, int]]:
-    """Return the index pairs of answers that must stay in separate clusters although both equal a third answer.
+    """Return the index pairs of answers that must not be merged, even though both equal a third answer.
 
     For example, "12 cm" and "12 m" both equal "12", but clustering must not merge them.
 

@@ -72,15 +72,16 @@ class BoundExtractor:
 
     @property
     def is_canonical(self) -> bool:
-        """Whether equal answers are always identical strings, so that `voting.equivalence` is not applied to them."""
+        """Whether this extractor writes equal answers as identical strings. If so, `voting.equivalence` is not used."""
         return self.name in CANONICAL
 
     def __call__(self, text: str) -> str | None:
-        """Return the answer in the text, or None to abstain.
+        """Return the answer in a completion's text, or None if it has none.
 
-        An answer that is an endless repetition abstains. If the text ends in such a loop, its answer counts only if the
-        text without the loop gives the same answer. Extractors that reproduce other code exactly are exempt. So
-        is `json`, because a finished record may list the same value many times.
+        A model can get stuck repeating itself. The result is None if the answer is such a repetition. It is also None
+        if the text ends in a repetition whose removal changes the answer. The extractors `json`, `boxed_raw` and those
+        ending in `_1` skip both checks. A JSON record may rightly repeat a value, and the others must reproduce
+        existing code.
         """
         answer = self.function(text, self.options)
         if not isinstance(answer, str) or self.name == "json":

@@ -71,10 +71,10 @@ class Ask:
 
 @dataclass(slots=True)
 class Budget:
-    """The remaining time and the timeout count of one group's worker jobs."""
+    """Tracks the time left, and the number of timeouts so far, for the worker jobs that vote on one prompt."""
 
     seconds: float
-    """The remaining wall-clock time. It decreases only while a worker runs one of the group's jobs."""
+    """The wall-clock time left. It decreases only while a worker process is running one of these jobs."""
     num_timeouts: int = 0
 
 
@@ -97,20 +97,20 @@ The generator yields an `Ask` to request worker jobs, is sent their results, and
 """
 
 MAX_TIMEOUTS = 8
-"""The number of timed-out worker jobs after which a group of completions may run only quick jobs.
+"""Once the answers to one prompt have caused this many worker timeouts, their slow jobs are no longer run.
 
-Normally, a job that exceeds the short CPU limit of its first attempt is rerun with a longer limit. Once a group has had
-this many timeouts, such a job counts as timed out and is not rerun.
+A slow job is one that exceeds the short CPU limit of its first attempt. It is normally rerun with a longer limit. After
+this many timeouts, it counts as timed out instead.
 """
 _CACHE_ENTRIES = 1 << 16
 _POLL_SECONDS = 1.0
 
 
 def finish(steps: Steps[T]) -> T:
-    """Run a voting generator that needs no worker processes to its end, and return its value.
+    """Run the generator `steps` to its end in this process, and return its return value.
 
     Raises:
-        ValueError: The generator requested a worker job. Run it through `Phases`, which has a worker pool.
+        ValueError: The generator asked for a job in a worker process. Use `Phases.run` for such a generator.
     """
     try:
         ask = next(steps)
@@ -123,11 +123,11 @@ def finish(steps: Steps[T]) -> T:
 
 
 class Asker:
-    """Runs voting computations, which are generators that yield requests for jobs, on a pool of worker processes.
+    """Runs slow voting jobs, such as comparing two formulas, in worker processes, and caches their results.
 
-    Job results are cached and shared between groups, but the cache never changes a group's vote. A group may run no
-    more slow jobs after `MAX_TIMEOUTS` timeouts. Such a group is also denied cached results of slow jobs, because its
-    vote would otherwise depend on which groups ran before it.
+    The jobs are requested by a generator, with one generator for each prompt's vote. All prompts share the cache, but
+    it never changes a vote. After `MAX_TIMEOUTS` timeouts, a prompt gets neither new slow jobs nor cached results of
+    slow jobs. Its vote would otherwise depend on which prompts ran before it.
     """
 
     def __init__(self, pool: WorkerPool) -> None:
@@ -136,11 +136,11 @@ class Asker:
         self._in_flight: dict[Hashable, asyncio.Future[None]] = {}
 
     async def run(self, steps: Steps[T], wall_seconds: float) -> T:
-        """Run the voting generator of one group to its end and return its value.
+        """Execute the jobs that the generator `steps` yields in worker processes, and return its final value.
 
-        All jobs that the generator requests share a budget of `wall_seconds`. Jobs that are unfinished when the budget
-        runs out get the status EXPIRED. Time spent queued behind other groups is not counted, so a long queue does not
-        change a vote.
+        All of these jobs share a budget of `wall_seconds`. Jobs that are unfinished when it runs out get the status
+        EXPIRED. Time spent queued behind the jobs of other calls is not counted, so a long queue does not change a
+        vote.
 
         Raises:
             VotingError: Worker processes could not be started.

@@ -1,4 +1,4 @@
-"""Runs the two voting steps that handle one group at a time: clustering its answers and computing its rewards.
+"""Runs the voting steps that need only one prompt's completions: counting answers and computing rewards.
 
 The `Phases` class owns the answer extractor, the equivalence and the worker processes that these steps need. Its voting
 methods are coroutines. Synchronous code uses `quorum.voting.api.Voting` instead.
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class Phases:
-    """Clusters the answers of a group and computes its rewards. Any number of groups can be processed concurrently.
+    """Counts the answers in one prompt's completions and computes their rewards. Calls may run concurrently.
 
     The object caches the results of worker jobs, but keeps no state that affects a vote.
 
@@ -50,8 +50,8 @@ class Phases:
     ) -> None:
         """Validate the settings and load the plug-ins. No process is started yet.
 
-        The modules in `plugins` are imported first, both here and in the worker processes. `callables` holds the
-        reward functions that are given as objects, by the name that `section` uses for them.
+        The modules in `plugins` are imported first, both here and in the worker processes. `callables` holds reward
+        functions given as Python objects, keyed by the name by which `section` refers to them.
 
         Raises:
             ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
@@ -80,7 +80,7 @@ class Phases:
 
     @property
     def num_finished_jobs(self) -> int:
-        """The number of worker jobs and calls to reward functions that have ended. It shows whether voting advances."""
+        """The number of finished worker jobs and reward function calls. Callers use it to detect progress."""
         return self.pool.num_settled + self.functions.num_calls
 
     def start(self) -> None:
@@ -155,11 +155,11 @@ class Phases:
         return await self.run(is_decided(finished, num_completions, self._section, reader, self.equivalence))
 
     async def reward(self, group: RolloutGroup, tally: Tally, resolution: Resolution) -> ScoredGroup:
-        """Compute the rewards of one group from its vote result."""
+        """Compute the rewards of one prompt's completions from their answers (`tally`) and the vote result."""
         return await self.run(reward(group, tally, resolution, self._section))
 
     async def run(self, steps: Steps[T]) -> T:
-        """Run a voting generator to its end, executing the jobs that it requests in this object's worker processes.
+        """Execute the jobs that the generator `steps` yields in worker processes, and return its final value.
 
         The jobs share a wall-clock budget of `voting.service.group_seconds`.
         """

@@ -61,13 +61,17 @@ class PromptPast:
     votes: Mapping[str, int] = field(default_factory=dict)
     """The number of votes for each answer in earlier steps. It is filled only if `voting.labels` uses past votes."""
     first: tuple[int, ...] = ()
-    """The hashes (see `answer_key`) of the answers that the policy gave to this prompt early in training.
+    """Hashes of the answers that the policy gave to this prompt early in training.
 
-    They come from the prompt's first group in which at least half of the completions had an answer.
+    They are taken the first time that at least half of the prompt's completions have an answer.
     """
 
     def with_visit(self, has_flipped: bool | None, agreement: float) -> PromptPast:
-        """Return a copy with the result of one more vote appended to `flips` and `agreements`. `label` is unchanged."""
+        """Return a copy of this history with one more vote appended. The stored `label` is not updated.
+
+        `has_flipped` says whether the vote changed the pseudo-label, and is None if the prompt had no label before.
+        `agreement` is the winning answer's fraction of the votes.
+        """
         flips = self.flips if has_flipped is None else (*self.flips, has_flipped)
         return replace(self, flips=flips, agreements=(*self.agreements, agreement))
 
@@ -94,21 +98,22 @@ class StepContext:
     """The earlier votes on each group's prompt, in group order. An empty sequence means that none are known."""
 
     def past(self, position: int) -> PromptPast:
-        """Return the prompt history of the group at `position` in the batch."""
+        """Return the earlier votes on the prompt at index `position` in the batch."""
         return self.pasts[position] if self.pasts else PromptPast()
 
 
 NO_CONTEXT = StepContext()
-"""The default context: step 0, with no prompt history."""
+"""The training state to assume if the caller gives none: step 0, with no earlier votes on any prompt."""
 
 
 def has_flipped(label: str, before: str | None, answers_of_winning_cluster: Collection[str]) -> bool | None:
-    """Return whether a prompt's pseudo-label has changed from `before` to `label`, or None if it had no label before.
+    """Return whether a prompt's new pseudo-label, `label`, differs from its previous one, `before`.
 
-    A new spelling of the same answer, such as "0.5" after "1/2", is not a change. The label therefore counts as
-    unchanged if `before` is among `answers_of_winning_cluster`, the answers that are equivalent to the new label.
+    `answers_of_winning_cluster` holds all spellings of the new label in this vote. If `before` is among them, as "1/2"
+    may be for "0.5", the label has not changed.
 
-    The result is also None if `before` is a query's result, and the new label's result is unknown.
+    Return None if the prompt had no label before. Also return None if `before` is the result of an SQL query and the
+    result of the new query is unknown.
     """
     if before is None or (not answers_of_winning_cluster and before != label and RESULT.fullmatch(before)):
         return None
@@ -116,7 +121,11 @@ def has_flipped(label: str, before: str | None, answers_of_winning_cluster: Coll
 
 
 def label_to_remember(label: str, answers_of_winning_cluster: Collection[str]) -> str:
-    """Return the label to pass to `has_flipped` as `before` next time. For a SQL query, that is its result summary."""
+    """Return the form in which to store a pseudo-label, so that the prompt's next vote can detect a change.
+
+    Normally this is `label` itself. For an SQL query, it is the summary of the query's result, which is taken from the
+    answers that are equivalent to the label (`answers_of_winning_cluster`).
+    """
     return min(filter(RESULT.fullmatch, answers_of_winning_cluster), default=label)
 
 
@@ -126,7 +135,7 @@ def answer_key(answer: str) -> int:
 
 
 def largest_cluster(sizes: Sequence[int]) -> int | None:
-    """Return the index of the answer cluster with the most completions, or None if there is a tie or no answer.
+    """Return the index of the largest count in `sizes`, or None if there is a tie or all counts are 0.
 
     Example:
         >>> largest_cluster([1, 3]), largest_cluster([2, 2]), largest_cluster([0])
@@ -137,7 +146,9 @@ def largest_cluster(sizes: Sequence[int]) -> int | None:
 
 
 def winning_answers(answers: Sequence[str | None], cluster: Sequence[int], winner: int) -> set[str]:
-    """Return all answers in a group's winning cluster, or an empty set if no cluster won.
+    """Return every spelling of the answer that won a vote, or an empty set if no answer won.
+
+    `cluster[i]` numbers `answers[i]` so that equivalent answers share a number. `winner` is the number that won.
 
     Example:
         >>> sorted(winning_answers(["1/2", "0.5", None, "3"], [0, 0, -1, 1], 0))
@@ -153,19 +164,21 @@ MAX_STORED_ANSWERS = 32
 
 
 def update_vote_counts(past: Mapping[str, int], tally: Tally) -> dict[str, int]:
-    """Add a group's answers to the past vote counts of its prompt, and keep the most frequent answers."""
+    """Return a prompt's vote count per answer: the earlier counts in `past` plus the new answers in `tally`.
+
+    Only the `MAX_STORED_ANSWERS` most frequent answers are kept.
+    """
     votes = Counter(past)
     votes.update(answer for answer in tally.answers if answer is not None)
     return dict(sorted(votes.items(), key=lambda item: (-item[1], item[0]))[:MAX_STORED_ANSWERS])
 
 
 def add_past_votes(tally: Tally, past: PromptPast) -> Tally:
-    """Return a copy of a group's clustered answers (`tally`) that includes earlier steps' votes on the same prompt.
+    """Return a copy of a prompt's counted answers (`tally`) with the votes from earlier training steps added.
 
-    The earlier votes are stored as votes from outside the group, like those of a teacher model.
-
-    An earlier answer joins a current cluster only if the text matches exactly. For this reason, a configuration cannot
-    combine past votes with an equivalence such as `math_verify`, which equates different texts.
+    The earlier votes are stored as outside votes, like those of a teacher model. An earlier answer matches a current
+    one only if their texts are identical. Past votes therefore cannot be combined with an equivalence such as
+    `math_verify`, which equates different texts.
     """
     own = sum(size > 0 for size in tally.sizes)  # Clusters with only external votes come after these.
     number_of = {answer: n for answer, n in zip(tally.answers, tally.cluster, strict=True) if answer is not None}
@@ -228,10 +241,10 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
 
 
 def _lacks_signal(decided: Resolution, tally: Tally, ballots: Ballots, section: VotingSection) -> bool:
-    """Return whether a group must be dropped because its rewards cannot teach the policy anything.
+    """Return whether a prompt's completions must be dropped because their rewards would teach the policy nothing.
 
-    That is the case if no reward term applies to any of its completions. With `voting.batch.no_signal=drop`, it is also
-    the case if all rewards are equal.
+    That is the case if neither the vote nor any reward function scores them. With `voting.batch.no_signal=drop`, it is
+    also the case if all their rewards are equal.
     """
     drops_equal = section.batch.no_signal == "drop" and not decided.penalty
     if not drops_equal and not section.rewards:
@@ -247,10 +260,11 @@ def _lacks_signal(decided: Resolution, tally: Tally, ballots: Ballots, section: 
 
 
 def labels_to_score(tallies: Sequence[Tally], section: VotingSection, context: StepContext) -> dict[int, str]:
-    """Return the pseudo-label of each group that a reward function still has to score, by position in `tallies`.
+    """Return the pseudo-labels that the user's reward functions need next, as {index in `tallies`: label}.
 
-    The final filtering depends on these scores, so call this function before `resolve`. A group is omitted if it has
-    no label, or if `voting.gate` drops it whatever its rewards are.
+    `tallies` holds the counted answers of each prompt. A prompt is omitted if it has no label, if it has already been
+    scored, or if its agreement is outside the allowed range. Score the completions before you call `resolve`, because
+    its filters depend on the scores.
     """
     if not (names := section.functions.keys() - {VERIFIER}):
         return {}
@@ -309,11 +323,10 @@ def uses_past_votes(section: VotingSection) -> bool:
 
 
 def _apply_gate(decided: Resolution, section: GateSection, step: int) -> Resolution:
-    """Mark the group as dropped if its agreement is outside the range allowed by `voting.gate`.
+    """Return the vote result `decided`, marked as dropped if its agreement is outside the range in `voting.gate`.
 
-    A group without a pseudo-label is normally left unchanged, because the `restrain` and `scrl` rules keep such groups
-    to penalize their answers. The exception is a tied group that still earns rewards. Its agreement is checked as
-    usual.
+    A result without a pseudo-label is returned unchanged, because the `restrain` and `scrl` rules keep such completions
+    to penalize them. The exception is a tie that still earns rewards, which is checked as usual.
     """
     is_tie = decided.agreement > 0 and decided.margin == 0 and not decided.penalty
     if section.is_open or (decided.label_cluster == NOBODY and not is_tie):

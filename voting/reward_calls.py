@@ -48,7 +48,7 @@ class ScoringRequest(TypedDict):
     options: dict[str, Any]
     """Further keyword arguments from the configuration."""
     seconds: float
-    """The time after which a coroutine function is cancelled."""
+    """The timeout for a call to an `async` reward function."""
 
 
 def parameters_of(function: Function) -> Mapping[str, inspect.Parameter]:
@@ -72,9 +72,9 @@ def _takes_any_keyword(function: Function) -> bool:
 
 
 def label_read_from_kwargs(function: Function) -> str | None:
-    """Return the name under which a function seems to look up the label in its `**kwargs`, or None.
+    """Guess whether a reward function reads the label from its `**kwargs`, and return the key that it uses, or None.
 
-    The evidence is a string such as "solution" among the constants of the function's own code.
+    The guess is based on finding a string such as "solution" in the function's code.
     """
     inner = inspect.unwrap(function.func if isinstance(function, partial) else function)
     code = getattr(inner if inspect.isroutine(inner) else type(inner).__call__, "__code__", None)
@@ -227,7 +227,10 @@ def _nested(columns: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _awaited(results: list[Any], seconds: float) -> list[Any]:
-    """Return the results of calls to one function. If they are coroutines, run them concurrently first."""
+    """Return the return values of a reward function's calls. If `results` holds coroutines, await them first.
+
+    The coroutines run concurrently, with a timeout of `seconds`.
+    """
     if not all(map(inspect.isawaitable, results)):
         return results
 

@@ -1,7 +1,7 @@
-"""Runs the user's reward functions and verifier under a time limit, and records their values in a group's `Tally`.
+"""Runs the user's reward functions and verifier (a function that weights the votes) under a time limit.
 
-These functions need not be pure, because they may call a server or a model. A run stores each tally before it trains on
-the group, so a resumed run reuses the recorded values. Everything that is computed from them is pure again.
+These functions may call a server or a model, so their scores may not be repeatable. A run therefore stores the scores
+together with the prompt's answers before it trains on them, and a resumed run reuses the stored scores.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from .workers import WorkerPool
 
 RETRY_SECONDS = 1.0
 """The pause before the first retry of a failed call. It doubles with each retry, up to the call's time limit."""
+# A function that is given as an object has this prefix in its name, in place of "module:".
 _OBJECT = "python:"
-"""Takes the place of the module in the name of a function that is given as an object."""
+# These limits, in seconds and bytes, are too high to be reached, because a reward function may run a model.
 _NO_CPU_LIMIT, _NO_MEMORY_LIMIT = 1e6, 1 << 46
-"""Worker limits, in seconds and bytes, that are never reached, because a reward function may run a model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class LoadedFunction:
     """A reward function or verifier that has been imported and whose signature has been checked."""
 
     name: str
-    """The name under which its values are stored and logged."""
+    """The name under which the function's scores are stored and logged."""
     settings: RewardFunction
     target: Function
 
@@ -72,11 +72,11 @@ class LoadedFunction:
 def load_functions(section: VotingSection, callables: Mapping[str, Function] | None = None) -> list[LoadedFunction]:
     """Import the functions in `voting.rewards` and `voting.verifier`, and check that they can be called.
 
-    `callables` holds functions that need no import, by the name that their setting `function` gives them.
+    `callables` maps function names to Python objects. A function that is listed there is used without an import.
 
     Raises:
         ConfigError: A function cannot be imported, or its signature is not supported.
-        DataError: A function is named by a stored run that the user has not approved.
+        DataError: The settings come from a stored run, and the user has not approved running the code that they name.
     """
     loaded, problems = [], []
     for name, settings in section.functions.items():
@@ -120,7 +120,10 @@ class RewardFunctions:
     """
 
     def __init__(self, section: VotingSection, callables: Mapping[str, Function] | None = None) -> None:
-        """Import and check the functions, as `load_functions` does. No process is started yet."""
+        """Import the configured reward functions and check their signatures. No process is started yet.
+
+        `callables` maps function names to Python objects. A function that is listed there is used without an import.
+        """
         self._section, self._callables = section, callables or {}
         self._functions = load_functions(section, callables)
         self._modules = [one.settings.module for one in self._functions if one.settings.function not in self._callables]
@@ -135,17 +138,17 @@ class RewardFunctions:
         """The number of calls that have ended, including failed ones. Callers use it to detect progress."""
 
     def start(self) -> None:
-        """Start the process that imports the functions and forks their workers, unless no function needs it."""
+        """Start the server process that forks workers for the reward functions, if any function needs a worker."""
         if self._modules and not self.pool.pids:
             server = self.pool.start()
             while server.idle:  # The pool starts workers for quick jobs, which reward functions never use.
                 server.end(server.idle.pop())
 
     async def add_values(self, group: RolloutGroup, tally: Tally, label: str | None = None) -> Tally:
-        """Call the functions whose values `tally` lacks, and return a copy of `tally` that includes the new values.
+        """Score a prompt's completions with the user's functions, and return a copy of `tally` that holds the scores.
 
-        Functions that need the pseudo-label are skipped if `label` is None. Reward functions score only training
-        groups. The verifier also scores the groups from which `quorum label` makes a label table.
+        A function is skipped if `tally` already has its scores, or if it needs the pseudo-label and `label` is None.
+        Reward functions run only on training data. The verifier, which weights the votes, also runs for `quorum label`.
 
         Raises:
             VotingError: A function failed, timed out or returned an invalid result in every attempt.
@@ -173,7 +176,10 @@ class RewardFunctions:
         return TermValues(function.name, label, tuple(values))
 
     async def _verify(self, function: LoadedFunction, group: RolloutGroup, tally: Tally) -> TermValues:
-        """Score the completions that have an answer. Each completion's own answer takes the place of the label."""
+        """Score each completion that has an answer with the verifier, the user's function that weights the votes.
+
+        The function's label parameter receives the completion's own answer, because there is no pseudo-label yet.
+        """
         answers = {index: tally.representatives[number] for index, number in enumerate(tally.cluster) if number >= 0}
         values = await self._score(function, group, answers) if answers else []
         if negative := [value for value in values if value is not None and value < 0]:
@@ -185,7 +191,10 @@ class RewardFunctions:
         return TermValues(VERIFIER, None, tuple(map(by_index.get, range(len(tally.answers)))))
 
     async def _score(self, function: LoadedFunction, group: RolloutGroup, labels: Mapping[int, str | None]) -> Values:
-        """Score the completions whose indices are the keys of `labels`, and retry a failed call if that is enabled."""
+        """Call a reward function on some completions of `group`, and return their scores. Retry if that is configured.
+
+        `labels` maps the index of each completion to score to the label that the function receives for it.
+        """
         settings, service = function.settings, self._section.service
         completions = [group.completions[index] for index in labels]
         has_tokens = any(len(completion.token_ids) for completion in completions)
@@ -240,10 +249,10 @@ class RewardFunctions:
 
 
 def name_callables(terms: Sequence[Any]) -> tuple[list[Any], dict[str, Function]]:
-    """Replace the function objects in reward terms with names, so that the terms can be validated as settings.
+    """Replace each Python function in a list of reward terms with a generated name, so that it can be validated.
 
-    A term is a name, a function, or a mapping whose key `function` holds either. Return the new terms, and the function
-    objects by their new names.
+    A term is a name, a function, or a dictionary such as `{"function": f, "weight": 0.5}`. Return the terms as
+    dictionaries, and a mapping from each generated name to its function.
     """
     named, callables = [], dict[str, Function]()
     for term in terms:

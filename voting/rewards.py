@@ -1,7 +1,7 @@
-"""The third voting phase: computes rewards from agreement with the pseudo-label. The functions are pure.
+"""Computes the reward of each completion from its agreement with the pseudo-label. The functions are pure.
 
-If `voting.rewards` is set, the reward is a weighted sum of the vote rule's reward and the values that reward functions
-have already recorded in the group's tally.
+If `voting.rewards` is set, the reward is a weighted sum of the vote's reward and the scores of the user's reward
+functions. Those scores must already have been computed.
 """
 
 from __future__ import annotations
@@ -26,12 +26,13 @@ from .subset import choose_trained
 
 
 def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: VotingSection) -> Steps[ScoredGroup]:
-    """Compute the reward of each completion in a group with the configured vote rule.
+    """Compute the reward of each of a prompt's completions with the configured vote rule.
 
-    A group can stay in the batch without earning rewards, for example if it has no pseudo-label. `resolution.is_paid`
-    is then False, all rewards are 0, and the group is excluded from the KL penalty. The terms of `voting.rewards` that
-    need no label still apply to such a group. A completion whose generation was stopped early gets reward 0 and is not
-    trained on.
+    `tally` holds the completions' answers, and `resolution` is the result of their vote.
+
+    If `resolution.is_paid` is False, for example because there is no pseudo-label, the vote gives every completion 0.
+    The terms of `voting.rewards` that need no label still apply. If there are none, the KL penalty is not applied
+    either. A completion whose generation was stopped early gets reward 0 and is not trained on.
 
     Raises:
         ValueError: The group, tally and resolution do not belong to the same group.
@@ -76,7 +77,7 @@ def reward(group: RolloutGroup, tally: Tally, resolution: Resolution, section: V
 
 
 def checked_rule_rewards(result: Any, k: int, section: VotingSection) -> Float32Array:
-    """Convert what a vote rule returned for `k` completions to an array.
+    """Validate the rewards that a vote rule returned for `k` completions, and convert them to an array.
 
     Raises:
         VotingError: The result is not a list or array of `k` finite numbers. The message names the rule.
@@ -101,10 +102,11 @@ def checked_rule_rewards(result: Any, k: int, section: VotingSection) -> Float32
 def sum_terms(
     vote_rewards: Float32Array, tally: Tally, resolution: Resolution, section: VotingSection
 ) -> tuple[Float32Array, NDArray[np.bool_]]:
-    """Return each completion's weighted sum of the terms in `voting.rewards`, and whether it is trained on.
+    """Add the weighted scores of the user's reward functions to the weighted rewards from the vote.
 
-    A term that does not apply to a completion adds nothing. A completion to which no term applies is not trained on, as
-    in TRL. Without `voting.rewards`, the rewards are `vote_rewards`, which the vote rule computed.
+    The weights are in `voting.rewards`. If that setting is empty, `vote_rewards` is used unchanged. Return each
+    completion's total reward, and a mask of the completions to train on. As in TRL, a missing score adds nothing, and a
+    completion without any score is not trained on.
     """
     trained = choose_trained(tally, section.train)
     if not section.rewards:
@@ -125,14 +127,17 @@ def sum_terms(
 
 
 def earns_without_label(tally: Tally, section: VotingSection) -> bool:
-    """Return whether a term of `voting.rewards` that needs no pseudo-label applies to any completion of the group."""
+    """Return whether any of a prompt's completions was scored by a reward function that needs no pseudo-label."""
     weighted = {term.key for term in section.rewards if term.weight}
     terms = [term for term in tally.terms if term.label is None and term.name in weighted]
     return any(value is not None for term in terms for value in term.values)
 
 
 def apply_verifier(tally: Tally) -> Tally:
-    """Multiply the weight of each completion's vote by the verifier's value, if the tally has such values."""
+    """Multiply the weight of each completion's vote by the score that the function `voting.verifier` gave it.
+
+    `tally` holds the weights and the scores, and an updated copy is returned. A vote without a score keeps its weight.
+    """
     values = next((term.values for term in tally.terms if term.name == VERIFIER), None)
     if values is None:
         return tally
@@ -141,7 +146,7 @@ def apply_verifier(tally: Tally) -> Tally:
 
 
 def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
-    """Return the rewards, masks and token counts of a rewarded group, without its tokens, to send to the driver."""
+    """Summarize one prompt's completions for the training loop: rewards, masks and token counts, but no tokens."""
     return ScoreReceipt(
         group_id=scored.group.group_id,
         prompt_tokens=len(scored.group.prompt_token_ids),

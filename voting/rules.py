@@ -36,9 +36,9 @@ from .similarity import (
 )
 
 Judged = tuple[Float32Array, int]
-"""The k rewards of a group, and the number of completions whose comparison with the label failed or timed out.
+"""A pair: the rewards of a prompt's k completions, and how many of them could not be compared with the label.
 
-`VoteRule.judge` returns this pair. A failed comparison earns no reward, as in the official SRT and TTRL code.
+A comparison that fails or times out earns no reward, as in the official SRT and TTRL code.
 """
 
 Decided = Callable[[Sequence[int], int], bool]
@@ -50,7 +50,7 @@ It takes the votes for each answer so far and the number of unfinished completio
 
 @dataclass(frozen=True, slots=True)
 class VoteRule:
-    """The functions that turn the clustered answers of a group into a pseudo-label and rewards.
+    """A voting method: the functions that turn the answers to one prompt into a pseudo-label and rewards.
 
     The last argument of each function is the rule's validated options.
     """
@@ -66,14 +66,17 @@ class VoteRule:
     It returns k non-negative weights, or an empty tuple to count every vote once.
     """
     elect: Callable[[Tally, Ballots, ElectionSection, Any], Resolution] = elect
-    """Selects the pseudo-label from the clustered answers, vote counts, `voting.elect` settings and rule options."""
+    """The function that selects the pseudo-label.
+
+    It takes the prompt's answers, their vote counts, the `voting.elect` settings and the rule's options.
+    """
     judge: Callable[[RolloutGroup, Tally, Resolution, Any], Steps[Judged]] | None = None
     """Computes the rewards by comparing each completion with the pseudo-label in worker processes.
 
     A rule sets either this function or `pay`. Among the built-in rules, only `srt_compat` and `ttrl_compat` set it.
     """
     preload: tuple[str, ...] = ()
-    """Setup for the worker processes in which `judge` compares answers. It runs once, before they are forked.
+    """Setup to run once before this rule's worker processes are forked, so that each worker starts quickly.
 
     An entry is a module to import ("module") or a function to call ("module:function").
     """
@@ -95,7 +98,10 @@ class VoteRule:
     must get 0.
     """
     needs_scores: Callable[[Any], bool] = lambda options: False
-    """Given the options, returns whether the rule needs the learner's entropies or self-certainties."""
+    """A function that takes the rule's options and returns whether the rule needs a forward pass on the learner.
+
+    That pass computes the entropy and self-certainty of each completion.
+    """
     decided: Callable[[Any], Decided | None] = lambda options: None
     """A function that takes the rule's options and returns a test for stopping a vote early, or None if unsupported.
 
@@ -104,14 +110,14 @@ class VoteRule:
     unfinished completion could change the label or another completion's reward.
     """
     measure: Measure | None = None
-    """Computes the similarities between a group's answers, for a rule that gives partial credit.
+    """A function that computes the similarity of each pair of answers, or None if the rule gives no partial credit.
 
-    The results are stored in `Tally.similarities` before `elect` and `pay` run.
+    It runs before the pseudo-label is selected. Its results are stored in `Tally.similarities`.
     """
 
 
 def rewards_by_cluster(tally: Tally, worth: Sequence[float], abstained: float = 0.0) -> Float32Array:
-    """Return the reward of each completion, given the reward `worth[c]` of each answer cluster c.
+    """Give each completion the reward of its answer. `worth` holds one reward for each distinct answer in `tally`.
 
     A completion without an answer gets the reward `abstained`.
     """
@@ -125,11 +131,9 @@ def rewards_by_cluster(tally: Tally, worth: Sequence[float], abstained: float = 
 
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 """The odd base of the polynomial hash that maps n-grams to 64-bit integers."""
+# `similarities` processes this many distinct n-grams at a time. For k completions, its table of counts then takes at
+# most 8 * k * _COLUMNS bytes.
 _COLUMNS = 16_384
-"""`similarities` processes this many distinct n-grams at a time, to bound its memory use.
-
-For k completions, its table of n-gram counts takes at most 8 * k * _COLUMNS bytes.
-"""
 _EQUAL = 1e-12
 """Novelty scores that differ by at most this amount count as equal."""
 
@@ -142,14 +146,14 @@ class NoveltyOptions(Options):
     n: Annotated[int, Field(ge=1, le=32)] = 4
     """The length of an n-gram, in characters or tokens."""
     mean_share: Share = 0.5
-    """How the `novelty` rule measures a completion's resemblance to others, which lowers its reward. A value of 1 uses
-    the mean similarity to the completions on the same side of the vote (majority or minority). A value of 0 uses the
-    highest similarity to any other completion. Values in between give a weighted average of the two.
+    """How the `novelty` rule blends two measures of a completion's similarity to the others. Higher similarity means a
+    lower reward. 1 uses the mean similarity to the completions on the same side of the vote (majority or minority). 0
+    uses the highest similarity to any other completion. Values in between give a weighted average.
     """
 
 
 def sign_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: NoveltyOptions) -> Float32Array:
-    """Return [k] rewards: 1 for completions in the winning cluster and -1 for all others."""
+    """Return one reward per completion: 1 if its answer matches the pseudo-label, and -1 otherwise."""
     return np.asarray([1.0 if number == decided.label_cluster else -1.0 for number in tally.cluster], dtype=np.float32)
 
 
@@ -355,7 +359,7 @@ class RestrainOptions(Options):
 
 
 def answer_weights(ballots: Ballots, options: RestrainOptions) -> tuple[float, ...]:
-    """Return, for each answer cluster, its weight as a pseudo-label under the `restrain` rule. The weights sum to 1.
+    """Return the weight of each distinct answer as a pseudo-label under the `restrain` rule. The weights sum to 1.
 
     A weight is a Gaussian function of the answer's fraction of the votes. An answer without votes has weight 0.
 
@@ -377,10 +381,10 @@ def answer_weights(ballots: Ballots, options: RestrainOptions) -> tuple[float, .
 
 
 def elect_restrained(tally: Tally, ballots: Ballots, section: ElectionSection, options: RestrainOptions) -> Resolution:
-    """Select the pseudo-label for the `restrain` rule, which keeps tied groups in the batch.
+    """Select the pseudo-label for the `restrain` rule. A tie does not drop the completions from training.
 
-    If the leading answer has too few votes (see `kappa`), the group gets no label. It stays in the batch, and
-    `options.delta` is subtracted from all its advantages.
+    If the leading answer has fewer votes than `options.kappa` requires, there is no label. The completions are still
+    trained on, and `options.delta` is subtracted from all their advantages.
     """
     most = max(ballots.votes, default=0.0)
     if most > 0 and not options.is_backed(ballots):
@@ -411,8 +415,8 @@ def restrain_rewards(tally: Tally, decided: Resolution, ballots: Ballots, option
 def _divide_by_std(weights: Sequence[float], sizes: Sequence[int], k: int) -> tuple[float, ...]:
     """Divide each answer's weight by the standard deviation that GRPO would use if that answer were the label.
 
-    That is the sample standard deviation of k rewards that are 1 for the answer and 0 otherwise. The result is 0 for an
-    answer that all or none of the k completions gave.
+    `sizes[i]` of the `k` completions gave answer i. The divisor is the sample standard deviation of rewards that are 1
+    for those completions and 0 for the rest. The result is 0 for an answer that all or none of the completions gave.
     """
     return tuple(
         weight / math.sqrt(size * (k - size) / (k * (k - 1))) if 0 < size < k else 0.0
@@ -456,7 +460,7 @@ def needs_entropies(options: SelectiveOptions) -> bool:
 
 
 def excess_entropies(tally: Tally) -> tuple[float, ...]:
-    """Return, for each answer cluster, the mean entropy of its completions minus that of the whole group, in nats.
+    """Return, for each distinct answer, the mean entropy of its completions minus that of all completions, in nats.
 
     The value is 0 for an answer that only an outside voter, such as a teacher, gave. The result is empty if the learner
     has not computed entropies for the group.
@@ -472,9 +476,10 @@ def excess_entropies(tally: Tally) -> tuple[float, ...]:
 
 
 def negative_labels(tally: Tally, ballots: Ballots, winner: int, options: SelectiveOptions) -> tuple[int, ...]:
-    """Return the answer clusters that the `scrl` rule penalizes: rare answers with at least the group's mean entropy.
+    """Return the indices of the answers that the `scrl` rule penalizes because they are rare and uncertain.
 
-    The result is empty if the learner has not computed entropies for the group.
+    An answer is uncertain if the mean entropy of its completions is at least that of all the prompt's completions. The
+    answer with the index `winner` is never penalized. The result is empty if the learner has not computed entropies.
     """
     return tuple(
         number
@@ -486,8 +491,8 @@ def negative_labels(tally: Tally, ballots: Ballots, winner: int, options: Select
     )
 
 
+# The tolerance, in nats, for comparing an answer's mean token entropy with the mean of its group.
 _ROUNDING = 1e-12
-"""The tolerance for rounding errors, in nats, when an answer's mean token entropy is compared with its group's mean."""
 
 
 def elect_selective(tally: Tally, ballots: Ballots, section: ElectionSection, options: SelectiveOptions) -> Resolution:
@@ -532,7 +537,7 @@ def scrl_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: S
 _MATHEMATICS = ("quorum.voting.answers.mathematics:warm_up",)
 Weight = Literal["one", "mean_logprob", "inverse_length", "self_certainty", "low_entropy"]
 SCORED: tuple[Weight, ...] = ("self_certainty", "low_entropy")
-"""The kinds of vote weight that need the full distribution over tokens, and so an extra forward pass on the learner."""
+"""The vote weightings that need full token distributions, which cost an extra forward pass on the learner."""
 
 
 class WeightOptions(Options):
@@ -597,7 +602,7 @@ def mix_minority_rewards(rewards: Float32Array, tally: Tally, decided: Resolutio
 
 
 def pay_members(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
-    """Return [k] rewards: 1 for completions in the winning cluster and 0 for all others."""
+    """Return one reward per completion: 1 if its answer matches the pseudo-label, and 0 otherwise."""
     return np.asarray([number >= 0 and number == decided.label_cluster for number in tally.cluster], dtype=np.float32)
 
 
@@ -678,7 +683,7 @@ class RandomOptions(Options):
 
 
 def random_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: RandomOptions) -> Float32Array:
-    """Return [k] rewards that are 1 with a fixed probability, regardless of the answer (arXiv 2506.10947)."""
+    """Return one random reward per completion: 1 with `options.probability`, and otherwise 0 (arXiv 2506.10947)."""
     drawn = [
         int.from_bytes(lot(options.seed, tally.group_id, f"reward/{index}"), "big") / 2**64
         for index in range(len(tally.cluster))
@@ -687,17 +692,17 @@ def random_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options:
 
 
 def format_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
-    """Return [k] rewards: 1 for every completion that has an answer, and 0 for the others."""
+    """Return one reward per completion: 1 if it has any answer, and 0 otherwise."""
     return np.asarray([number >= 0 for number in tally.cluster], dtype=np.float32)
 
 
 def inverted_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: Options) -> Float32Array:
-    """Return [k] rewards: 1 for every answer except the winning one. Abstentions get 0."""
+    """Return one reward per completion: 1 if its answer lost the vote, and 0 if it won or there is no answer."""
     return np.asarray([number >= 0 and number != decided.label_cluster for number in tally.cluster], dtype=np.float32)
 
 
 def elect_always(tally: Tally, ballots: Ballots, section: ElectionSection, options: Options) -> Resolution:
-    """Select the answer with the most votes as the pseudo-label, but keep and reward the group even if none wins."""
+    """Select the answer with the most votes as the pseudo-label. Train on the completions even if no answer wins."""
     return replace(elect(tally, ballots, section), end_state=None, is_paid=True)
 
 

@@ -1,4 +1,4 @@
-"""The voting service: a set of Ray actors, called replicas, that vote on the groups that the driver sends them.
+"""The voting service, which runs the votes of a training run on a set of Ray actors, called replicas.
 
 A group's answers are extracted and clustered as soon as the group is generated. Each replica handles a limited number
 of groups at a time, and further groups queue in the driver. If a replica dies, it is replaced and its requests are
@@ -74,7 +74,10 @@ class Voter(Phases):
         return apply_verifier(await self.functions.add_values(group, made))
 
     async def score_group(self, group: RolloutGroup, tally: Tally, label: str, prompt: PromptData | None) -> Tally:
-        """Run the reward functions that need the pseudo-label `label`, and return `tally` with their values added."""
+        """Score a prompt's completions with the reward functions that need the pseudo-label `label`.
+
+        Return a copy of their counted answers, `tally`, that includes the scores.
+        """
         return await self.functions.add_values(prompt.attach_to(group) if prompt else group, tally, label)
 
     async def reward_groups(
@@ -94,7 +97,7 @@ class VoteFuture:
     """A request to the voting service, with a future for its result."""
 
     what: str
-    """A description of the request for error messages, such as "the tally of group 7"."""
+    """A description of the request, for use in error messages."""
     method: str
     arguments: tuple[Any, ...]
     keywords: Mapping[str, Any] = field(default_factory=dict)
@@ -103,12 +106,12 @@ class VoteFuture:
     """The Ray reference to the result, or None while the request is queued."""
     sent_at: float = 0.0
     replicas: list[str] = field(default_factory=list)
-    """The names of the replicas that received this request, in order. All but the last have died."""
+    """The names of the voting actors that received this request, in order. It is resent only if an actor dies."""
 
 
 @dataclass(eq=False, slots=True)
 class Replica:
-    """The driver's record of one voting actor and its pending requests."""
+    """The training loop's handle to one voting actor, with the requests that the actor has not yet answered."""
 
     name: str
     actor: Any
@@ -208,7 +211,6 @@ class VotingService:
         self._section, self._plugins, self._deadlines = section, tuple(plugins), deadlines
         self._options, self._namespace = dict(actor_options or {}), namespace
         self._replicas: list[Replica] = []
-        """The current replicas. The list is empty only after `stop`."""
         self._waiting: deque[VoteFuture] = deque()
         self._numbers = count()
         self._failed_starts = 0
@@ -250,9 +252,10 @@ class VotingService:
         return self._enqueue(VoteFuture(what, "tally_group", arguments, {"prompt": prompt} if prompt else {}))
 
     def score(self, group_ref: Any, tally: Tally, label: str, prompt: PromptData | None) -> VoteFuture:
-        """Queue a request to run the reward functions that need the pseudo-label `label` on one group.
+        """Queue a request to score a prompt's completions with the reward functions that need the pseudo-label `label`.
 
-        The result is a copy of `tally` that includes the values of these functions.
+        `group_ref` is a Ray reference to the completions. The future's result is a copy of their counted answers,
+        `tally`, that includes the scores.
         """
         what = f"the reward functions of group {tally.group_id}"
         return self._enqueue(VoteFuture(what, "score_group", (group_ref, tally, label, prompt)))

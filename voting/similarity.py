@@ -1,8 +1,8 @@
 """Voting with partial credit, in which a vote also supports the answers that resemble it.
 
-The rules `fields` and `consensus` differ only in how they measure the similarity of two answers. The first voting phase
-stores the similarity of each pair of a group's answer clusters in its tally. Selecting the label and computing rewards
-then need only those stored values, so a resumed run gets the same results.
+The rules `fields` and `consensus` differ only in how they measure the similarity of two answers. Similarities are
+computed once and stored with the prompt's answers. The label and the rewards depend only on the stored values, so a
+resumed run gets the same results.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ from .job_runner import Ask, Steps
 from .sources import make_source
 
 Rows = list[list[float] | Outcome]
-"""For each answer, its similarities in [0, 1] to all answers, or the reason why they could not be computed."""
+"""A similarity matrix with one row per answer and values in [0, 1]. A failed row is replaced by the reason."""
 Measure = Callable[[Sequence[str], Any], Steps[Rows]]
-"""A function that compares distinct, sorted answers with each other. Its second argument is the rule's options."""
+"""A function that takes distinct, sorted answers and a vote rule's options, and computes their similarity matrix."""
 
 # ---- Labels and rewards from similarities
 
 
 def add_similarities(tally: Tally, measure: Measure, options: Any) -> Steps[Tally]:
-    """Return a copy of the tally with the similarity of each pair of its answer clusters.
+    """Return a copy of a prompt's counted answers (`tally`) with the similarity of each pair of distinct answers.
 
-    `measure` and `options` belong to the vote rule. An answer whose comparison fails or times out casts no vote.
+    `measure(answers, options)` computes the similarities. An answer whose comparison fails or times out casts no vote.
     """
     if not tally.representatives:
         return tally
@@ -56,7 +56,10 @@ def add_similarities(tally: Tally, measure: Measure, options: Any) -> Steps[Tall
 
 
 def _without(tally: Tally, failed: dict[str, Outcome]) -> Tally:
-    """Remove the clusters whose representatives are keys of `failed`. Their completions get the outcome in `failed`."""
+    """Return a copy of a prompt's counted answers (`tally`) in which the answers in `failed` cast no vote.
+
+    `failed` maps each such answer to the reason that is recorded for its completions, such as TIMED_OUT.
+    """
     kept = [number for number, answer in enumerate(tally.representatives) if answer not in failed]
     renumbered = {old: new for new, old in enumerate(kept)}
     cluster = tuple(renumbered.get(number, NOBODY) for number in tally.cluster)
@@ -75,9 +78,9 @@ def _without(tally: Tally, failed: dict[str, Outcome]) -> Tally:
 
 
 def support(tally: Tally, votes: Sequence[float]) -> list[float]:
-    """Return the support of each answer cluster: the sum of all clusters' `votes`, each weighted by its similarity.
+    """Return each distinct answer's vote count with partial credit: `sum(similarity[i][j] * votes[j])` for answer i.
 
-    If the tally has no similarities, a cluster is supported only by its own votes.
+    The similarities are read from `tally`. If it has none, `votes` is returned unchanged.
     """
     if not tally.similarities:
         return list(votes)
@@ -87,9 +90,10 @@ def support(tally: Tally, votes: Sequence[float]) -> list[float]:
 
 
 def elect_most_similar(tally: Tally, ballots: Ballots, section: ElectionSection, options: object) -> Resolution:
-    """Select as the pseudo-label the answer that is most similar to all votes. A tied group is kept without a label.
+    """Select as the pseudo-label the answer with the highest mean similarity to all voters' answers.
 
-    The group's agreement is that answer's mean similarity to the votes. Its margin is the lead over the next answer.
+    That mean is reported as the agreement, and the lead over the next answer as the margin. A tie gives no label, but
+    does not by itself drop the completions from training.
     """
     supports = support(tally, ballots.votes)
     eligible = tuple(value if votes else 0.0 for value, votes in zip(supports, ballots.votes, strict=True))
@@ -98,10 +102,10 @@ def elect_most_similar(tally: Tally, ballots: Ballots, section: ElectionSection,
 
 
 def similarity_rewards(tally: Tally, decided: Resolution, ballots: Ballots, options: object) -> Float32Array:
-    """Return [k] rewards: each completion's mean similarity to the other voters. A missing answer has similarity 0.
+    """Return one reward per completion: the mean similarity of its answer to the other voters' answers.
 
-    If a verifier has weighted the votes, the mean includes the completion's own vote. Otherwise the only accepted
-    answer of a group would earn nothing, and rejected answers that resemble it would earn more.
+    A missing answer has similarity 0. If `voting.verifier` has weighted the votes, the mean also includes the
+    completion's own answer. Otherwise an answer would earn nothing if the verifier accepted no other.
     """
     supports = support(tally, ballots.votes)
     own = 0.0 if ballots.order or tally.weights else 1.0  # `order` is set if only outside voters vote.
@@ -113,7 +117,10 @@ def similarity_rewards(tally: Tally, decided: Resolution, ballots: Ballots, opti
 
 
 def _rows_from_workers(function: str, answers: Sequence[str], *settings: Any) -> Steps[Rows]:
-    """Call `function(answer, answers, *settings)` for each answer, in worker processes with time and memory limits."""
+    """Compute the similarity matrix of `answers` in worker processes, with one job per row.
+
+    Each job calls `function(answer, answers, *settings)`, where `function` names a function of this module.
+    """
     subjects = tuple((answer,) for answer in answers)
     results = yield Ask(f"{__name__}:{function}", subjects, (tuple(answers), *settings), is_remembered=False)
     return [result.value if outcome_of(result) is Outcome.ANSWERED else outcome_of(result) for result in results]
@@ -132,20 +139,23 @@ class FieldsOptions(Options):
 
 
 def compare_fields(answers: Sequence[str], options: FieldsOptions) -> Steps[Rows]:
-    """Compute `field_overlap` for each pair of answers."""
+    """Return the similarity matrix of JSON answers. Each entry is the fraction of fields on which two answers agree."""
     return (yield from _rows_from_workers("field_overlaps", answers, options.lists))
 
 
 def field_overlaps(answer: str, others: Sequence[str], lists: str) -> list[float]:
-    """Compute `field_overlap` between one answer and each of `others`. Worker processes call this function."""
+    """Return the fraction of JSON fields on which `answer` agrees with each of `others`.
+
+    `lists` is "by_position" or "unordered", and says how the items of two lists are matched.
+    """
     return [field_overlap(answer, other, lists) for other in others]
 
 
 def field_overlap(first: str, second: str, lists: str = "by_position") -> float:
     """Return the number of fields with equal values in two JSON records, divided by the number of fields in either.
 
-    A missing field costs as much as a wrong one, so leaving out a hard field gains nothing over a record that has it.
-    An answer that is not JSON counts as a single field. `lists` is the option of `FieldsOptions`.
+    A missing field counts as a wrong one, so a model gains nothing by omitting a hard field. An answer that is not JSON
+    counts as a single field. `lists` is "by_position" or "unordered", and says how the items of two lists are matched.
 
     Example:
         >>> field_overlap('{"name":"Ann","age":31}', '{"name":"Ann","age":13}')
@@ -189,7 +199,7 @@ def _flatten(value: Any, path: tuple[Hashable, ...], lists: str) -> dict[Hashabl
 
 
 def _numbered(names: Sequence[str]) -> list[tuple[str, int]]:
-    """Pair each name with the number of its earlier occurrences, so that repeated names stay distinct."""
+    """Number the repeats of each name: ["a", "b", "a"] gives [("a", 0), ("b", 0), ("a", 1)]."""
     seen: Counter[str] = Counter()
     numbered = []
     for name in names:
@@ -241,7 +251,9 @@ class ConsensusOptions(Options):
 
 
 def prepare_measure(options: object) -> tuple[str, ...]:
-    """Load the embedding model, if a vote rule's options name one. Return the modules that workers must import.
+    """Prepare the text similarity that a vote rule's `options` select, by loading its embedding model if it has one.
+
+    Return the modules that worker processes must import to run a custom similarity function.
 
     Raises:
         VotingError: The model cannot be loaded.
@@ -265,7 +277,10 @@ def compare_texts(answers: Sequence[str], options: ConsensusOptions) -> Steps[Ro
 
 
 def text_similarities(answer: str, others: Sequence[str], similarity: str) -> list[float]:
-    """Compare an answer with each of `others` by "chrf" or by a "module:function". Worker processes call this."""
+    """Return the similarity, in [0, 1], of `answer` to each of `others`.
+
+    `similarity` is "chrf" (character n-gram overlap) or a custom function, given as "module:function".
+    """
     if similarity == "chrf":
         os.environ["RAYON_NUM_THREADS"] = "1"  # One thread per core could exceed the worker's memory limit.
         return chrf(answer, others)

@@ -21,7 +21,11 @@ class SplitNumberWarning:
         self._has_warned = False
 
     def check(self, tallies: Iterable[Tally], equivalence: str) -> None:
-        """Look for a split vote in `tallies`, which were counted with the equivalence named `equivalence`."""
+        """Log a warning, at most once, if a vote counted two spellings of one number as different answers.
+
+        `tallies` holds the counted answers of each prompt. `equivalence` names the method that compared them, such as
+        "exact".
+        """
         if self._has_warned or equivalence not in _COMPARE_TEXT:
             return
         if pair := next(filter(None, (_same_number(tally.representatives) for tally in tallies)), None):

@@ -36,11 +36,11 @@ RESULT = re.compile(r"[0-9]+ rows?: .* #[0-9a-f]{16}")
 _PREVIEW_ROWS, _PREVIEW_CHARACTERS = 3, 80
 _STEPS_PER_CHECK = 1000
 _QUERY_ACTIONS = (sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE)
+# The outcome to report for an exceeded limit or a damaged file. Any other error code means an invalid query.
 _OUTCOMES = {
     **dict.fromkeys((sqlite3.SQLITE_INTERRUPT, sqlite3.SQLITE_TOOBIG), Outcome.TIMED_OUT),
     **dict.fromkeys((sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_IOERR), Outcome.ERROR),
 }
-"""The outcomes of SQLite's error codes for an exceeded limit or a damaged file. Other codes mean an invalid query."""
 _REFUSED_FUNCTIONS = re.compile(
     r"random(blob)?|current_(date|time|timestamp)|load_extension|fts3_tokenizer|sqlite_\w+", re.IGNORECASE
 )
@@ -51,7 +51,7 @@ _CLOCK_ARGUMENTS = frozenset({"now", "localtime", "utc", "subsec", "subsecond"})
 
 
 class Database(NamedTuple):
-    """A SQLite file. Its size and modification time are included so that cached results end when the file changes."""
+    """The path, size and modification time of a SQLite file. A change to any of them invalidates cached results."""
 
     path: str
     size: int
@@ -113,7 +113,7 @@ def run_query(
 
     Args:
         query: One SQL statement, which may be untrusted.
-        databases: The fields of each `Database`.
+        databases: One (path, size, modification time) entry per database, as returned by `find_database`.
         ordered: Whether the order of the rows is part of the result.
         max_steps: The limit on SQLite instructions, over all databases together.
         max_rows: The limit on returned rows, over all databases together.
@@ -137,7 +137,10 @@ def run_query(
 
 
 def _summarize(results: Sequence[Sequence[str]]) -> str:
-    """Show the first rows of the first result that has any, followed by a hash of all results."""
+    """Summarize a query's rows on several databases in one line, such as "2 rows: 'Ann', 'Bob' #1f0c6e3a9b7d5c42".
+
+    The line previews the first non-empty result. The hash at its end covers the rows from all databases.
+    """
     digest = hashlib.blake2b(digest_size=8)
     for rows in results:
         digest.update("\n".join([str(len(rows)), *rows, ""]).encode())
@@ -215,5 +218,5 @@ def _call_date_function(name: str, *arguments: Any) -> Any:
 
 @cache
 def _plain_connection() -> sqlite3.Connection:
-    """Return an empty database in which the date functions are still SQLite's own."""
+    """Return a connection to an empty database, for calling SQLite's built-in date functions in their original form."""
     return sqlite3.connect(":memory:")

@@ -97,10 +97,11 @@ def _selection_order(group_id: int, indices: Sequence[int], section: TrainSubset
 
 
 def _quotas(tally: Tally, sizes: dict[int, int], wanted: int) -> dict[int, int]:
-    """Return how many completions to train on from each answer cluster, `wanted` in total, in proportion to size.
+    """Split `wanted` training slots among a prompt's distinct answers, in proportion to how often each was given.
 
-    The quotas are rounded by the largest remainder method. Among equal remainders, the larger cluster comes first, then
-    the completions without an answer, then the answer that sorts first.
+    `sizes` maps each answer's index to its number of completions, and the result maps it to its number of slots.
+    Rounding uses the largest remainder method. Ties go to the more frequent answer, then to "no answer", then to the
+    answer that sorts first.
     """
     k = sum(sizes.values())
     quotas = {number: size * wanted // k for number, size in sizes.items()}
@@ -126,10 +127,10 @@ def _quotas(tally: Tally, sizes: dict[int, int], wanted: int) -> dict[int, int]:
 
 
 def stop_problems(section: VotingSection) -> list[str]:
-    """Return an error message for each reason why the vote rule or equivalence forbids `rollout.stop_decided`.
+    """Return an error message for each reason why the vote rule or equivalence cannot work with early stopping.
 
-    That setting stops generation early once a group's pseudo-label is certain. Its conflicts with other voting settings
-    are reported by `VotingSection.problems`.
+    Early stopping (`rollout.stop_decided`) ends generation once a prompt's pseudo-label is certain.
+    `VotingSection.problems` reports its conflicts with the other voting settings.
     """
     problems: list[str] = []
     try:

@@ -1,7 +1,7 @@
-"""The first voting phase, which extracts the answers from a group's completions and clusters equivalent ones.
+"""Extracts the answers from a prompt's completions, merges equivalent ones into clusters and counts them.
 
-The result is called a tally. The main functions are generators that never wait for a process themselves. They yield a
-request (`Ask`) for any job that needs a worker process, and `job_runner.Asker` runs the job and sends back its result.
+The result is called a tally. The main functions are generators. They yield a request (`Ask`) for any job that needs a
+worker process. `job_runner.Asker` runs the job and sends back its result.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ At this limit, a group needs about 500,000 comparisons and 1 GB of memory.
 
 @dataclass(frozen=True, slots=True)
 class Jury:
-    """The external votes for a group: answers to its prompt that do not come from its own completions."""
+    """Extra votes on a prompt that do not come from the policy's completions of it, such as a teacher's answers."""
 
     provenance: str
     """The name of the source of these votes, such as "teacher". It is recorded as the origin of the pseudo-label."""
     groups: tuple[RolloutGroup, ...] = ()
-    """Other groups, such as a teacher's. Each of their completions casts one vote."""
+    """Sets of completions whose answers each cast one extra vote, such as a teacher model's completions."""
     revealed: tuple[RevealedLabel, ...] = ()
     """Given labels, such as ground-truth answers. Each casts one vote."""
 
@@ -96,10 +96,11 @@ class Finished(NamedTuple):
 def read_answers(
     completions: Sequence[Completion | Finished], extract: BoundExtractor, truncated: Literal["abstain", "vote"]
 ) -> Steps[tuple[list[str | None], list[Outcome]]]:
-    """Extract the answer of each completion, and return one list of answers and one list of outcomes.
+    """Extract the answer of each completion. Return the answers (None if missing) and a status for each completion.
 
-    The answers are not yet normalized. The outcome is ANSWERED whenever the extractor ran successfully, even if it
-    found no answer. A completion that was stopped early gets the answer None and the outcome STOPPED.
+    The status is ANSWERED if the extractor ran successfully, even if it found no answer. It is STOPPED if generation
+    was stopped early. `truncated` says whether an answer is extracted from a completion that hit the length limit. The
+    answers are not yet normalized.
     """
     answers: list[str | None] = [None] * len(completions)
     outcomes = [Outcome.ANSWERED] * len(completions)

@@ -205,13 +205,13 @@ class Call:
         return taken
 
     def charge(self, more_workers: int = 0) -> None:
-        """Deduct elapsed time from this call's time budget, and update the count of workers that run its jobs.
+        """Subtract the time since the last update from the time budget, if a job was running during that time.
 
-        The time since the previous deduction is deducted only if a job was running. `more_workers` is 1 when a worker
-        starts a batch of jobs, and -1 when it finishes one.
+        `more_workers` is the change in the number of busy workers: 1 when a worker starts a batch of jobs, and -1 when
+        it finishes one.
 
-        Each deduction is capped. This method runs several times per second during a job, so a longer gap means that the
-        whole process was suspended. The job should not be charged for that time.
+        The subtracted time is capped. Updates happen several times per second during a job, so a longer gap means that
+        the whole process was suspended.
         """
         now = time.monotonic()
         if self._num_workers:
@@ -251,13 +251,10 @@ class WorkerPool:
         self._memory_bytes, self._preload = memory_bytes, tuple(preload)
         self._server: Server | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        # Each semaphore admits one batch of jobs per worker of its lane.
         self._turns: dict[Lane, asyncio.Semaphore] = {}
-        """One semaphore for the fast workers and one for the slow workers. Each allows one batch of jobs per worker."""
+        # Calls whose jobs have crashed a worker take turns, so that they cannot crash all workers of a lane at once.
         self._suspects: dict[Lane, asyncio.Semaphore] = {}
-        """Semaphores that make `run` calls take turns if their jobs have crashed a worker.
-
-        Such calls could otherwise crash all workers at once. The fast and the slow workers each have one semaphore.
-        """
         self._num_restarts = self._num_stops = 0
         self.num_settled = 0
         """The number of finished jobs, including failed ones. Callers use it to detect progress."""
@@ -394,7 +391,11 @@ class WorkerPool:
         worker.next_look = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._check_timeouts, worker, call)
 
     async def _serve(self, call: Call, lane: Lane, num_stops: int) -> None:
-        """Send the call's jobs to workers in batches until its queue is empty."""
+        """Send the queued jobs of one `run` call to the fast or slow workers (`lane`) until none are left.
+
+        `num_stops` is how often the pool had been stopped when the call began. If it is stopped again, `VotingError` is
+        raised.
+        """
         while call.queue:
             async with self._suspects[lane] if call.is_suspect else nullcontext(), self._turns[lane]:
                 if self._num_stops != num_stops:
@@ -486,7 +487,10 @@ class WorkerPool:
     # ---- Process management
 
     def _worker(self, lane: Lane) -> Worker:
-        """Return an idle worker of the lane, or fork a new one. Raise `VotingError` if no server can be started."""
+        """Return an idle fast or slow worker, as `lane` specifies, or fork a new one.
+
+        Raise `VotingError` if the server process that forks workers cannot be started.
+        """
         while True:
             server = self.start()
             try:
@@ -511,7 +515,7 @@ class WorkerPool:
             return None
 
     def _restart(self, server: Server, error: OSError) -> None:
-        """Discard a dead server, so that the next request for a worker starts a new one.
+        """Discard the dead server process that forked the workers. A new one starts when a worker is next needed.
 
         Raises:
             VotingError: Several servers in a row have died without finishing a job.

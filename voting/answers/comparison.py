@@ -25,7 +25,10 @@ _plain = lru_cache(maxsize=8192)(standardize_wording)
 
 
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Rewrite an answer into standard notation and return whether `mathematics.check` can parse it."""
+    """Return whether an answer can be parsed as mathematics, after it is rewritten in standard notation.
+
+    The other arguments are math-verify's comparison options, as described in `equal`.
+    """
     return mathematics.check(_plain(answer), strict, float_rounding, numeric_precision)
 
 

@@ -29,7 +29,7 @@ _CURRENCY_SIGNS = {"USD": "$", "US$": "$", "EUR": "€", "GBP": "£", "JPY": "¥
 _SPREADSHEET_TEXT = re.compile(r"""="([^"]*)"|'([^']*)|"([^"]*)\"""")
 """Matches the notations that make a spreadsheet keep a number as text: `="43"`, `'43` and `"43"`."""
 _OTHER_GROUPS = re.compile(r"[-+]?[1-9](?:[0-9]{0,2}(?:'[0-9]{3})+|[0-9]?(?:,[0-9]{2})+,[0-9]{3})(?:\.[0-9]+)?")
-"""Matches a number with Swiss or Indian digit groups, such as "12'500" or "1,25,000"."""
+"""Matches a number with Swiss or Indian thousands separators, such as "12'500" or "1,25,000"."""
 _DECIMAL_COMMA = re.compile(
     r"[-+]?(?:[0-9]+,[0-9]+(?:[eE][-+]?[0-9]+)?|[0-9]{1,3}(?:[. ][0-9]{3})+,[0-9]+|[0-9]{1,3}(?:\.[0-9]{3}){2,}) ?%?"
 )
@@ -72,9 +72,10 @@ def _plain_spelling(text: str) -> str:
 
 @lru_cache(maxsize=4096)
 def _read(text: str, *, is_reference: bool) -> tuple[str | tuple[Decimal, bool], str]:
-    """Return the value of a text and its currency, which is "" if it has none.
+    """Parse a ground-truth or model answer into (value, currency sign). The sign is "" if there is none.
 
-    The value of a number is the pair (number, whether it is a percentage). Any other text is returned normalized.
+    For a number, the value is the pair (number, whether it is a percentage). For other text, it is the normalized text.
+    `is_reference` is True for ground truth, in which a comma may be a decimal separator.
     """
     text = normalize(to_halfwidth(text).translate(_LOOKALIKES))
     quoted = _SPREADSHEET_TEXT.fullmatch(text)

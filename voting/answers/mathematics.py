@@ -17,30 +17,31 @@ from .reading import Kind, Reading, Rules, read, same
 # ---- Numeric fingerprints, which rule out unequal answers before math-verify runs its slow simplification
 
 FingerprintKind = Literal["value", "interval", "tuple", "set"]
+# Expressions with variables are first evaluated at this many points. If their values differ, the slow symbolic
+# comparison is skipped.
 _NUM_SAMPLE_POINTS = 2
-"""An expression with variables is evaluated at this many points.
-
-Two expressions whose values differ at a point are unequal, so the slow symbolic comparison can be skipped.
-"""
 _RELATIVE = 1e-6
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """A cheap numeric summary of a parsed answer, used to prove that two answers differ."""
+    """The numeric values of a parsed answer. Comparing them shows quickly that two answers differ."""
 
     kind: FingerprintKind
     letters: tuple[str, ...] = ()
     values: tuple[complex, ...] = ()
     """The numeric value of a constant expression, or the values at a few fixed points if it has variables."""
     members: tuple[Fingerprint | None, ...] = ()
-    """The fingerprints of an interval's endpoints, or of the elements of a tuple or set."""
+    """The numeric values of each endpoint of an interval, or of each element of a tuple or set."""
     open_ends: tuple[bool, bool] = (False, False)
     """Whether the left and right ends of an interval are open."""
 
 
 def fingerprint(expression: Any) -> Fingerprint | None:
-    """Compute a cheap numeric summary of a sympy object. Return None if only math-verify can compare the object."""
+    """Evaluate a sympy expression numerically, so that unequal answers can be told apart without symbolic algebra.
+
+    Return None if only math-verify can compare the expression.
+    """
     from sympy import Expr, FiniteSet, Interval, Symbol, Tuple
 
     if isinstance(expression, Interval):
@@ -59,13 +60,13 @@ def fingerprint(expression: Any) -> Fingerprint | None:
 
 
 def surely_differ(one: Fingerprint | None, other: Fingerprint | None, *, strict: bool, decimals: int) -> bool:
-    """Return True if two numeric summaries prove that math-verify would find their answers unequal.
+    """Return True if the numeric values of two answers show that math-verify would find them unequal.
 
     A True result lets the caller skip the slow symbolic comparison. A False result proves nothing.
 
     Args:
-        one: The fingerprint of the first answer, or None if it has none.
-        other: The fingerprint of the second answer, or None if it has none.
+        one: The values of the first answer, or None if it could not be evaluated.
+        other: The values of the second answer, or None if it could not be evaluated.
         strict: The `strict` option of math-verify. If False, variables may be renamed, so expressions with variables
             are never reported as different.
         decimals: The `float_rounding` option of math-verify. Smaller differences are ignored.
@@ -326,8 +327,8 @@ def _is_large_power(base: str, exponent: str) -> bool:
 
 # ---- Parsing and comparing
 
+# Each new expression is compared with this arbitrary number once, to find out whether it makes math-verify hang.
 _PROBE = "123457"
-"""An arbitrary number that is compared with each new expression as a trial, to see whether the comparison hangs."""
 
 _COMMAND = re.compile(r"\\[A-Za-z]+")
 _POLYNOMIAL = re.compile(r"[-+0-9A-Za-z ^{}]*\^[-+0-9A-Za-z ^{}]*")
@@ -354,11 +355,10 @@ def is_comparable(answer: str) -> bool:
 
 
 def check(answer: str, strict: bool, float_rounding: int, numeric_precision: int) -> bool:
-    """Return whether an answer can be parsed, and run a trial comparison to find out whether the answer causes a hang.
+    """Return whether an answer can be parsed as mathematics.
 
-    The trial evaluates each expression in the answer, or compares the expression with a plain number. An answer that
-    hangs the worker process then times out only once, in this call. Without the trial, it would time out in every
-    comparison with another answer.
+    The answer is also evaluated once, or compared with a plain number. An answer that makes math-verify hang therefore
+    times out here, and not in every later comparison. The other arguments are described in `equal`.
     """
     if not is_comparable(answer):
         return False

@@ -107,7 +107,7 @@ _TURNED = {">": "<", r"\ge": r"\le"}
 
 
 def expression_latex(text: str) -> str:
-    r"""Rewrite a normalized answer into LaTeX that the parser interprets correctly.
+    r"""Rewrite notation that the LaTeX parser would misread: the imaginary unit, degrees and chains of ">".
 
     Example:
         >>> expression_latex("a+bi"), expression_latex(r"\sin 30^\circ"), expression_latex("2 > x > 1")
@@ -173,7 +173,7 @@ class Kind(StrEnum):
     EQUATION = "equation"
     """An equation that assigns a value to a variable or to a sum, such as "x = 3" or "m + n = 33"."""
     RESIDUE = "residue"
-    r"""A value and its modulus, such as `3 \pmod 7`."""
+    r"""A value in modular arithmetic, such as `3 \pmod 7`."""
     RATIO = "ratio"
 
 
@@ -260,7 +260,10 @@ def _read(text: str, level: int) -> Reading:
 
 
 def _read_value(text: str, level: int) -> Reading:
-    """Parse text that has no list or equation structure as a number, expression or words, with an optional unit."""
+    """Parse a single value: a number, an expression or words, with an optional unit.
+
+    `level` is the remaining recursion depth. At 0, a unit is not split from its value.
+    """
     number = read_number(text)
     if number is not None:
         return Reading(Kind.NUMBER, expression_latex(text), number=number)
@@ -477,7 +480,7 @@ def _same_kind(first: Reading, second: Reading, rules: Rules) -> bool:
 
 
 def _same_collection(first: Reading, second: Reading, rules: Rules) -> bool:
-    """Compare two collections of different kinds, such as a list and a tuple."""
+    """Return whether two answers of different types, such as the list "1, 2" and the tuple "(1, 2)", are equal."""
     kinds = {first.kind, second.kind}
     if Kind.MATRIX in kinds or (Kind.INTERVAL in kinds and Kind.UNION not in kinds):
         return False

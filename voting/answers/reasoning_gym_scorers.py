@@ -18,12 +18,9 @@ from quorum.reasoning_gym_tasks import load_tasks
 
 FULL_SCORE = 1.0 - 1e-9
 """The minimum score that counts as full marks, allowing for rounding."""
+# Some scorers treat all unparsable texts as equal. An answer that gets full marks against this unparsable label is
+# therefore unparsable too.
 _NOT_AN_ANSWER = "~"
-"""A label that no scorer can parse, used to detect unparsable answers.
-
-Some scorers treat all unparsable texts as equal. An answer that gets full marks against this label is therefore
-unparsable too.
-"""
 _ARITHMETIC = re.compile(r"(?:[0-9+*/^()\s-]|\.(?=[0-9])|(?<![A-Za-z0-9.])[A-Za-z](?![A-Za-z0-9]))*", re.ASCII)
 """Matches only digits, operators and single letters, so that evaluating the text cannot run arbitrary Python code."""
 
@@ -79,9 +76,9 @@ REASONS = {
     "too_tolerant": "it gives full marks to answers that differ from the label",
     "not_generated": "it has not been tested because no prompts could be generated",
 }
-"""Explains why a reasoning-gym task cannot be used to compare answers, for each reason code in `UNFAIR_TASKS`.
+"""Maps a reason code, such as "too_tolerant", to the text that explains it in an error message.
 
-Each explanation follows the word "because" in an error message.
+Each text says why the scoring function of a reasoning-gym task cannot compare two answers.
 """
 _ALTERNATIVE = "use equivalence exact with extractor reasoning_gym."
 
@@ -110,10 +107,10 @@ def same_by_scorer(task: str, candidate: str, label: str) -> bool:
 
 
 def earns_full_score(task: str, candidate: str, label: str) -> bool:
-    """Return whether a task's scorer gives `candidate` full marks against `label`, without seeing the question.
+    """Return whether the scoring function of a reasoning-gym task accepts the answer `candidate` as fully correct.
 
-    An exception in the scorer counts as False. Some reasoning-gym scorers normally execute answers as Python code, but
-    this function prevents that.
+    The function receives `label` as the correct answer, and does not see the question. If it raises an exception, the
+    result is False. It is never allowed to execute an answer as Python code.
     """
     scorer = _scorer(task)
     try:
@@ -125,7 +122,7 @@ def earns_full_score(task: str, candidate: str, label: str) -> bool:
 
 
 def check_task(task: str) -> str | None:
-    """Return an error message if a task cannot be used as an equivalence, or None if it can.
+    """Return an error message if a reasoning-gym task's scoring function cannot compare two answers, or else None.
 
     The message suggests a similar name for an unknown task, or explains why a known task is unsupported. This function
     does not import reasoning-gym.
@@ -186,7 +183,10 @@ def _refuse(text: str) -> None:
 
 
 def _score_arithmetic(score: MethodType, candidate: str, entry: dict[str, Any]) -> Any:
-    """Call a scorer only if both answers are plain arithmetic, because sympy's `parse_expr` executes its input."""
+    """Return `score(candidate, entry)`, or 0 unless `candidate` and the label `entry["answer"]` are plain arithmetic.
+
+    The scoring function passes both to sympy's `parse_expr`, which would execute other text as Python code.
+    """
     if not (_ARITHMETIC.fullmatch(candidate) and _ARITHMETIC.fullmatch(entry["answer"])):
         return 0.0
     return score(candidate, entry)

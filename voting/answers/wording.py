@@ -114,7 +114,10 @@ def alternative_reading(text: str) -> str | None:
 
 
 def _to_english_notation(number: str, is_amount: bool) -> str:
-    """Convert a number with Indian grouping or a decimal comma to English notation, unless it could be a list."""
+    """Rewrite a number with Indian grouping or a decimal comma: "1,25,000" gives "125000", and "3,05" gives "3.05".
+
+    Text that could be a list, such as "3,5", is unchanged unless `is_amount` says that it has a unit or currency.
+    """
     first, *rest = number.split(",")
     if _INDIAN.fullmatch(number):
         return first + "".join(rest) if is_amount or any(part[0] == "0" for part in rest) else number
@@ -246,10 +249,7 @@ def _amount(text: str) -> _Amount | None:
 _TIMES = {word: int(zeros) for zeros, words in WORDS["zeros"].items() for word in words.split()}
 """Maps number words of other languages, such as their word for "million", to the exponent of their power of ten."""
 _BOUNDS = tuple("以上 以下 以内 未満 未满 이상 이하 미만 초과 больше меньше более менее más".split())
-"""Words for "at least", "at most", "within" and "below" in other languages.
-
-They follow a number as a unit does, but removing them would change the meaning of the answer.
-"""
+"""Words for "at least", "at most", "within" and "below" in other languages. They must not be removed as units."""
 _LETTER = (
     r"[A-Za-z\u00c0-\u00d6\u00d8-\u00f6\u00f8-\u1fff\u200c\u200d\u2c00-\u2dff\u3005-\u3007\u3021-\ud7ff\uf900-\ufdff"
     r"\ufe70-\ufefc]"
@@ -286,8 +286,9 @@ _WORD_AS_INDEX = re.compile(
 _CONSTANT_WITH_INDEX = re.compile(
     r"(?<![A-Za-z\\])([A-Za-z]{0,2})(?:\\(?:text|math(?:bf|it|rm)|boldsymbol|bm)\{([eE])\}|([eE]|\\[gG]amma))(?=_)"
 )
+# The parser would read these names as constants, such as Euler's e. They are replaced with rare symbols that it reads
+# as variables.
 _LETTERS_FOR_CONSTANTS = {"e": r"\varsigma", "E": r"\omicron", r"\gamma": r"\mho", r"\Gamma": r"\wp"}
-"""Maps names that the parser would read as constants, such as Euler's e, to rare symbols that it reads as variables."""
 _NEGATIVE_POWER = re.compile(r"\^-([0-9]+)")
 _UNION = re.compile(r"(?<=[)\]])\s*U\s*(?=[(\[])")
 _SYNONYMS: dict[str, str] = WORDS["synonyms"]
@@ -369,7 +370,7 @@ def layout_free_key(answer: str) -> str:
 
 
 def _move_currency_after(text: str) -> str:
-    """Move a currency code behind its amount, as "Rs. 45" means 45 Rs. In "US$45", remove the country prefix."""
+    """Move a currency code after its number, so that "Rs. 45" reads as 45 Rs. Also shorten "US$45" to "$45"."""
     text = _DOLLAR_COUNTRY.sub(r"\1", text).removesuffix("/-")
     return _CURRENCY_CODE.sub(r"\1\3\\text{ \2}", text)
 

@@ -44,25 +44,21 @@ _BOX = "\\boxed{"
 _ONLY_BOX = re.compile(r"\\boxed\{(-?[0-9]+(?:[./][0-9]+)?|[(\[][0-9]+, ?[0-9]+[)\]])\}[)\]$.\s\\]*")
 _MAX_CHARACTERS = 200_000
 """Only this many characters at the end of a completion are read."""
+# The size of a local search, for example at the end of a thinking block.
 _WINDOW_CHARACTERS = 800
-"""The number of characters of context that are searched, for example at the end of a thinking block."""
 _END = re.compile(r"</s>|<eo[as]>|<\|(?:endoftext|im_end|eot_id|end_of_text|return)\|>")
 _QUESTION_MARKERS = ("Question", "Problem", "Q", "Exercise", "User", "Human", "Instruction", "<|im_start|>user")
 _NEXT_QUESTION = re.compile(
     rf"(?m:^[#* \t]*+|\s###\s?)(?:{'|'.join(_QUESTION_MARKERS[:-1])})\b[ \d]*[*]*\s*:|<\|im_start\|>user"
 )
 """Matches the start of a new question, which base models often invent after they have answered."""
+# `extract_auto` returns the content of a completion's only box directly, unless one of these substrings occurs. Each
+# indicates an end-of-text marker, a new question or a format that has priority over a box. It is paired with one of its
+# rare characters, because searching for that character first is faster.
 _FAST_PATH_BLOCKERS = (
     *(('"', 'nswer"'), (">", "nswer>")),
     *((sign[0], sign) for sign in ("</s>", "<eo", "<|", *_QUESTION_MARKERS)),
 )
-"""If a completion contains one of these substrings, `extract_auto` must check every answer format.
-
-Each substring is paired with one of its rare characters, because searching for that character first is faster.
-
-Without any of them, the content of the completion's only box is returned directly. Each substring indicates an
-end-of-text marker, a new question, or an answer format that has priority over a box.
-"""
 
 _FIELD = re.compile(r'"(?:final[ _]?)?answer"\s*:\s*(?:"((?:[^"\\]|\\.)*)"|([^",}\n]+))', re.IGNORECASE)
 _RECORD_LIST = re.compile(r"""\[\s*+\{\s*+["']""")
@@ -155,7 +151,7 @@ _BOLD_LETTER = re.compile(
     r"(?:[.)] (?![A-Z]\.)[^*\n]++\*\*|(?<![0-9°] \*\*.)(?<![0-9°]\*\*.)[.)]?\*\*(?=\.|[ \t]*+(?:\n|\Z)))"
     r"(?![^\n]*\*\*\(?[A-J]\b|\s*+\*\*\(?[A-J][.)])"
 )
-"""Matches a sentence that leads up to one multiple-choice letter in bold, as in "it is known for **B. peace**"."""
+"""Matches a sentence whose answer is a bold multiple-choice letter, as in "it is known for **B. peace**"."""
 _BOLD_OPTION = re.compile(r"\*\*(?:Option|Choice) \(?([A-J])\)?\*\* (?:as )?the (?:correct|right|best)\b")
 _CHOSEN = re.compile(
     r"(?:conclusion|qed|therefore|thus|hence|so|result|\A(?=[=→⇒]))[\s,:=>*⇒→-]{1,8}(?:(?:option|choice) )?"
@@ -294,10 +290,10 @@ def _clean_answer(answer: str) -> str | None:
 
 
 def _read_around_structures(text: str) -> str | None:
-    """Return the explicit answer of a text that contains a record, a function call or an SQL query.
+    """Return the final answer of a completion that contains a JSON record, a function call or an SQL query.
 
-    The answer must be in a field that is named like an answer, or be stated outside these structures. The result is ""
-    if there is no such answer, and None if the text has no such structure.
+    The answer must be in a field such as "answer", or be stated before or after the record, call or query. Return "" if
+    no answer is found there. Return None if the text has no record, call or query.
     """
     if not (found := find_structures(text)):
         return None
@@ -311,9 +307,10 @@ def _read_around_structures(text: str) -> str | None:
 
 
 def _read_answer_field(text: str, structures: list[Structure]) -> str | None:
-    """Return the value of a field such as 'answer' or "best_answer" if the text has exactly one record.
+    """Return the value of the answer field, such as "best_answer", if the text has exactly one JSON-like record.
 
-    A field such as "result" counts only if all other fields comment on it, as "reasoning" does.
+    `structures` holds the positions of the records, function calls and queries in `text`. A field such as "result"
+    counts as the answer only if all other fields are commentary, such as "reasoning".
     """
     records = [one for one in structures if one.extractor == "json"]
     if not records or any(one.start < records[0].start or one.end > records[0].end for one in structures):
@@ -329,9 +326,10 @@ def _read_answer_field(text: str, structures: list[Structure]) -> str | None:
 
 
 def _read_json_field(text: str) -> str | None:
-    """Return the "answer" field of a JSON object, even if unescaped backslashes make the JSON invalid.
+    """Return the value of the last "answer" field of a JSON object in the text, or None if there is no such field.
 
-    A list or object in that field is returned whole. A list of several records that each have the field gives "".
+    The JSON may contain unescaped backslashes. A list or object is returned whole. The result is "" (ambiguous) if the
+    text lists several objects that each have an "answer" field.
     """
     if '"' not in text or (last := last_match(_FIELD, text)) is None:
         return None
@@ -405,7 +403,7 @@ def _read_stated(text: str) -> str | None:
 
 
 def _read_bold_letter(text: str, start: int) -> str | None:
-    """Return the multiple-choice letter in bold that the sentence at the position `start` leads up to, or None."""
+    """Return the bold multiple-choice letter in the sentence at `text[start:]`, or None if it has none."""
     found = _BOLD_LETTER.match(text[start : start + _WINDOW_CHARACTERS].lstrip(" *")) if "*" in text else None
     return found[1] if found else None
 
@@ -429,9 +427,9 @@ def _read_statement(text: str, start: int) -> str | None:
 
 
 def _read_answer_heading(text: str) -> str | None:
-    """Return the value on the last line of a thinking block that starts with "Answer:", or None.
+    """Return the value after the last "Answer:" heading in a model's reasoning text, or None if there is none.
 
-    The phrase "the answer is" does not count, because in a thinking block it introduces only a draft.
+    The phrase "the answer is" does not count, because during reasoning it introduces only a draft.
     """
     heading = last_match(_HEADED, text)
     if heading is None:
@@ -441,7 +439,11 @@ def _read_answer_heading(text: str) -> str | None:
 
 
 def _shorten_value(value: str, text: str) -> str:
-    """Reduce a stated value to the answer itself: "B) Paris" gives "B", and "12 apples" gives "12"."""
+    """Reduce `value`, the text after "the answer is", to the answer: "B) Paris" gives "B", "12 apples" gives "12".
+
+    `text` is the surrounding completion, which helps to choose among several numbers. Return "" if no clear answer
+    remains.
+    """
     if len(value) > _WINDOW_CHARACTERS:
         return value
     if letter := _LETTER.fullmatch(to_halfwidth(value)):

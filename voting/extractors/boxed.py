@@ -11,8 +11,8 @@ from collections import deque
 
 from quorum.registry import Options
 
+# `last_match` searches about this many characters at the end of a text before it searches the whole text.
 _TAIL = 400
-"""`last_match` searches about this many characters at the end of a text before it searches the whole text."""
 _THINKING = ("think", "thinking", "thought")
 
 
@@ -69,11 +69,8 @@ _COMMAND = (
     rf"[-+]?\\(?:[dt]?frac[ ]?[0-9]{{2}}|(?:[dt]?frac|sqrt|text|math[a-z]+|binom){_ARGUMENT}{{1,2}}+|(?:pi|infty)\b)"
 )
 _BOX = re.compile(rf"\\(?:boxed|fbox|framebox)(?:\s*+\{{|[ \t]*+({NUMBER}|{_COMMAND}))")
+# Maps the character before "box" in `\boxed`, `\fbox` and `\framebox` to the distance from "box" back to the backslash.
 _PREFIXES = {"\\": 1, "f": 2, "e": 6}
-r"""Maps the character before "box" to the distance from "box" back to the backslash of the LaTeX command.
-
-The three entries are for `\boxed`, `\fbox` and `\framebox`.
-"""
 _BRACE = re.compile(r"[{}]")
 BRACE_OR_ESCAPE = re.compile(r"\\.|[{}]", re.DOTALL)
 _PLACEHOLDER = re.compile(
@@ -159,7 +156,10 @@ def _only_number(text: str) -> str | None:
 
 
 def _join_box_list(text: str, start: int, last: str) -> str:
-    r"""Join the last box with any preceding boxes of the same list: `\boxed{3} and \boxed{5}` gives "3, 5"."""
+    r"""Join the contents of adjacent boxes into one answer: `\boxed{3} and \boxed{5}` gives "3, 5".
+
+    `start` is the position of the last box in `text`, and `last` is the content of that box.
+    """
     contents, names = [last], [_NAME.search(text, max(0, start - 20), start)]
     while last and len(contents) < _MAX_BOXES and (before := _last_box(text, start)) is not None:
         between = text[before[1] : start]
@@ -244,7 +244,10 @@ def extract_boxed_raw(text: str, options: Options | None = None) -> str | None:
 
 
 def closing_brace(pattern: re.Pattern[str], text: str, start: int) -> int:
-    """Return the index of the brace that closes a group opened just before `start`, or -1 if it is never closed."""
+    """Return the index of the "}" that matches the "{" just before `text[start]`, or -1 if there is none.
+
+    `pattern` finds the braces. It can also match escaped braces, which are then skipped.
+    """
     depth = 1
     for match in pattern.finditer(text, start):
         if match[0] == "{":

@@ -1,6 +1,7 @@
-"""The `json` extractor, which reads a whole JSON record as the answer, and the JSON scanning that tool calls share.
+"""The `json` extractor, which takes a whole JSON object or list (a record) as a completion's answer.
 
-A record is returned in a canonical form, so two records are the same answer exactly when their strings are equal.
+A record is returned in a canonical form, so two records are the same answer exactly when their strings are equal. The
+`tool_call` extractor also uses this module's parsing functions.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from quorum.registry import Options
 from .boxed import after_thinking
 
 MAX_CHARACTERS = 100_000
-"""The length of the longest record or list of tool calls that can vote."""
+"""A JSON answer or list of tool calls with more characters than this casts no vote."""
 MAX_DEPTH = 32
-"""The largest number of nested brackets in a record that can vote."""
+"""A JSON answer whose brackets nest deeper than this casts no vote."""
 
 RECORD_START = (
     r"""\{\s*+(?:["'}\u201c\u2018]|/[/*]|#\s|\w++[\w -]{0,60}+\s*+:|\Z)"""
     r"""|\[\s*+(?:[\[\]{"]|/[/*]|#\s|\Z|(?:-?[0-9][0-9.eE+-]*+|true|false|null)\s*+[,\]])"""
 )
-"""Matches an opening bracket that begins a record, even a malformed one, unlike the brackets in `{x}` or `[sic]`."""
+"""Matches the start of a JSON object or list, even a malformed one. It does not match `{x}` or `[sic]`."""
 _RECORD_START = re.compile(RECORD_START)
 _TOKEN = re.compile(r""""(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|(?P<open>[\[{(])|(?P<close>[\]})])""", re.DOTALL)
 _AFTER_KEY = re.compile(r'[{,]\s*+"[^"]*+"\s*+:\s*+\Z')
@@ -122,7 +123,10 @@ def extract_json(text: str, options: JsonOptions | None = None) -> str | None:
 
 
 def _last_record(text: str) -> str:
-    """Return the text of the last record. Return "" if there is none, or if it may be only a part of the answer."""
+    """Return the last JSON object or list in the text, unparsed, or "" if there is none.
+
+    The result is also "" if that value seems to be a fragment of a larger one, such as one item of a list.
+    """
     found, is_whole, end = "", False, 0
     while start := _RECORD_START.search(text, end):
         before = text[end : start.start()]

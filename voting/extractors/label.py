@@ -49,7 +49,10 @@ class LabelOptions(Options):
 
     @cached_property
     def pattern(self) -> re.Pattern[str]:
-        """Matches a class that is stated as the answer. The group named `c0` matches the first class, and so on."""
+        """A regular expression that finds a class name given as the answer, as in "Label: positive".
+
+        Its capture groups `c0`, `c1` and so on match the entries of `classes` in order.
+        """
         spellings = list(map(_spelling, self.classes))
         enumerated = rf"[,;]{_DECORATION}(?:or |and )?(?:{'|'.join(spellings)}){_DECORATION}(?:[.,;\r\n]|\Z|or |and )"
         return re.compile(
@@ -60,7 +63,7 @@ class LabelOptions(Options):
 
     @cached_property
     def mention(self) -> re.Pattern[str]:
-        """Matches any class at the end of a clause, even if the clause does not state it as the answer."""
+        """A regular expression that finds any class name at the end of a clause, whether or not it is the answer."""
         return re.compile(rf"(?<![\w'\u2019-]){self._any_class()}{_DECORATION}{_END}", re.IGNORECASE)
 
     def _any_class(self) -> str:
@@ -105,9 +108,10 @@ def _is_negated(match: re.Match[str]) -> bool:
 
 
 def _has_alternative(stated: re.Match[str], options: LabelOptions) -> bool:
-    """Return whether a different class follows the stated one, as in "positive, or maybe negative".
+    """Return whether a completion names a second class after its answer, as in "positive, or maybe negative".
 
-    After "is" or "as", the whole remaining text is searched. Otherwise the search stops at the end of the sentence.
+    `stated` is the match of the answer. If the answer follows "is" or "as", all remaining text is searched. Otherwise
+    only the rest of the sentence is searched.
     """
     text = stated.string
     end = None if stated["prose"] else _STATEMENT_END.search(text, stated.end())
@@ -116,7 +120,11 @@ def _has_alternative(stated: re.Match[str], options: LabelOptions) -> bool:
 
 
 def _is_corrected(stated: re.Match[str]) -> bool:
-    """Return whether the stated class's marker, or "Answer:", occurs again later without a valid class."""
+    """Return whether a completion revises its answer, as in "Label: positive. Label: unclear".
+
+    `stated` is the match of the last valid class name. A later "Answer:", or a repeat of the marker before that class
+    name, counts as a revision.
+    """
     words = {"answer", *re.findall(r"[a-z]+", (stated["marker"] or "").lower())} - {"is"}
     return any(
         words.intersection(re.findall(r"[a-z]+", later[0].lower()))

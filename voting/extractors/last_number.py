@@ -31,11 +31,8 @@ _IS_FORMULA = re.compile(
 _RELATION = re.compile(r"<|>|\\(?:le|ge|leq|geq|ne|neq|in|cup|lt|gt)(?![A-Za-z])|[\u2264\u2265\u2260\u2208\u222a]")
 _EQUALS = re.compile(r"=|\\approx(?![A-Za-z])|\u2248|\\implies|\\Rightarrow|\\to(?![A-Za-z])")
 _OPENING, _CLOSING = "([{", ")]}"
+# Characters to strip from both ends of a formula. U+3000 is the last whitespace character in Unicode.
 _PADDING = ".,;&" + "".join(filter(str.isspace, map(chr, range(0x3001))))
-"""The punctuation and whitespace characters that are stripped from both ends of a formula.
-
-The range that collects the whitespace ends at U+3000, the last whitespace character in Unicode.
-"""
 _STOPS = frozenset("*`|\"'$<>\n\u3002\uff0c\uff1a")
 _LIST = re.compile(rf"(?:[-+\u2212]?(?:{NUMBER.pattern}),?\s+)+(?:and|or)\s+[-\u2212]?\Z")
 """Matches the part of a list before its last number. In "2, 3 and 7", it matches everything before the 7."""
@@ -117,7 +114,7 @@ def _extend_number(text: str, last: re.Match[str]) -> str | None:
 
 
 def format_signed(text: str, start: int, digits: str) -> str:
-    """Return `digits` without thousands separators, adding a minus if the text has a sign just before `start`."""
+    """Return the number `digits`, found at `text[start]`, with its minus sign and without thousands separators."""
     return _sign(text, start) + _plain(digits)
 
 

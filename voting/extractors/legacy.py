@@ -98,7 +98,7 @@ _ANSWER_IS = rf"(?<![A-Za-z0-9].)(?i:nswer)(?:{_STATES})"
 _MARKER = re.compile(rf"a{_ANSWER_IS}|A{_ANSWER_IS}|\n{HEADING}")
 """Matches a phrase that introduces the answer, such as "answer is" or "Answer:".
 
-"a" and "A" are separate alternatives because that is much faster than a case-insensitive search.
+The pattern lists "a" and "A" separately, because a case-insensitive search is much slower.
 """
 _SKIPPED = re.compile(r"(?:[\s}]|[*_]++(?=\s))*+")
 _END_OF_SENTENCE = re.compile(r"""\n|</|<\||[.!?](?=[*_"'\u201d]*+(?:\s|\Z|<))|\u3002""")

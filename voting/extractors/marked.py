@@ -93,7 +93,10 @@ def extract_reasoning_gym(text: str, options: ReasoningGymOptions = _ABSTAIN) ->
 
 
 def first_tags(text: str) -> tuple[str | None, bool]:
-    """Pair `<answer>` tags from left to right. Return the last pair's content and whether any pair was found."""
+    """Return (content of the last `<answer>...</answer>`, whether the text has any such pair of tags).
+
+    Each opening tag is paired with the first closing tag after it. The content is None if it is empty or missing.
+    """
     found: str | None = None
     has_tag = False
     position = 0

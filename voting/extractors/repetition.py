@@ -9,11 +9,14 @@ import re
 
 MIN_LOOP_CHARACTERS = 100
 _MIN_NUMERIC_LOOP_CHARACTERS = 300
-"""The minimum length of a loop of digits. It is higher because real answers, such as 10^100, repeat digits too."""
+"""Repeated digits count as a degenerate loop only if they span at least this many characters.
+
+The limit is higher than for other text, because real answers, such as 10^100 written out, repeat digits too.
+"""
 _MIN_REPEATS = 16
 _MAX_UNIT_CHARACTERS = 200
 _MAX_CLOSING_CHARACTERS = 32
-"""This many characters may follow a loop, such as a closing brace or `</answer>`."""
+"""Repeated text still counts as ending a completion if at most this many characters, such as `</answer>`, follow."""
 _PROBE_CHARACTERS = 24
 _PROBE_START = _MAX_CLOSING_CHARACTERS + _PROBE_CHARACTERS
 _NUMERIC = re.compile(r"[\s,.\[\]]*+[0-9][0-9\s,.\[\]]*+")
@@ -21,7 +24,7 @@ _MIN_GRID_ROW_CHARACTERS = 10
 
 
 def without_loop(text: str) -> str | None:
-    """Remove the loop at or near the end of a text. Return None if the text has no such loop.
+    """Remove the endless repetition at or near the end of a text. Return None if there is none.
 
     Identical rows of a grid of numbers do not count as a loop.
 

@@ -143,7 +143,7 @@ _ENDS_IN_RESULT = re.compile(
     rf"(?:[은는].*[^{MARK}]|^){MARK}(?:개|명|원|번|%)?[가이]? ?(?:됩니다|된다|입니다|이다)$"
     rf"|{MARK} (?:is|are|was|were) {MARK}$"
 )
-"""Matches a clause whose last quantity is the result, such as "the year when it was 5 is 2011"."""
+"""Matches a clause that ends with its answer, such as "the year when it was 5 is 2011"."""
 _CONTRAST = re.compile(rf"{MARK}[^{MARK}]*,\s*(?:whereas|while)\b[^{MARK}]*{MARK}[^{MARK}]*$")
 _REASON = phrases("reason")
 _WHY = re.compile(
@@ -172,7 +172,7 @@ _ORDER = phrases("order")
 _NAMED_BY = re.compile(
     rf"(?i)\W*the [^{MARK}]*\b(?:that|which|who)\b.*{MARK}[^{MARK}]*\b(?:is|are|was|were)\b [^{MARK}]+"
 )
-"""Matches a clause whose numbers only identify its subject, as in "the class that begins at 10 is a private one"."""
+"""Matches a clause whose number is not the answer but part of the subject: "the class that begins at 10 is full"."""
 _AND = re.compile(r"(?: [\w'-]+){1,3},? and ")
 _ADVERB = phrases("adverb")
 _KNOWN_QUANTITY = phrases("known")
@@ -215,7 +215,7 @@ class Clause:
     """The quantities in order of appearance, without currency signs or thousands separators."""
 
     def part(self, start: int, end: int | None = None) -> Clause:
-        """Return the clause for `pattern[start:end]`, with the quantities that occur in that slice."""
+        """Return the part of this clause from character `start` to `end`, with the numbers that occur in that part."""
         pattern = self.pattern[start:end]
         first = self.pattern.count(MARK, 0, start)
         return Clause(pattern, self.values[first : first + pattern.count(MARK)])
@@ -244,7 +244,7 @@ class Clause:
         return [self.values[place] for place in places if place not in operands]
 
     def index(self, place: int) -> int:
-        """Return the number of quantities before the character position `place` in the pattern."""
+        """Return how many of the clause's numbers come before the character position `place`."""
         return self.pattern.count(MARK, 0, place)
 
 
@@ -348,10 +348,10 @@ def _result_clause(sentence: str) -> Clause:
 
 
 def _clause_result(clause: Clause, results: Collection[str]) -> str | None:
-    """Return the quantity that one clause states as its result, "" if that is ambiguous, or None if there is none.
+    """Return the number that a clause gives as its answer. Return "" if it is ambiguous, and None if there is none.
 
-    `results` holds the results of calculations elsewhere in the completion. If several quantities in the clause could
-    be its result, one that is also in `results` is chosen.
+    `results` holds the results of calculations elsewhere in the completion. If the clause has several candidates, one
+    that is also in `results` is preferred.
     """
     if (together := _combine_quantities(clause)) is not None:
         return together
@@ -509,7 +509,7 @@ def stated_name(sentence: str) -> str | None:
 
 
 def _choose_quantity_or_name(sentence: str, told: str | None) -> str | None:
-    """Return the answer of a sentence, which is either the quantity `told` found in it or a name that it states.
+    """Decide whether a sentence's answer is a number or a name, and return it. `told` is the number found, if any.
 
     The name is returned in three cases:
 

@@ -174,7 +174,10 @@ def drop_unmatched_bracket(answer: str) -> str:
 
 
 def strip_wrappers(answer: str, loose: str = _LOOSE, final: str = _FINAL) -> str:
-    """Strip final punctuation, emphasis and math delimiters from around an answer: "**$7$**." gives "7"."""
+    """Strip final punctuation, emphasis and math delimiters from around an answer: "**$7$**." gives "7".
+
+    `loose` holds the characters to strip from the start, and `final` those to strip from the end.
+    """
     while True:
         shorter = answer.lstrip(loose).rstrip(final)
         for opening, closing in MATH:
@@ -247,24 +250,17 @@ def extract_final_answer(text: str, options: Options | None = None) -> str | Non
 _OPEN = r"""(?:[\s*_"'(\[{$]|\\[(\[]|\\(?:text|mathrm|mathbf|rm|bf)[a-z]{0,2}\b|(?i:option|choice|letter)\b)*+"""
 _CLOSE = r"""(?:[\s*_"')\]}$.:!]|\\[)\]])*+"""
 _PUNCTUATION = r"""(?:[,;:!?)\]}$"<\u2013\u2014]|\.(?!\d)|\*(?!\w)|_(?![\w{])|'(?!\w)|\\[)\]\\]|\s*+\Z|[ \t\r]*+\n)"""
+# The words that introduce a multiple-choice letter. The first letter is split off so that the pattern can start with a
+# literal, which is much faster than a case-insensitive search.
 _STATING = tuple((word[0], word[1:]) for lower in ("answer", "option", "choice") for word in (lower, lower.title()))
-"""The words that introduce a multiple-choice letter, each split into its first letter and the rest.
-
-The split lets the pattern start with a literal letter, which is much faster than a case-insensitive search.
-"""
+# After these words, no choice is being stated: "each option: A) ..." discusses all options. The fixed-width lookbehind
+# that uses them relies on "answer", "option" and "choice" all having six letters.
 _EACH = ("each", "every", "each answer")
-"""Words that show that a following "answer", "option" or "choice" does not introduce the chosen letter.
-
-For example, "each option: A) ..." starts a discussion of all options and does not choose A.
-
-The regular expression that uses these words has a fixed-width lookbehind. It relies on "answer", "option" and "choice"
-all having six letters.
-"""
 _AFTER_ARTICLE = r"(?:because|since|as|which|due|for|from)\b"
 _CHOICE_ELSEWHERE = ("\u7b54", "\u9009", "\u9078", "\ub2f5")
 """The characters for "answer" and "choose" in Chinese, Japanese and Korean."""
 _ARTICLES = "AI"
-"""Option letters that are also English words. They are not read as a choice before another word, as in "I think"."""
+"""Multiple-choice letters that are also English words. Before another word, as in "I think", they are no answer."""
 
 
 class ChoiceOptions(Options):

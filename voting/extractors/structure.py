@@ -1,6 +1,7 @@
-"""Finds records, function calls and SQL queries in a completion, so that `auto` does not vote with one of their parts.
+"""Finds JSON records, function calls and SQL queries in the text of a completion.
 
-Without this check, the records of two different people who are both 31 years old would agree on the answer "31".
+The default answer extractor, `auto`, must not take one value inside them as the answer. Otherwise the records of two
+different people who are both 31 years old would agree on the answer "31".
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Literal, NamedTuple
 
 
 class Structure(NamedTuple):
-    """A record, call or query in a text."""
+    """The position of a JSON record, function call or SQL query in a completion's text."""
 
     extractor: Literal["json", "tool_call", "sql"]
     """The name of the extractor that reads this kind of structure."""
@@ -76,9 +77,10 @@ _BRACKET_OR_STRING = re.compile(r""""(?:[^"\\\n]|\\.)*+"?|(?<!\w)'(?:[^'\\\n]|\\
 
 
 def find_structures(text: str) -> list[Structure]:
-    """Return the records, function calls and SQL queries in a text. A truncated one extends to the end of the text.
+    """Return the position of each JSON record, function call and SQL query in a text.
 
-    Those inside a fenced program are omitted, because they are steps towards an answer.
+    One that is cut off extends to the end of the text. Those inside a block of program code are omitted, because they
+    are only steps towards an answer.
 
     Example:
         >>> find_structures("Call weather(Rome, days=3)"), find_structures("f(3) = 7 and gcd(4, 6) is in {1, 2}")
@@ -106,7 +108,7 @@ def find_structures(text: str) -> list[Structure]:
 
 
 def suggest_extractor(text: str) -> str | None:
-    """Return the name of the extractor for the record, call or query in a completion, or None if there is none."""
+    """Return "json", "tool_call" or "sql" if a completion contains that kind of output, and None otherwise."""
     names = {found.extractor for found in find_structures(text)}
     return next((name for name in ("sql", "tool_call", "json") if name in names), None)
 
@@ -128,7 +130,7 @@ def _fenced(text: str) -> Iterator[Structure]:
 
 
 def _bracketed(opening: re.Pattern[str], text: str) -> Iterator[Structure]:
-    """Yield each outermost record whose start matches the pattern `opening`."""
+    """Yield the position of each bracketed record that starts with a match of `opening`. Nested records are skipped."""
     end = 0
     while found := opening.search(text, end):
         end = closing_bracket(text, found.start())
@@ -143,9 +145,10 @@ def _queries(text: str) -> Iterator[Structure]:
 
 
 def _calls(text: str) -> Iterator[Structure]:
-    """Yield each function call that is not mathematics and whose value the text does not go on to state.
+    """Yield the position of each tool call in Python syntax, such as `weather(city="Rome")`.
 
-    A call with a keyword argument counts anywhere. Any other call must stand alone at the end of the text.
+    Mathematical functions such as `gcd(4, 6)` are skipped, and so are calls that are followed by their value. A call
+    without keyword arguments counts only if it stands alone at the end of the text.
     """
     end = 0
     while opening := _PARENTHESIS.search(text, end):

@@ -74,7 +74,7 @@ def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str 
 
 
 def _calls_in(text: str) -> Iterator[Call]:
-    """Yield the calls in a text. Raises ValueError if it has no call, or if only some of its calls can be read."""
+    """Yield each tool call in a text. Raise `ValueError` if there is none, or if any of them is malformed."""
     position, has_call, has_python_call, has_unread_call = 0, False, False, False
     while start := _START.search(text, position):
         has_python_call |= bool(start["python"] or start["python_list"])
@@ -127,7 +127,11 @@ def _is_schema(value: dict[str, Any]) -> bool:
 
 
 def _read_parameter_tags(text: str, name: str, position: int) -> tuple[list[Call], int]:
-    """Read the `<parameter=KEY>VALUE</parameter>` tags of one call. A value that is not valid JSON is a string."""
+    """Parse the arguments of a call to the tool `name`, written as `<parameter=KEY>VALUE</parameter>` tags.
+
+    The tags start at `text[position]`. A value that is not valid JSON is kept as a string. Return a list that holds the
+    one call, and the position after the last tag.
+    """
     arguments = {}
     while (tag := _PARAMETER.match(text, position)) and tag[1] not in arguments:
         try:
