@@ -458,8 +458,8 @@ class Voting:
             )
         if (section.rewards, section.verifier) != (self.section.rewards, self.section.verifier):
             raise ValueError(
-                "The settings rewards and verifier differ from those of this Voting object. Create a Voting object "
-                "with the new settings."
+                "Cannot change the setting rewards or verifier after a Voting object has been created. Create a "
+                "Voting object with the new settings."
             )
         made = as_groups(groups)
         rule, options = make_rule(section.rule)

@@ -221,8 +221,8 @@ class RewardFunctions:
                 return result
         late = f"{who} did not return within {service.reward_seconds:g} s (setting voting.service.reward_seconds)."
         raise VotingError(
-            f"{result or late} This happened in group {group.group_id}, in attempt {attempt + 1} of {attempt + 1}. If "
-            "the failure is temporary, increase voting.service.reward_retries."
+            f"{result or late} The completions of group {group.group_id} could not be scored after attempt "
+            f"{attempt + 1} of {attempt + 1}. If the failure is temporary, increase voting.service.reward_retries."
         )
 
     async def _call_in_worker(self, function: LoadedFunction, request: ScoringRequest, who: str) -> Values | str | None:

@@ -305,12 +305,12 @@ class VotingService:
             if waited > limit / 4 and any([one.has_made_progress() for one in self._replicas if one.pids]):
                 self._last_answer = time.monotonic()  # Workers are still finishing jobs, so the replica is only slow.
             elif waited > limit:
-                who = "No voting replica became available for it"
+                cause = "No voting replica became available for it"
                 if ticket.ref is not None:
-                    who = f"Voting replica {ticket.replicas[-1]} did not return it"
+                    cause = f"Voting replica {ticket.replicas[-1]} did not return it"
                 raise VotingError(
-                    f"Voting timed out while waiting for {ticket.what}. {who} within {limit:g} s. If the machine is "
-                    f"slow or busy, increase the setting deadlines.{name}."
+                    f"Voting timed out while waiting for {ticket.what}. {cause} within {limit:g} s. If the machine "
+                    f"is slow or busy, increase the setting deadlines.{name}."
                 )
         return ticket.answer.result(timeout=0)
 

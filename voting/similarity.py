@@ -237,7 +237,10 @@ class ConsensusOptions(Options):
                 "PYTHONPATH."
             ) from error
         if not callable(function):
-            raise ValueError(f"{name} is a {type(function).__name__}. Name a function that takes two answers.")
+            raise ValueError(
+                f"The option similarity must name a function that takes two answers, but {name} is a "
+                f"{type(function).__name__}."
+            )
         return name
 
     @model_validator(mode="after")

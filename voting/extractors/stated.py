@@ -273,7 +273,7 @@ class ChoiceOptions(Options):
     @classmethod
     def _check_letters(cls, letters: str) -> str:
         if len(set(letters)) < len(letters):
-            raise ValueError(f"letters must not contain duplicates, got {letters!r}.")
+            raise ValueError(f"The option letters must list each multiple-choice letter only once, got {letters!r}.")
         return letters
 
 

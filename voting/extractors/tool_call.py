@@ -116,7 +116,7 @@ def _json_calls(value: Any) -> list[Call]:
         return _json_calls(inner)
     arguments = value.get("arguments", value.get("parameters"))
     if isinstance(schema := value.get("parameters"), dict) and ("description" in value or _is_schema(schema)):
-        raise ValueError("A copy of a tool's definition is not a call.")
+        raise ValueError("The JSON object describes a tool's parameters instead of calling the tool.")
     if "arguments" in value and arguments in (None, ""):
         arguments = {}
     return [_call(value.get("name"), parse_json(arguments) if isinstance(arguments, str) else arguments)]
@@ -140,7 +140,7 @@ def _read_parameter_tags(text: str, name: str, position: int) -> tuple[list[Call
             arguments[tag[1]] = tag[2].strip("\n")
         position = tag.end()
     if not text.startswith("</function>", position):
-        raise ValueError(f"The call of {name} is unfinished or repeats a parameter.")
+        raise ValueError(f"The call to the tool {name} has no closing tag or repeats a parameter.")
     return [_call(name, arguments)], position
 
 
