@@ -36,10 +36,10 @@ BENCHES = {
     "sync": ("sync", "weight sync, compared with a plain Gloo broadcast and a memory copy"),
     "vote": ("vote", "answers voted on per second, compared with a plain loop over math-verify"),
 }
-"""Maps each benchmark mode, such as `pipeline --schedule`, to (its module in `quorum.benchmarks`, its help text).
+"""The available benchmarks, as {name and flags on the command line: (module in `quorum.benchmarks`, help text)}.
 
-Each module defines `run(root, repeats, seed, **options)`, which writes its files below `root`. That function returns
-the measurements by name, the most important first. The module behind `quorum bench run` is the one exception.
+Except for the module of `quorum bench run`, each module defines `run(root, repeats, seed, **options)`. That function
+writes its files below `root` and returns the measurements by name, the most important first.
 """
 OPTIONS: Mapping[str, Mapping[str, object]] = {
     "pipeline --against trl": {"workload": "spread"},
@@ -51,7 +51,7 @@ OPTIONS: Mapping[str, Mapping[str, object]] = {
 Two results can be compared only if they were measured with the same options.
 """
 WORSE_EXIT = 5
-"""The exit code when a measurement is more than --tolerance percent worse than in the --against file."""
+"""The exit code for a regression: a measurement is over --tolerance percent worse than the --against baseline."""
 DEFAULT_CHART, NO_CHART = "runs/bench-run.html", "none"
 
 Samplers = Annotated[
@@ -183,7 +183,15 @@ def _measure_fixed(
     repeats: int,
     keep: Path | None,
 ) -> BenchResult:
-    """Run a benchmark that has a fixed workload, and print its results as a table and as JSON."""
+    """Run a benchmark that has a fixed workload, and print its results as a table and as JSON.
+
+    Args:
+        mode: the benchmark to run, as a key of `BENCHES`.
+        stored_name: the benchmark's name in the result.
+        options: keyword arguments for the benchmark's `run` function.
+        described: the options to record in the result.
+        keep: the folder for generated files, or None for a temporary one.
+    """
     from quorum.benchmarks.harness import folder, report_progress, showing_activity
     from quorum.benchmarks.results import BenchResult
 
@@ -197,7 +205,10 @@ def _measure_fixed(
 
 
 def _resolve_run(options: Mapping[str, Any], repeats: int, seed: int | None) -> tuple[dict[str, Any], int]:
-    """Validate the configuration of `quorum bench run`, and return the complete options and the run's seed."""
+    """Validate the options of `quorum bench run`, and return (options with defaults filled in, the run's seed).
+
+    `repeats` is the default for --steps. A `seed` other than None overrides `run.seed`.
+    """
     from quorum.orchestration.config_loader import load_run_config
 
     if options["config"] is None:
@@ -210,7 +221,10 @@ def _resolve_run(options: Mapping[str, Any], repeats: int, seed: int | None) -> 
 
 
 def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: JobOptions, chart: str) -> BenchResult:
-    """Benchmark a configuration on this machine or as a Ray job, print the results and write the chart."""
+    """Run `quorum bench run` on this machine or as a Ray job, and print the results.
+
+    `keep` is the folder in which to keep the generated files, if any. `chart` is the path of the HTML chart to write.
+    """
     from quorum.benchmarks.results import BenchResult
     from quorum.benchmarks.run_summary import format_chart_page, format_summary
 
@@ -299,7 +313,7 @@ bench.__doc__ = f"{bench.__doc__}\n{_list_modes()}\n"
 
 
 def _select_mode(name: str, flags: Mapping[str, bool]) -> str:
-    """Return the key of `BENCHES` that a name and the given flags select. Raise ConfigError if there is none."""
+    """Join a benchmark's name and its enabled flags, as in "pipeline --schedule". Raise ConfigError if unknown."""
     mode = " ".join([name, *(flag for flag, is_given in flags.items() if is_given)])
     if mode not in BENCHES:
         known = ", ".join(sorted(BENCHES, key=lambda one: "--" in one))
@@ -318,12 +332,15 @@ def _parse_counts(text: str | None) -> list[int] | None:
 
 
 def _resolve_options(mode: str, given: Mapping[str, object]) -> dict[str, Any]:
-    """Return a mode's options with defaults filled in. Raise ConfigError if another mode's option was given."""
+    """Return the options of the benchmark `mode`, using defaults where the value in `given` is None.
+
+    Raises ConfigError if `given` sets an option that this benchmark does not accept.
+    """
     known = OPTIONS.get(mode, {})
     for option in [option for option, value in given.items() if value is not None and option not in known]:
         owners = " and ".join(f"`quorum bench {one}`" for one, options in OPTIONS.items() if option in options)
         shown = f"a configuration ({given[option]})" if option == "config" else f"--{option.replace('_', '-')}"
-        raise ConfigError(f"`quorum bench {mode}` does not take {shown}. It belongs to {owners}.")
+        raise ConfigError(f"`quorum bench {mode}` does not take {shown}. Use that only with {owners}.")
     return {option: default if given[option] is None else given[option] for option, default in known.items()}
 
 
@@ -331,7 +348,7 @@ def _check_run_options(mode: str, job: JobOptions, chart: str | None) -> None:
     """Raise ConfigError if --chart or a Ray job option, such as --env, was given where it has no effect."""
     for option, value in {"--address": job.address, "--chart": chart}.items():
         if value is not None and mode != RUN:
-            raise ConfigError(f"`quorum bench {mode}` does not take {option}. It belongs to `quorum bench run`.")
+            raise ConfigError(f"`quorum bench {mode}` does not take {option}. Use that only with `quorum bench run`.")
     for option, setting in {
         "--working-dir": job.working_dir,
         "--env": job.env,
@@ -342,7 +359,7 @@ def _check_run_options(mode: str, job: JobOptions, chart: str | None) -> None:
 
 
 def _check_writable(option: str, path: Path) -> None:
-    """Raise ConfigError if an output file cannot be written, so that no measurement is wasted."""
+    """Raise ConfigError if `path` cannot be written. `option` is the flag to name in the message, such as --json."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         is_new = not path.exists()

@@ -109,7 +109,10 @@ def prepare(
     else:
         chosen = [find_recipe(name) for name in names]
     if len(chosen) > 1 and (local or columns or hub or revision or split):
-        raise ConfigError("--from, --columns, --split, --hub and --revision describe one data set; pass a single name")
+        raise ConfigError(
+            "--from, --columns, --split, --hub and --revision apply to a single data set, but several were selected. "
+            "Prepare one data set at a time."
+        )
     roles = _pairs(columns)
     failures: list[DataError] = []
     for recipe in chosen:

@@ -74,7 +74,10 @@ def first_run_command() -> str:
 
 
 def report(checks: Iterable[Check], first_run: str = FIRST_RUN["cpu"]) -> bool:
-    """Print each check and its fix as it completes. Return whether the machine has everything that a run needs."""
+    """Print each check's result and suggested fix. Return whether the machine has everything that a run needs.
+
+    `first_run` is the training command to suggest if nothing is missing.
+    """
     missing = warned = 0
     for check in checks:
         print_escaped(f"{_MARKS[check.status]:8} {check.name:16} {check.detail}")

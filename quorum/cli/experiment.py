@@ -180,13 +180,15 @@ def _check_publish(loaded: ExperimentConfig, *, is_whole: bool, is_here: bool) -
 def _finish_and_report(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool, publish: bool
 ) -> None:
-    """Run an experiment's offline training and remaining evaluations, then write the report.
+    """Do the work that follows an experiment's training runs, then write its report.
 
-    Offline training (`quorum distill`) applies only to the configurations that ask for it. The remaining evaluations
-    are those at the experiment's additional temperatures.
+    That work is any offline training (`quorum distill`) and any evaluations at additional temperatures. If it fails,
+    the results so far are written, but not published, and the error is raised.
 
-    If either fails, the function writes the results so far and then raises the error. It does not publish those partial
-    results.
+    Args:
+        root: the experiment's output directory.
+        is_here: whether the runs were trained on this machine. If False, only the report is written.
+        publish: whether --publish was given.
     """
     from ..experiments.runner import evaluate_other_temperatures, finish_offline
 
@@ -259,7 +261,10 @@ def _on_cluster(
 def _results(
     name: str, loaded: ExperimentConfig, runs: list[ArmRun], root: Path, others: list[Cell], *, publish: bool
 ) -> tuple[Results, list[Path]]:
-    """Collect the results of the finished runs and write the report. Return the results and the written paths."""
+    """Collect the results of the finished runs and write the report to `root`. Return (results, written paths).
+
+    `others` holds the scores of the evaluations at additional temperatures. `publish` is the --publish flag.
+    """
     from ..experiments import report
     from ..experiments.stored_runs import stored_runs
     from ..result_line import describe_machine

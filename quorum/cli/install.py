@@ -49,7 +49,7 @@ def install(
         return
     if not yes:
         if not sys.stdin.isatty():
-            raise ConfigError("Nothing was installed, because there is no terminal to confirm on. Add --yes.")
+            raise ConfigError("Nothing was installed, because asking for confirmation needs a terminal. Add --yes.")
         typer.confirm("Continue?", abort=True)
     try:
         for step in stack_install.install(device):
@@ -75,6 +75,9 @@ def describe_changes(device: str, found: list[Change]) -> list[str]:
 
 
 def stopping(device: str) -> list[str]:
-    """List the problems of this machine that would prevent training even after the installation, each with its fix."""
+    """Return lines to print about problems that installing cannot solve and that would prevent training here.
+
+    `device` is "cpu" or "cuda". Each problem comes with its fix. The list is empty if there are none.
+    """
     found = missing(check_host("cuda" if device == "cuda" else "cpu", pins(device)["torch"]))
     return ["These problems would still prevent training:", *(f"  {check}" for check in found)] if found else []

@@ -120,7 +120,7 @@ class _Command(TyperCommand):
 
 
 def _refuse_settings(words: list[str]) -> None:
-    """Raise ConfigError if any of these arguments is a setting written with leading dashes."""
+    """Raise ConfigError if a command-line argument is a setting written like an option, such as `--run.seed=1`."""
     typed = [word for word in words[: (*words, "--").index("--")] if word.startswith("--")]
     if typed:
         from quorum.configs.validation import suggest_override_syntax
@@ -130,7 +130,7 @@ def _refuse_settings(words: list[str]) -> None:
 
 
 def load_command(name: str) -> Any:
-    """Import one entry of `COMMANDS` and return its click command, wrapped in `one_line_errors`."""
+    """Import the subcommand `name` and return it as a click command that prints errors without a traceback."""
     module, _, function = COMMANDS[name][0].partition(":")
     with exit_on_signal(), _report_errors():
         target = getattr(importlib.import_module(f"{__package__}.{module}"), function)
@@ -153,7 +153,7 @@ def one_line_errors(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @contextmanager
 def _report_errors() -> Iterator[None]:
-    """Turn an error in the body into a message and an exit code. Print a traceback only with --traceback."""
+    """Catch an error in the `with` block, print its message and exit. Print a traceback only with --traceback."""
     try:
         yield
         sys.stdout.flush()

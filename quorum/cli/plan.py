@@ -142,7 +142,9 @@ def _load_rates(source: str) -> Rates:
     try:
         return Rates.model_validate({**stored, "source": f"measured by `quorum bench run` ({source})"})
     except ValidationError as error:
-        raise ConfigError(f"--rates {source} has invalid rates: {stored}. Run the benchmark again.") from error
+        raise ConfigError(
+            f"The file {source} given to --rates has invalid rates: {stored}. Recreate it with `quorum bench run`."
+        ) from error
 
 
 def _print_machine(config: str, overrides: Sequence[str]) -> None:
@@ -156,16 +158,16 @@ def _print_machine(config: str, overrides: Sequence[str]) -> None:
 
 
 def _given_options(values: Mapping[str, object]) -> Set[str]:
-    """Return the command-line names of the parameters of `plan` that have a value."""
+    """Return the options that the user passed, such as {"--gpus"}. `values` maps parameter names to their values."""
     spelled = {"config": "CONFIG", "overrides": "overrides", "as_json": "--json"}
     given = (name for name, value in values.items() if value is not None and value is not False and value != [])
     return {spelled.get(name, f"--{name.replace('_', '-')}") for name in given}
 
 
 def _check_mode_options(given: Set[str]) -> None:
-    """Raise ConfigError if --check or --scale-study is combined with an option that it does not use.
+    """Raise ConfigError if the command-line options in `given` cannot be used together.
 
-    Also raise it for --seed without --check, and for --fit without --scale-study.
+    --check accepts only --seed, and --scale-study accepts only --fit. Neither --seed nor --fit works alone.
     """
     for mode, own in (("--check", "--seed"), ("--scale-study", "--fit")):
         if mode in given and (wrong := given - {mode, own}):

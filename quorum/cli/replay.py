@@ -109,7 +109,7 @@ def _table(made: Replay) -> str:
 
 
 def _pair(step: StepReplay, name: str) -> str:
-    """Format a metric as "original > replayed". If the two are equal, show the value once, followed by "="."""
+    """Format the metric `name` for the comparison table: "ORIGINAL > REPLAYED", or "VALUE =" if the two are equal."""
     before, after = step.before.get(name), step.after.get(name)
     if after is None:
         return "-"

@@ -82,7 +82,10 @@ def _scale_through_job(jobs: Jobs, job: Job, num_samplers: int, wait: float | No
 
 
 def _wait_until_scaled(control: RunControl, path: Path, num_samplers: int, seconds: float, seen: list[str]) -> None:
-    """Print status changes and events until exactly `num_samplers` samplers are ready, for at most `seconds`."""
+    """Wait until exactly `num_samplers` samplers are ready, printing the run's status changes and events meanwhile.
+
+    `seen` holds earlier events, which are not printed. Raises ResourceError if the wait exceeds `seconds`.
+    """
     from quorum.orchestration.cluster.scaling import sampler_count
 
     began, shown = time.monotonic(), ""
@@ -110,7 +113,10 @@ def _wait_until_scaled(control: RunControl, path: Path, num_samplers: int, secon
 
 
 def is_reached(status: dict[str, Any], num_samplers: int) -> bool:
-    """Return whether the run's target is `num_samplers` and it has exactly that many samplers, all ready."""
+    """Return whether scaling to `num_samplers` has finished, according to the run's live `status`.
+
+    The run must have that number as its target and have exactly that many samplers, all of them ready.
+    """
     here = [state for state in status.get("samplers", {}).values() if state not in GONE]
     wanted, ready = status.get("num_wanted"), status.get("num_ready")
     return wanted == num_samplers and ready == num_samplers and len(here) == num_samplers

@@ -100,7 +100,10 @@ def submit(
 
 
 def _submit(jobs: Jobs, wanted: Submission, what: str, *, no_wait: bool) -> None:
-    """Submit a run. Unless `no_wait` is set, follow its log and exit with its exit code."""
+    """Submit a run. Unless `no_wait` is set, follow its log and exit with its exit code.
+
+    `what` is the phrase that precedes the run's directory in the confirmation message.
+    """
     job = jobs.submit(wanted)
     print_escaped(f"Submitted job {job.id}; {what} {job.run}", flush=True)
     if no_wait:
@@ -112,7 +115,7 @@ def _submit(jobs: Jobs, wanted: Submission, what: str, *, no_wait: bool) -> None
 def parse_job_options(
     working_dir: str, runtime_env: str | None, env: list[str] | None
 ) -> tuple[Path | None, dict[str, Any]]:
-    """Return a new job's (directory to upload, Ray runtime environment) from --working-dir, --runtime-env and --env."""
+    """Parse --working-dir, --runtime-env and --env. Return (directory to upload or None, Ray runtime environment)."""
     from quorum.orchestration.jobs.client import require_ray
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
 
@@ -258,7 +261,7 @@ def status(
 
 
 def submissions(jobs: list[Job]) -> str:
-    """Format a table with one row per submission. Only a run's last submission shows the completed steps."""
+    """Format the table of `quorum status`, with one row per Ray job. Only a run's latest job shows completed steps."""
     last = {job.name: job.number for job in sorted(jobs, key=lambda job: job.number)}
     rows = [("name", "state", "since", "submission", "code", "steps", "run directory")]
     for job in jobs:

@@ -59,7 +59,10 @@ def top(
 
 
 def _watch(path: Path, show: Callable[[RenderableType], None], *, once: bool = False) -> bool:
-    """Redraw the view until the run ends or stops responding. Return False if it had ended before this call."""
+    """Keep redrawing the status of the run at `path` until the run ends or stops responding.
+
+    `show` displays one frame. With `once`, only one frame is drawn. Returns False if the run had already ended.
+    """
     from quorum.orchestration.cluster.scaling import connected
 
     if not is_live(path):
@@ -91,7 +94,7 @@ MORE = {
     "guard/score": "guard score",
     "eval/health": "estimated accuracy",
 }
-"""Labels of the metrics that `quorum top` shows in addition to those of the run's progress display."""
+"""Maps metric names to display labels, for the metrics that `quorum top` shows but `quorum train` does not."""
 EVENTS_SHOWN = 5
 
 
@@ -101,7 +104,10 @@ def is_live(path: Path) -> bool:
 
 
 def last_values(path: Path) -> tuple[int | None, dict[str, float]]:
-    """Return the latest step and its metrics, with the latest eval/health. Return (None, {}) before the first step."""
+    """Return (latest step, its metrics) for the run at `path`, or (None, {}) if no step has finished.
+
+    The metrics also include the most recent estimate of accuracy (`eval/health`), which may be from an earlier step.
+    """
     read = read_last_rows(path / METRICS_FILE, TAIL_BYTES)
     rows = [row for row in read if isinstance(row.get("time/step_seconds"), float)]
     if not rows:

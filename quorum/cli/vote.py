@@ -183,9 +183,13 @@ def _vote(
 
 
 def _load_ground_truth(stored: Any, groups: Sequence[Any], answers: Path | None, section: Any) -> tuple[Any, str]:
-    """Load the ground-truth answers, and return them (or None) together with a status line.
+    """Load the ground-truth answers for `quorum vote`. Return (the answers or None, a message for the user).
 
-    An unreadable file is an error only if the user passed it with `--answers`.
+    Args:
+        stored: the `StoredRollouts` that were voted on.
+        groups: the prompts that need an answer.
+        answers: the --answers file, if given. Only then does a failure to load raise an error.
+        section: the voting settings.
     """
     try:
         found = stored.references(groups, answers, section)

@@ -82,9 +82,11 @@ def make_requests(vocabulary_size: int, longest_prompt: int, max_completion_toke
 
 
 def compare(alone: Sequence[RolloutGroup], passes: dict[str, Sequence[RolloutGroup]]) -> Verdict:
-    """Count the completions whose tokens or log-probabilities differ bitwise from unbatched generation.
+    """Check that batched generation gave bitwise the same tokens and log-probabilities as unbatched generation.
 
-    `alone` holds the unbatched groups. `passes` maps the name of each batched pass to its groups, in the same order.
+    Args:
+        alone: each prompt's completions, generated one at a time.
+        passes: maps the name of each way of batching to its completions, in the same order as `alone`.
     """
     num_completions = sum(len(group.completions) for group in alone)
     num_tokens = sum(len(completion.token_ids) for group in alone for completion in group.completions)

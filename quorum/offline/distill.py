@@ -46,7 +46,7 @@ _SKIP_REASONS = {
     "no answer is less consistent": "no other answer has fewer votes than the label",
     "only cut completions": "all candidates for the chosen or the rejected completion were truncated",
 }
-"""Readable descriptions of the reasons why a group yields no training example.
+"""Display texts for the reasons why a prompt's completions yield no training example.
 
 The keys are the reasons as stored in distill.json. A reason that is not listed is shown as stored.
 """
@@ -72,9 +72,9 @@ class DistillOptions:
     beta: float = 0.1
     nll_weight: float = 1.0
     min_votes: int | None = None
-    """A preference pair is used only if its chosen answer has more votes than this. None selects `MIN_VOTES`."""
+    """A preference pair is used only if its chosen answer has more votes than this. None means the default, 2."""
     steps: range | None = None
-    """The steps of the run whose groups are used, or None for all steps."""
+    """Train only on the completions from these steps of the run. None means all steps."""
     seed: int = 0
 
 
@@ -89,11 +89,14 @@ class Distilled:
     num_examples: int
     """Number of training completions (method `sft`) or preference pairs (methods `dpo` and `scpo`)."""
     left_out: dict[str, int]
-    """Number of groups that yielded no training example, by reason."""
+    """Maps each reason for skipping a prompt's completions, such as "no label", to how often it applied."""
     provenances: dict[str, int]
-    """Number of groups that yielded examples, by label source. "majority" means the group's own vote."""
+    """Maps each source of labels, such as "majority" (the model's own vote), to the number of its labels used."""
     mean_weight: float | None
-    """Mean over preference pairs of (chosen votes - rejected votes) / group size, or None for the method `sft`."""
+    """The mean lead in votes of the chosen over the rejected answer, as a fraction of a prompt's completions.
+
+    It is None for the method `sft`, which has no preference pairs.
+    """
     num_updates: int
     num_tokens: int
     """Number of prompt and completion tokens that the policy processed."""
@@ -177,7 +180,7 @@ def _check(out: Path, options: DistillOptions) -> None:
 
 
 def describe_skip_reason(reason: str) -> str:
-    """Return a readable description of a stored reason why a group yielded no training example."""
+    """Convert a reason for skipping a prompt, as stored in distill.json, to the text that users see."""
     return _SKIP_REASONS.get(reason, reason)
 
 
@@ -196,7 +199,10 @@ def _model(config: RunConfig, options: DistillOptions) -> ModelSection:
 
 
 def _examples(path: Path, options: DistillOptions) -> tuple[Sequence[Example | Pair], Selection]:
-    """Build SFT examples or preference pairs from the run's groups. Raises DataError if there are none."""
+    """Build SFT examples or preference pairs from the run at `path`. Also return counts of used and skipped prompts.
+
+    Raises DataError if there is nothing to train on.
+    """
     rows = read_voted(path, options.steps)
     found: Sequence[Example | Pair]
     if options.method == "sft":
@@ -280,17 +286,19 @@ class Pair(NamedTuple):
 
 @dataclass(slots=True)
 class Selection:
-    """Counts of the groups that were used or skipped while building training examples."""
+    """Counts how many prompts were used or skipped while building training examples, once per occurrence in a run."""
 
     num_groups: int = 0
     left_out: Counter[str] = field(default_factory=Counter)
-    """Number of groups that yielded no example or pair, by reason."""
+    """Maps each reason for skipping a prompt's completions, such as "no label", to how often it applied."""
     provenances: Counter[str] = field(default_factory=Counter)
-    """Number of groups that yielded an example or pair, by label source."""
+    """Maps each source of labels, such as "majority" (the model's own vote), to the number of its labels used."""
 
 
 def read_voted(run_path: Path, steps: range | None = None) -> Iterator[dict[str, Any]]:
-    """Yield the voted training groups of a run's completed steps, in step order, as dicts of token IDs and votes.
+    """Yield one dict per training prompt and completed step, with the completions' token IDs and vote results.
+
+    Prompts that were not voted on are skipped. `steps` limits the steps to read, and None reads all of them.
 
     Raises:
         DataError: none of the selected steps has completed, or a file cannot be read.
@@ -305,9 +313,13 @@ def read_voted(run_path: Path, steps: range | None = None) -> Iterator[dict[str,
 
 
 def majority_examples(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Example], Selection]:
-    """Build one SFT example from each completion whose answer matches its group's pseudo-label.
+    """Build one SFT example from each completion whose answer matches its prompt's pseudo-label.
 
-    Completions truncated at the length limit are skipped, because they have no ending to learn from.
+    Each row holds one prompt's completions and votes. Completions truncated at the length limit are skipped, because
+    they have no ending to learn from.
+
+    Returns:
+        The examples, and counts of the rows that were used or skipped.
     """
     examples: list[Example] = []
     selection = Selection()
@@ -323,13 +335,14 @@ def majority_examples(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Example],
 
 
 def preference_pairs(rows: Iterable[Mapping[str, Any]], *, min_votes: int, seed: int) -> tuple[list[Pair], Selection]:
-    """Build one preference pair from each group whose pseudo-label has more than `min_votes` votes.
+    """Build one preference pair for each prompt whose pseudo-label has more than `min_votes` votes.
 
-    The chosen completion gives the pseudo-label as its answer. The rejected completion gives the least common answer.
-    Completions without an answer are never used.
+    Each row holds one prompt's completions and votes. The chosen completion gives the pseudo-label as its answer. The
+    rejected completion gives the least common answer. Completions without an answer are never used. If several
+    completions qualify, one is picked at random. The same `seed` and row always give the same pick.
 
-    If several completions qualify, one is picked at random. The pick depends only on `seed` and the group's key, so a
-    group always yields the same pair.
+    Returns:
+        The pairs, and counts of the rows that were used or skipped.
     """
     pairs: list[Pair] = []
     selection = Selection()
@@ -345,7 +358,7 @@ def preference_pairs(rows: Iterable[Mapping[str, Any]], *, min_votes: int, seed:
 
 
 def _pair(row: Mapping[str, Any], min_votes: int, rng: random.Random) -> Pair | str:
-    """Return the group's preference pair, or a string that says why it has none."""
+    """Build a preference pair from one prompt's completions (`row`), or return the reason why there is none."""
     if not _has_label(row):
         return "no label"
     label, sizes = row["label_cluster"], row["sizes"]
@@ -369,7 +382,7 @@ def _has_label(row: Mapping[str, Any]) -> bool:
 
 
 def _untruncated_completions(row: Mapping[str, Any], clusters: Sequence[int]) -> list[tuple[int, ...]]:
-    """Return the token IDs of the completions in the given answer clusters, excluding truncated completions."""
+    """Return the token IDs of each untruncated completion in `row` whose answer has one of the indices `clusters`."""
     return [
         tuple(completion["token_ids"])
         for completion, cluster in zip(row["completions"], row["cluster"], strict=True)

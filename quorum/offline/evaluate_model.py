@@ -40,7 +40,11 @@ _LOG = logging.getLogger(__name__)
 def config_for(
     model: str, data: str, out: str | Path, preset: str, overrides: Sequence[str], *, is_evaluated: bool = False
 ) -> RunConfig:
-    """Build a run configuration from a preset, a model and a dataset, then apply `overrides`.
+    """Build the run configuration for `quorum eval`, `label` or `probe` from a preset, then apply `overrides`.
+
+    `data` becomes both the training and the evaluation data, and `out` becomes the run directory. If the preset already
+    lists `data`, that entry's options, such as column names, are reused. If it lists `data` for both training and
+    evaluation, `is_evaluated` selects the evaluation entry.
 
     Raises:
         ConfigError: the resulting configuration is invalid.

@@ -1,4 +1,4 @@
-"""Labels prompts by a model's majority vote and writes a table that `voting.labels: table` can train on."""
+"""Labels prompts by a model's majority vote. A run can train on the resulting table with `voting.labels=table`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class LabelResult:
     num_prompts: int
     num_labels: int
     agreement_mean: float
-    """Mean agreement with the label across the labeled prompts, or 0 if there are none."""
+    """The fraction of a prompt's votes that went to its label, averaged over labeled prompts. 0 if there are none."""
     seed: int
     pass_rates: Path | None = None
     """Path of the table that records how many completions of each prompt were correct.
@@ -106,9 +106,10 @@ def label(
 def _label_batch(
     config: RunConfig, session: ModelSession, prompts: Sequence[Prompt], step: int, first_id: int
 ) -> list[dict[str, Any]]:
-    """Label one batch of prompts, save its groups as one file and return its rows for the label table.
+    """Generate and save completions for `prompts`, vote on them, and return one row of the label table per prompt.
 
-    A prompt gets no row if its generation fails repeatedly or the samplers reject it.
+    `step` is the number of this batch, and `first_id` is the position of its first prompt in the data. A prompt gets no
+    row if its generation fails repeatedly or the samplers reject it.
     """
     rollout, sampling = session.rollout, train_sampling(config)
     requests = [

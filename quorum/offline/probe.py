@@ -26,7 +26,7 @@ from .evaluate_model import config_for
 # available, the verdict also checks that the majority vote is more accurate than a single completion.
 
 MIN_ANSWERED = 0.5
-"""The minimum fraction of completions with an answer. Fewer suggests a misconfigured prompt or answer extractor."""
+"""The trial advises against a full run if less than this fraction of completions has an extractable answer."""
 MIN_GAIN = 0.03
 """The smallest rise in estimated accuracy (`eval/health`) that counts as learning.
 
@@ -34,7 +34,7 @@ It is about twice the estimate's sampling noise when 100 prompts are evaluated w
 """
 
 NOTHING_LEFT = 0.97
-"""A model with at least this single-sample accuracy is too accurate to gain another `MIN_GAIN` (3 points)."""
+"""The trial advises against a full run if the model's single-sample accuracy is already at least this high."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +59,12 @@ class TrialResult:
     The mapping is empty if the data has no ground truth.
     """
     similarity: tuple[float, float] | None = None
-    """The answers' mean similarity to the ground truth before and after training, for records and free text."""
+    """The answers' mean similarity to the ground truth, as (before training, after training).
+
+    It is None unless the answers are JSON records, tool calls or free text, and the data has ground truth.
+    """
     is_free_text: bool = False
-    """Whether the answers are free text, which rarely matches exactly. The verdict then rests on `similarity`."""
+    """Whether the answers are free text. If so, the trial is judged by similarity to the ground truth, not accuracy."""
 
     @property
     def gain(self) -> float:
@@ -187,7 +190,7 @@ def outlook(run: Path) -> TrialResult:
 
 
 def _curve_lines(curve: Mapping[str, Any]) -> list[str]:
-    """Format every fourth point of the accuracy-versus-agreement curve as a text table."""
+    """Format a text table of accuracy by minimum agreement. `curve` is a row of `audit/thresholds.jsonl`."""
     lines = ["  agreement at least  prompts  majority right  a completion right"]
     for at in range(0, len(curve["threshold"]), 4):
         if curve["majority_accuracy"][at] is not None:

@@ -53,31 +53,31 @@ from .revote import make_step_record
 _LABEL = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin")
 _REWARD = ("rewards", "train_mask", "kl_mask", "is_paid", "num_unjudged", "weight", "penalty")
 _ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_LABEL, *_REWARD, "end_state"))
+# The stored columns that are compared for each part of a vote.
 _PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
-"""Maps each aspect of a vote that a replay compares, such as the labels, to the stored columns that hold it."""
+# Older releases did not write these columns. A replay skips any of them that holds only nulls.
 _NEWER_COLUMNS = (
     "similarities",
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
     *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty", "terms"),
 )
-"""Columns of a group file that older releases did not write. A replay does not compare those that are all null."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredStep:
-    """The groups of one completed training step, loaded from disk in the order in which the run voted on them.
+    """The completions and votes of one finished training step, loaded from disk.
 
-    The fields marked [P] have one entry per group.
+    The fields have one entry per prompt, in the order in which the run voted on the prompts.
     """
 
     step: int
     branch: int
     groups: tuple[RolloutGroup, ...]
-    """[P] the rollout groups, with their original tokens and log-probabilities."""
+    """Each prompt's completions, with their original tokens and log-probabilities."""
     tallies: tuple[Tally, ...]
-    """[P] each group's extracted answers and vote counts, as the original run computed them."""
+    """Each prompt's extracted answers and vote counts, as the original run computed them."""
     rows: pa.Table
-    """[P] each group's row in the step's Parquet file."""
+    """The rows of the step's Parquet file, one per prompt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,12 +86,12 @@ class VoteComparison:
 
     num_groups: int
     num_kept: int
-    """Number of groups that the replayed vote keeps for training."""
+    """Number of prompts whose completions the replayed vote keeps for training."""
     differing: Mapping[str, int]
-    """For each compared property of a group, the number of groups in which the replay differs from the run.
+    """Counts the prompts on which the replay differs from the run, for example {"labels": 2, "rewards": 2, ...}.
 
-    The keys are tokens, answers, labels, rewards and end states. A group's end state says whether it was trained on or
-    dropped. Tokens are checked against the hash that the run logged for each group.
+    The keys are "tokens", "answers", "labels", "rewards" and "end states" (trained on or dropped). Tokens are checked
+    against the hash that the run logged.
     """
 
     @property
@@ -100,7 +100,7 @@ class VoteComparison:
 
 
 def read_step(run_path: Path, step: int) -> StoredStep:
-    """Load the voted groups of one step. Raises DataError if the step did not complete or its file is unreadable."""
+    """Load a step's completions and votes. Raises DataError if the step did not finish or its file is unreadable."""
     files = closed_files(run_path)
     if step not in files:
         raise DataError(
@@ -160,13 +160,15 @@ def compare_votes(
     ledger: Mapping[tuple[int, int], LedgerRow],
     kept: Sequence[EndState],
 ) -> VoteComparison:
-    """Count the groups whose replayed vote differs from the stored one.
+    """Count the prompts whose replayed answers, label or rewards differ from those that the run stored.
+
+    The prompts' tokens and outcomes (trained on or dropped) are compared as well.
 
     Args:
-        votes: the replayed vote of each group.
-        ledger: the run's log of group outcomes, keyed by (number of rollbacks, group ID). It holds the hash of each
-            group's tokens. A group that is missing from it counts as having different tokens.
-        kept: for each group that the replayed vote keeps, in order, whether it was then trained on or dropped.
+        votes: the replayed vote on each prompt.
+        ledger: the run's log entry for each prompt, keyed by (number of rollbacks, group ID). An entry holds the
+            hash of the generated tokens. A prompt without an entry counts as having different tokens.
+        kept: the outcome of each prompt that passed the replayed vote's filters, in order.
     """
     ends = iter(kept)
     records = [
@@ -364,7 +366,7 @@ class Span:
     last: int
     """Number of completed steps at the end of the replay."""
     has_end: bool
-    """Whether the run has a checkpoint at exactly `last` completed steps to compare the weights with."""
+    """Whether the run saved a checkpoint at the end of this range, to which the replayed weights can be compared."""
 
 
 def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tuple[str, ...]]:
@@ -392,11 +394,11 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
 
 
 def _check_votes(old: VotingSection, new: VotingSection) -> None:
-    """Raise ConfigError for changes to the voting settings that a replay cannot apply.
+    """Raise ConfigError if a replay cannot switch from the run's voting settings (`old`) to `new`.
 
-    Votes from outside the group, such as a teacher's, can only be reused as the run stored them. A replay therefore
-    cannot switch to another such source. While it uses such votes, it also cannot change how answers are extracted or
-    compared.
+    A replay cannot query an external source of labels, such as a teacher model. It can only reuse what the run stored.
+    It therefore rejects a new external source. With the run's own external source, it also rejects changes to how
+    answers are extracted or compared.
     """
     if new.labels.name not in (old.labels.name, "vote"):
         raise ConfigError(

@@ -52,11 +52,11 @@ from ..types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
 
 ID_COLUMN, TEXTS_COLUMN = "prompt_id", "completions"
 """The column names in a user's table of completions. An optional `answer` column holds the ground truth."""
+# Only these stored columns, and `_TOKENS` for some rules, can affect a vote.
 _COLUMNS = (
     *("step", "branch", "role", "group_id", "prompt_id", "data_source", "prompt_text"),
     *("completions.index", "completions.text", "completions.finish_reason"),
 )
-"""The columns of a group file that voting can depend on."""
 _TOKENS = ("completions.token_ids", "completions.rollout_logprobs")
 PART_CHARACTERS, COMPLETION_CHARACTERS = 1 << 26, 1 << 11
 """The limits that split rollouts into chunks that fit in memory, both in characters.
@@ -74,10 +74,13 @@ class PromptKey(NamedTuple):
 
 
 class Rollout(NamedTuple):
-    """A stored group with the metadata needed to vote on it again."""
+    """One prompt's stored completions, with the metadata needed to repeat their vote."""
 
     step: int
-    """The training step, which determines the group's batch. It is 0 for a group from a user's table."""
+    """The training step that generated the completions, or 0 if they come from a user's table.
+
+    Prompts of the same step are voted on as one batch.
+    """
     group: RolloutGroup
     extractor: str | None = None
     """The extractor that the dataset specifies for this prompt, or None to use the configured one."""
@@ -88,18 +91,17 @@ class StoredRollouts:
     """The location of stored rollouts and the configuration of their run. The rollouts are read on demand."""
 
     paths: tuple[Path, ...]
-    """The paths of a run's group files, or the path of one user-supplied table of completions."""
+    """The files to read: either a run's Parquet files, one per step, or a single table supplied by the user."""
     is_table: bool
     config: RunConfig | None
     """The configuration of the run that produced the files, or None if it is unknown."""
 
     @property
     def section(self) -> VotingSection:
-        """The run's voting settings, or the default settings if the run is unknown.
+        """The voting settings that `quorum vote` starts from: those of the run, or the defaults if there is no run.
 
-        `voting.labels` is reset to the group's own vote, because votes from other sources, such as a teacher, cannot be
-        repeated from the stored completions. Reward functions and the verifier are removed, so that only vote rules are
-        compared.
+        Labels always come from the stored completions' own vote, because an external source such as a teacher cannot be
+        queried again. Reward functions and the verifier are removed, so that only vote rules are compared.
         """
         voting = self.config.voting if self.config else VotingSection()
         return voting.model_copy(update={"labels": VotingSection().labels, "rewards": (), "verifier": None})
@@ -109,11 +111,11 @@ class StoredRollouts:
         return self.config.run.plugins if self.config else ()
 
     def parts(self, *, with_tokens: bool, is_one_batch: bool = False) -> Iterator[list[Rollout]]:
-        """Yield the groups in chunks that fit in memory.
+        """Read the stored rollouts and yield them in chunks that fit in memory. A step is never split across chunks.
 
         Args:
             with_tokens: Whether to load token IDs and log-probabilities. If False, those arrays are empty.
-            is_one_batch: Whether to keep all rows of a table in one chunk, like the groups of one step.
+            is_one_batch: Whether to yield a user's table as a single chunk, however large it is.
 
         Raises:
             DataError: A file or row is invalid. The message names it.
@@ -186,10 +188,10 @@ class StoredRollouts:
 
 
 def find_rollouts(paths: Sequence[Path]) -> StoredRollouts:
-    """Identify the kind of rollouts at the given paths, without reading the rollouts yet.
+    """Locate the rollout files that `quorum vote` was given, without reading their rollouts yet.
 
-    The paths can be a run directory, a run name under `runs/`, group files of finished steps, or one Parquet or JSONL
-    table. Anything else raises `DataError`.
+    `paths` can be a run directory, a run name under `runs/`, Parquet files from a run's `groups/` folder, or one
+    Parquet or JSONL table of completions. Anything else raises `DataError`.
     """
     if len(paths) == 1 and (folder := _find_directory(paths[0])) is not None:
         return _find_run(folder)
@@ -210,7 +212,10 @@ def find_rollouts(paths: Sequence[Path]) -> StoredRollouts:
         return StoredRollouts(tuple(paths), False, _find_run_config(paths))
     if len(paths) > 1:
         odd = paths[are_groups.index(False)]
-        raise DataError(f"{odd} is not a group file of a run. Pass either a single table or only group files.")
+        raise DataError(
+            f"{odd} is not a group file (a Parquet file from a run's groups/ folder), so it cannot be combined with "
+            "other files. Pass it alone, or pass only group files."
+        )
     return StoredRollouts((paths[0],), True, None)
 
 
@@ -300,14 +305,14 @@ _NO_WEIGHTS = next(entry.default for entry in fields(VoteRule) if entry.name == 
 
 @dataclass(frozen=True, slots=True)
 class RuleChoice:
-    """One parsed `--rule` argument."""
+    """A vote rule and its settings, parsed from one `--rule` argument of `quorum vote`."""
 
     text: str
     """The argument as the user typed it. It identifies the rule in the output."""
     section: VotingSection
     """The complete voting settings for this rule."""
     has_extractor: bool
-    """Whether the argument sets an extractor, which then overrides any per-prompt extractors in the dataset."""
+    """Whether `--rule` chose an answer extractor. If so, extractors that the dataset specifies are ignored."""
 
 
 def parse_rules(texts: Sequence[str], base: VotingSection) -> list[RuleChoice]:
@@ -350,7 +355,7 @@ def parse_name_and_options(text: str) -> tuple[str, dict[str, Any]]:
     name, *parts = [part.strip() for part in _split_at_commas(text)]
     if not name or "=" in name:
         raise ConfigError(
-            "The option's value must start with a name, followed by any settings, as in majority,min_agreement=0.5"
+            "The argument must start with a name. Use NAME[,option=value ...], as in majority,min_agreement=0.5"
         )
     options: dict[str, Any] = {}
     problems = []
@@ -413,10 +418,10 @@ def _split_at_commas(text: str) -> Iterator[str]:
 
 
 def needs_tokens(choices: Sequence[RuleChoice]) -> bool:
-    """Return whether any vote rule may need token IDs or log-probabilities.
+    """Return whether any of the chosen vote rules may need the completions' token IDs or log-probabilities.
 
-    A rule is assumed to need them if it has its own function for weighting votes (`weigh`) or adjusting rewards
-    (`refine`). So are reward functions and verifiers.
+    The check is conservative. Custom vote weights, custom reward adjustments, reward functions and verifiers are all
+    assumed to need them.
     """
 
     def may_read_them(rule: VoteRule, options: Any) -> bool:
@@ -433,23 +438,21 @@ ROWS_PER_BATCH = 1024
 """The maximum number of rows per record batch in the temporary vote files."""
 _OUT = ("step", "branch", "group_id", "prompt_id", "pseudo_label", "agreement", "margin", "rewards", "end_state")
 OUT_SCHEMA = pa.schema([("rule", pa.string()), *(GROUP_SCHEMA.field(name) for name in _OUT)])
-"""The schema of the `--out` file, with one row per rule and group.
+"""The schema of the file that `quorum vote --out` writes, with one row per vote rule and sampled prompt.
 
-For a dropped group, `rewards` is null and `end_state` gives the reason.
+If a rule drops a prompt from training, `rewards` is null and `end_state` gives the reason.
 """
+# Scoring against ground truth needs these extra columns. It requires `completions` to exist but does not read its
+# contents, so that column holds empty lists.
 _SCORING_COLUMNS = ("data_source", "answers", "outcomes", "cluster", "sizes", "representatives", "completions")
-"""The extra columns of the temporary vote files that are needed to score the votes against ground truth.
-
-The scoring code requires the column `completions` but not its contents, so that column holds empty lists.
-"""
 _TEMPORARY_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_SCORING_COLUMNS)])
 
 
 def make_step_record(group: RolloutGroup, vote: VotedGroup, kept: EndState | None = None) -> StepRecord:
-    """Convert a group's vote result to the record that is stored in a run's group files.
+    """Convert the vote on one prompt's completions to the record format that a run stores.
 
-    If the vote dropped the group, the record gives the reason. Otherwise it gives the final state `kept`, such as
-    "trained".
+    `kept` is the outcome to record, such as "trained", if the prompt passed the vote's filters. For a prompt that the
+    vote dropped, the record holds the reason instead.
     """
     receipt = None if vote.scored is None else summarize_scores(vote.scored)
     return StepRecord(group.key, vote.tally, vote.resolution, vote.end_state or kept, receipt)
@@ -470,7 +473,7 @@ class Votes:
     def __init__(self, choices: Sequence[RuleChoice], plugins: Sequence[str] = ()) -> None:
         self.num_groups = 0
         self.sizes: set[int] = set()
-        """The distinct group sizes seen so far."""
+        """The distinct numbers of completions per prompt seen so far."""
         self.asked: dict[PromptKey, None] = {}
         """The prompts seen so far, as an ordered set, for looking up their ground-truth answers."""
         self._seconds = {choice.text: 0.0 for choice in choices}
@@ -526,7 +529,10 @@ class Votes:
                 self._writers[rule].write_batch(rows.select(_TEMPORARY_SCHEMA.names))
 
     def rows(self, rule: str) -> Iterator[pa.Table]:
-        """Yield the stored votes of one rule in batches. No groups can be added after this call."""
+        """Yield the saved results of one vote rule as a series of tables. Do not call `add` afterwards.
+
+        `rule` is the text of the rule's `--rule` argument.
+        """
         self._writers[rule].close()
         with pa.ipc.open_file(str(self._paths[rule])) as reader:
             for number in range(reader.num_record_batches):
@@ -592,7 +598,10 @@ class Votes:
 
 
 def _make_voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Voting:
-    """Create one `Voting` for rules that share the extraction and equivalence settings and all functions."""
+    """Create one `Voting` object that serves all of `choices`.
+
+    The choices must have the same answer extraction, answer comparison, reward functions and verifier.
+    """
     host = next((choice for choice in choices if make_rule(choice.section.rule)[0].preload), choices[0])
     workers = default_section().service.num_workers
     service = host.section.service.model_copy(update={"num_workers": workers})
@@ -602,7 +611,10 @@ def _make_voting(choices: Sequence[RuleChoice], plugins: Sequence[str]) -> Votin
 def _decide_by_step(
     voting: Voting, part: Sequence[Rollout], tallies: Sequence[Tally], section: VotingSection
 ) -> Iterator[VotedGroup]:
-    """Select labels and compute rewards. Consecutive groups of the same step form one batch."""
+    """Select a pseudo-label and compute rewards for each rollout in `part`, one training step at a time.
+
+    `tallies` holds each rollout's answers and vote counts. `section` holds the voting settings to apply.
+    """
 
     def batch_of(place: int) -> tuple[int, int, Role]:
         return part[place].step, part[place].group.branch, part[place].group.role

@@ -1,1 +1,1 @@
-"""The web viewer of `quorum inspect`, which shows a run's groups and votes."""
+"""The web viewer of `quorum inspect`, which shows a run's prompts, completions and votes."""

@@ -43,7 +43,6 @@ _ATTRIBUTES = frozenset(
     "notation mathvariant".split()
 )
 _MAX_FORMULAS = 300
-"""The maximum number of formulas rendered per text."""
 _MAX_DEPTH = 60
 
 
@@ -112,7 +111,7 @@ SHOWN_COMPLETIONS = 40
 """The number of distinct completions per page."""
 SHOWN_ANSWERS = 60
 END_CHARACTERS = 60
-"""The number of final characters that are shown of a completion whose text repeats another completion's."""
+"""A duplicate completion is not shown in full. Only this many characters from its end are shown."""
 _FACT_LABELS = {
     "label from": "label source",
     "end state": "final state",
@@ -122,9 +121,9 @@ _FACT_LABELS = {
     "completions right": "correct completions",
     "change": "change in correctness",
 }
-"""The row headings of the summary table on a group's page, keyed by each row's internal name.
+"""Display names for the rows of the summary table that is shown below a prompt.
 
-A row that is not listed here is shown under its internal name. The JSON output always uses the internal names.
+The keys are the rows' internal names, which the JSON output uses. An unlisted row is shown under its internal name.
 """
 
 
@@ -134,17 +133,20 @@ def share(value: float | None) -> str:
 
 
 def group_url(role: Role, row: Mapping[str, Any], **more: int) -> str:
-    """Return the URL of a group's page. `more` adds query parameters."""
+    """Return the URL of the page that shows one prompt's completions, such as `/group?role=train&step=3&group=17`.
+
+    `row` supplies the `step` and `group_id`. Keyword arguments become additional query parameters.
+    """
     return "/group?" + urlencode({"role": role.value, "step": row["step"], "group": row["group_id"], **more})
 
 
 def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tuple[str, str]:
-    """Render one group, and return (HTML, prompt ID).
+    """Render one prompt with its vote counts and one page of its completions. Return (HTML, prompt ID).
 
-    The HTML shows one page of the group's distinct completions. `first` is the index at which that page starts.
+    Identical completions are merged into one entry. `first` is the number of entries to skip before the page starts.
 
     Raises:
-        DataError: the step has no such group.
+        DataError: `step` has no group with the ID `group_id`.
     """
     view = _Group(index, step, group_id)
     lines = "".join(
@@ -165,13 +167,13 @@ def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tu
 
 
 def group_json(index: RoleIndex, step: int, group_id: int) -> str:
-    """Return a group's vote result and answers as JSON.
+    """Return one prompt, its completions and the result of their vote as JSON.
 
-    For each answer, the JSON lists the distinct completion texts that gave it. For each text, it lists the indices of
-    the completions with that text.
+    The completions are listed under the answer that they gave. Identical completions share one entry, which holds their
+    text and their indices.
 
     Raises:
-        DataError: the step has no such group.
+        DataError: `step` has no group with the ID `group_id`.
     """
     view = _Group(index, step, group_id)
     answers = [
@@ -201,14 +203,14 @@ def group_json(index: RoleIndex, step: int, group_id: int) -> str:
 
 
 class _Group:
-    """One group, fully loaded from its file, with methods that render its parts."""
+    """Loads one prompt's completions and votes from disk, and renders them as HTML."""
 
     def __init__(self, index: RoleIndex, step: int, group_id: int) -> None:
         place = index.find(step, group_id)
         if place is None:
             raise DataError(f"Step {step} has no group {group_id}. Choose a group from the list.")
         self.row: dict[str, Any] = index.table.slice(place, 1).to_pylist()[0]
-        """The group's row in the index table."""
+        """The summary values, such as agreement and label, that the list page shows for this prompt."""
         stored = read_file(index.files[step].path, row=self.row["row"])
         self.columns: dict[str, Any] = stored.drop_columns(["completions"]).to_pylist()[0]
         self._completions = groups_of(stored)[0].completions
@@ -229,7 +231,10 @@ class _Group:
         }
 
     def render_text(self, text: str, answer: str | None = None) -> str:
-        """Render a prompt or a completion, and highlight `answer` in it. Records and queries are never typeset."""
+        """Render a prompt or a completion as HTML, and highlight the last occurrence of `answer`.
+
+        LaTeX formulas are typeset only if the run expects short answers, as opposed to JSON, SQL or free text.
+        """
         text = cut(text, SHOWN_CHARACTERS)
         if self._has_formulas:
             return with_formulas(text, answer)
@@ -237,29 +242,31 @@ class _Group:
         return _marked(text, 0, len(text), start, start + len(answer or ""))
 
     def render_fact(self, name: str, value: str) -> str:
-        """Render one value of the summary table. `name` is its key in `facts`."""
         is_structured = name in ("pseudo-label", "reference") and not self._has_formulas
         return answer_html(value) if is_structured else escape(value)
 
     def result(self, number: int) -> str | None:
-        """Return the summary of the rows that the SQL queries of cluster `number` returned. None for other answers."""
+        """If the answer with index `number` is an SQL query, return a summary of its result rows. Otherwise None."""
         places = self.clusters.get(number)
         stored = self._column_value("answers", places[0]) if places else None
         return stored if stored and RESULT.fullmatch(stored) else None
 
     def is_elected(self, number: int) -> bool:
-        """Return whether the vote chose cluster `number` (a set of equivalent answers) as the pseudo-label."""
+        """Return whether the vote chose the answer with index `number` as the pseudo-label."""
         return number >= 0 and number == self.columns["label_cluster"]
 
     def by_text(self, places: list[int]) -> dict[str, list[int]]:
-        """Group the given completion indices by identical text, most frequent text first."""
+        """Map each distinct text to the indices of the completions with that text, most frequent text first.
+
+        Only the completions whose indices are in `places` are included.
+        """
         identical: dict[str, list[int]] = {}
         for place in places:
             identical.setdefault(self._completions[place].text, []).append(place)
         return dict(sorted(identical.items(), key=lambda item: (-len(item[1]), item[1][0])))
 
     def votes(self) -> str:
-        """Render a table with one vote bar per answer."""
+        """Render an HTML table that shows each answer's vote count as a bar."""
         total, counts = len(self._completions), {number: len(places) for number, places in self.clusters.items()}
         lines = "".join(
             f'<tr><td>{self._render_answer(number)}</td><td><meter min="0" max="{total}" value="{count}"></meter></td>'
@@ -271,7 +278,7 @@ class _Group:
         return f'<table class="answers">{lines}</table>'
 
     def _render_answer(self, number: int) -> str:
-        """Render the answer of cluster `number` as plain text, and also as a typeset formula if it looks like LaTeX."""
+        """Render the answer with index `number` as HTML. LaTeX is shown both as source and as a typeset formula."""
         if number < 0:
             return "no answer"
         answer = self.columns["representatives"][number]
@@ -282,7 +289,10 @@ class _Group:
         return f"<code>{escape(cut(answer, 200))}</code>" + (f" {typeset}" if typeset else "")
 
     def render_completions(self, first: int) -> tuple[str, int]:
-        """Render one page of distinct completions, grouped by answer. Also return how many remain after this page."""
+        """Render one page of completions, grouped by answer. Return (HTML, number of entries on later pages).
+
+        Identical completions are merged into one entry. `first` is the number of entries to skip.
+        """
         made, position, end = "", 0, first + SHOWN_COMPLETIONS
         for number, places in self.clusters.items():
             identical = [*self.by_text(places).values()]
@@ -310,10 +320,6 @@ class _Group:
         return f"{made}<details><summary>identical completions</summary><ul>{lines}{rest}</ul></details>"
 
     def _column_value(self, name: str, place: int) -> Any:
-        """Return one completion's value in the per-completion column `name`, or None if that column is empty.
-
-        `place` is the index of the completion in its group.
-        """
         return self.columns[name][place] if self.columns[name] else None
 
     def _facts(self, place: int, count: str = "") -> str:
@@ -335,10 +341,10 @@ class _Group:
 
 
 def versions(spans: Sequence[VersionSpan]) -> str:
-    """Describe which policy versions sampled a completion.
+    """Describe which versions of the model's weights generated a completion, for example "version 3".
 
-    The result is "version 3" for a single version. It is "version 3, 4 from token 120" if the weights were updated
-    during generation.
+    Each span is a stretch of tokens from one version. If the weights were updated during generation, the result looks
+    like "version 3, 4 from token 120".
     """
     later = [f"{span.version} from token {span.start}" for span in spans[1:]]
     return ", ".join([f"version {spans[0].version}", *later]) if spans else ""

@@ -1,6 +1,7 @@
-"""An in-memory index of a run's groups, and the filters of the group list.
+"""An in-memory index that lets `quorum inspect` list, filter and sort a run's groups.
 
-The index holds a few small columns per group and no completion texts, so long completions do not make it larger.
+A group is one prompt with the completions that were sampled for it in one step. The index holds a few summary values
+per group and no completion texts, so long completions do not make it larger.
 """
 
 from __future__ import annotations
@@ -28,13 +29,10 @@ from ...errors import DataError, QuorumError
 from ...types import Role
 
 MAX_LABEL_CHARACTERS = 200
-"""The index truncates labels to this length. The group's page shows the full label."""
+"""Pseudo-labels are truncated to this length in the index. A prompt's detail page shows the full label."""
 PROMPT_CHARACTERS = 90
+# One cache entry records which prompts of one file contain one search text. It takes one byte per prompt.
 _SEARCH_CACHE_SIZE = 1 << 14
-"""The maximum number of cached prompt searches.
-
-One cache entry records which groups of one file match one search text, and takes one byte per group.
-"""
 _SOURCE_COLUMNS = (
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives"),
     *("label_cluster", "pseudo_label", "agreement", "margin", "end_state"),
@@ -65,7 +63,7 @@ either occurrence has no label.
 
 
 class RunIndex:
-    """Holds one index per group role (training, evaluation and so on) of a run. It is not thread-safe."""
+    """Holds a run's indexes: one for its training completions, one for its evaluations, and so on. Not thread-safe."""
 
     def __init__(self, run: Path) -> None:
         self.run = run
@@ -73,49 +71,48 @@ class RunIndex:
 
     @property
     def roles(self) -> list[Role]:
-        """The roles, such as training and evaluation, for which the run has finished group files. Training is first."""
+        """The kinds of completions that the run has saved, such as training and evaluation. Training is first."""
         present = {file.role for file in list_group_files(self.run) if file.is_closed}
         return [role for role in Role if role in present]
 
     def of(self, role: Role) -> RoleIndex:
-        """Return the up-to-date index of the groups with one role, such as training or evaluation."""
+        """Refresh and return the index for one kind of completions, such as training or evaluation."""
         index = self._roles.setdefault(role, RoleIndex(self.run, role))
         index.refresh()
         return index
 
 
 class RoleIndex:
-    """An index of a run's finished groups with one role, such as training or evaluation, in step order.
+    """A table with one summary row for each prompt in each finished step of a run.
 
-    Call `refresh` before reading it.
+    It covers one `role`, such as training or evaluation. Call `refresh` before reading it.
     """
 
     def __init__(self, run: Path, role: Role) -> None:
         self.run, self.role = run, role
         self._audit = run / "audit" / "prompts.jsonl"
         self._tail = RowTail(self._audit)
+        # {(step, rollback count, restart count): {group ID: whether the majority answer is correct}}. Group IDs are
+        # used because one prompt can occur twice in a step. If a group was scored twice, the later result is kept.
         self._verdicts: dict[tuple[int, ...], dict[int, bool]] = {}
-        """Whether each group's majority answer was correct, according to `audit/prompts.jsonl`.
-
-        The mapping is {(step, number of rollbacks, driver attempt): {group ID: is correct}}. The driver attempt
-        increases with each restart of the run. Group IDs are used because one prompt can occur twice in a step. If a
-        group was scored twice, the later result is kept.
-        """
         self._reset()
 
     def _reset(self) -> None:
         self.files: dict[int, GroupFile] = {}
-        """The group file of each step, in step order. If a step was repeated, only its latest file is listed."""
+        """Maps each step, in order, to the file with its completions. A repeated step maps to its latest file."""
         self.problems: dict[Path, str] = {}
         """Maps each unreadable file to its error message. These files are not indexed."""
         self.table = SCHEMA.empty_table()
-        """One row per group (see SCHEMA), ordered by step and then by position in the step's file."""
+        """One summary row per prompt and step, ordered by step and then by position in the step's file."""
         self._history = LabelHistory()
         self._tokens: dict[int, np.ndarray] = {}
 
     @cached_property
     def has_short_answers(self) -> bool:
-        """Whether the run expects only short answers, such as numbers or formulas. True if its settings are missing."""
+        """Whether the run expects only short answers, such as numbers or formulas, rather than JSON, SQL or free text.
+
+        The value is True if the run's configuration cannot be read.
+        """
         try:
             config = read_config(self.run)
         except QuorumError:
@@ -124,7 +121,7 @@ class RoleIndex:
         return all(answer_kind(config.voting, source.extractor) is AnswerKind.SHORT for source in sources)
 
     def refresh(self) -> None:
-        """Index the group files and ground-truth scores that the run has written since the last call.
+        """Add the steps and ground-truth scores that the run has saved since the last call to the index.
 
         The index is rebuilt from scratch if a step was repeated or arrived out of order.
         """
@@ -172,12 +169,18 @@ class RoleIndex:
         }
 
     def verdict(self, row: Row) -> int:
-        """Return 1 if the majority answer of an index row is correct, 0 if it is wrong, and -1 if it was not scored."""
+        """Return 1 if a prompt's majority answer is correct, 0 if it is wrong, and -1 if it has not been scored.
+
+        `row` is the prompt's row in `self.table`.
+        """
         file = self.files[row["step"]]
         return int(self._verdicts.get((file.step, file.branch, file.incarnation), {}).get(row["group_id"], -1))
 
     def audited(self, row: Row) -> Row:
-        """Return a group's ground-truth scores from `audit/prompts.jsonl`, or an empty dict if it was not scored."""
+        """Return how a prompt's completions scored against the ground truth, or {} if they have not been scored.
+
+        `row` is the prompt's row in `self.table`. The result is the matching line of `audit/prompts.jsonl`.
+        """
         file = self.files[row["step"]]
         place = {"role": file.role.value, "step": file.step, "branch": file.branch, "incarnation": file.incarnation}
         wanted = place | {"group_id": row["group_id"]}
@@ -185,7 +188,10 @@ class RoleIndex:
         return rows[-1] if rows else {}
 
     def tokens(self, row: Row) -> float:
-        """Return a group's mean completion length in tokens, or NaN if it has no completions. Results are cached."""
+        """Return the mean length in tokens of a prompt's completions, or NaN if there are none.
+
+        `row` is the prompt's row in `self.table`. Results are cached.
+        """
         step = row["step"]
         if step not in self._tokens:
             parts = row_groups(self.files[step].path, ("completions.token_ids",))
@@ -193,7 +199,7 @@ class RoleIndex:
         return float(self._tokens[step][row["row"]])
 
     def prompts(self, step: int, rows: Sequence[int]) -> list[str]:
-        """Return the beginning of the prompt in each given row of a step's file.
+        """Return the first 90 characters of some of a step's prompts. `rows` are their row numbers in the step's file.
 
         Raises DataError if the file is unreadable.
         """
@@ -208,7 +214,7 @@ class RoleIndex:
 
     @property
     def open_steps(self) -> list[int]:
-        """The steps whose group file is unfinished, because the step is in progress or the driver was killed."""
+        """The steps that began saving completions but have not finished, because they are running or were killed."""
         running = {file.step for file in list_group_files(self.run, self.role) if not file.is_closed}
         return sorted(running - self.files.keys())
 
@@ -224,7 +230,7 @@ def _mean_tokens(rows: pa.Table) -> np.ndarray:
 
 @lru_cache(maxsize=_SEARCH_CACHE_SIZE)
 def prompts_with(path: Path, text: str) -> np.ndarray:
-    """Return a mask of the rows in a group file whose prompt contains `text`, ignoring case.
+    """Search the prompts in one step's Parquet file for `text`, ignoring case. Return one boolean per row.
 
     Raises:
         DataError: the file cannot be read.
@@ -250,7 +256,7 @@ Percent = Annotated[float | None, Field(ge=0, le=100)]
 
 
 class Selection(BaseModel):
-    """The filters, sort order and page number of the group list. An empty filter matches every group."""
+    """The filters, sort order and page number of the viewer's list of prompts. Empty filters match everything."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -258,10 +264,10 @@ class Selection(BaseModel):
     steps: Annotated[str, AfterValidator(_validate_steps)] = ""
     """A step or a range of steps, such as `7` or `10..20`."""
     low: Percent = None
-    """The minimum agreement in percent. `high` is the maximum."""
+    """Show only prompts whose completions reach at least this agreement, in percent."""
     high: Percent = None
     verdict: Literal["", "right", "wrong", "none"] = ""
-    """Keeps only groups whose majority answer is `right`, `wrong`, or not scored against ground truth (`none`)."""
+    """Show only prompts whose majority answer is `right` or `wrong`. `none` shows those that were not scored."""
     flipped: Literal["", "yes", "no"] = ""
     state: str = ""
     source: str = ""
@@ -286,17 +292,20 @@ class Selection(BaseModel):
             raise DataError("; ".join(describe(error, root=None))) from error
 
     def url(self, **changes: Any) -> str:
-        """Return the URL of the list with the given fields changed. Fields with default values are omitted."""
+        """Return the URL of the list page for this selection, with `changes` applied, as in `url(page=2)`.
+
+        Fields with default values are omitted from the URL.
+        """
         query = urlencode(self.model_copy(update=changes).model_dump(mode="json", exclude_defaults=True))
         return f"/?{query}" if query else "/"
 
     def places(self, index: RoleIndex) -> np.ndarray:
-        """Return the row numbers in `index.table` of the groups that match the filters, in the selected order.
+        """Apply the filters and the sort order to `index.table`, and return the numbers of the matching rows.
 
-        Groups without a value for the sort key come last, and ties keep their step order.
+        Rows without a value for the sort key come last, and ties keep their step order.
 
         Raises:
-            DataError: a group file cannot be read.
+            DataError: a step's file cannot be read.
         """
         table = index.table
         steps, agreement = table["step"].to_numpy(), table["agreement"].to_numpy()

@@ -1,6 +1,7 @@
-"""The pages of `quorum inspect`: the group list, one group, two groups side by side, and run or step comparisons.
+"""Renders the HTML pages of `quorum inspect`.
 
-The pages contain no scripts, and all text from a run is escaped. `group_view.py` renders the content of a group.
+The pages list a run's prompts, show the completions of one or two prompts, and compare two runs or step ranges. They
+contain no scripts, and all text from a run is escaped.
 """
 
 from __future__ import annotations
@@ -24,7 +25,6 @@ from .index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
 
 STYLE_URL = "/style.css"
 _VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}
-"""Maps each result of `RoleIndex.verdict` to its HTML."""
 _LIST_COLUMNS = (
     *("step", "group", "prompt", "source", "agreement", "margin", "label", "final state", "majority", "label flip"),
     *("answers", "tokens"),
@@ -56,7 +56,7 @@ def _link(url: str, text: object) -> str:
 
 
 def _pagination_links(number: int, num_rows: int, url: Callable[[int], str]) -> str:
-    """Render links to the previous and the next page of a list, if those pages exist."""
+    """Render the "previous" and "next" links of page `number`. `url` converts a page number to its URL."""
     links = [_link(url(number - 1), "previous")] if number > 1 else []
     links += [_link(url(number + 1), "next")] if number * PAGE_SIZE < num_rows else []
     return f"<p>{' '.join(links)}</p>"
@@ -94,7 +94,7 @@ def _tokens(index: RoleIndex, row: Row) -> str:
 
 
 def list_page(run: RunIndex, selection: Selection) -> str:
-    """Render one page of the groups that match the filters."""
+    """Render one page of the list of a run's prompts, filtered and sorted according to `selection`."""
     index = run.of(selection.role)
     places = selection.places(index)
     start = (selection.page - 1) * PAGE_SIZE
@@ -158,7 +158,11 @@ def _filters(run: RunIndex, chosen: Selection, index: RoleIndex) -> str:
 
 
 def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, first: int = 0) -> str:
-    """Render one group, with links to the adjacent groups and to the prompt's other occurrences in both runs."""
+    """Render the page that shows one prompt's completions and votes at one step.
+
+    `runs` holds the main run and, optionally, a comparison run. The page links to the previous and next prompts, and to
+    the same prompt at other steps of either run. `first` is the number of distinct completions to skip.
+    """
     index, here = runs[0].of(role), {"step": step, "group_id": group_id}
     part, prompt_id = group_part(index, step, group_id, first)
     links, place = [_ALL_GROUPS_LINK], index.find(step, group_id) or 0
@@ -187,7 +191,10 @@ def _render_occurrences(index: RoleIndex, number: int, prompt_id: str, here: str
 
 
 def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
-    """Render two groups side by side. `a` and `b` have the form RUN:ROLE:STEP:GROUP, where RUN is 0 or 1."""
+    """Render two prompts side by side, each with its completions and votes.
+
+    `a` and `b` have the form RUN:ROLE:STEP:GROUP_ID, such as `0:train:3:17`. RUN is an index into `runs`.
+    """
     sides = ""
     for name in (a, b):
         try:
@@ -205,7 +212,7 @@ def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Side:
-    """One side of a comparison: the last occurrence of each prompt within a range of steps of one run."""
+    """One of the two step ranges being compared. For each prompt, it keeps only the last result in that range."""
 
     number: int
     """The run's number: 0 for the main run and 1 for the comparison run."""

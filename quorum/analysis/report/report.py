@@ -45,7 +45,7 @@ __all__ = ["story", "write_report"]
 COMPLETIONS_SHOWN = 3
 CHARACTERS_SHOWN = 1500
 NARROW_CHARACTERS = 18
-"""If an answer is longer than this, the answers of its group get more room than their vote bars."""
+"""A chart of vote counts widens its answer column if any answer has more characters than this."""
 CURVES = (
     ("Reward and agreement", "reward", "vote/reward_mean"),
     ("Reward and agreement", "agreement", "vote/agreement_mean"),
@@ -317,7 +317,7 @@ def _render_group(title: str, group: SampleGroup) -> str:
 
 
 CHANGED_SHOWN = 25
-"""The number of prompts shown in each list of prompts that turned right or wrong. The rest are collapsed."""
+"""The report lists prompts whose majority answer changed in correctness. Each list collapses after this many."""
 CHANGED_MAX = 500
 
 
@@ -428,10 +428,10 @@ def _extractor_rows(view: RunView, step: int) -> Iterator[list[str]]:
 
 
 def _rerunnable_chain(plugin: Plugin) -> ChainOptions | None:
-    """Return the options of a chain of answer extractors if the report can safely rerun it in this process.
+    """Return the options of the answer extractor that `plugin` names, if the report can safely run that extractor.
 
-    The result is None if the extractors need a separate worker process. It is also None for extractors from a run's
-    plug-ins, because a report never imports plug-ins.
+    Only a built-in chain, which tries several extraction methods in order, qualifies. The result is None for any other
+    extractor, and for a chain that needs a separate worker process. A report never imports a run's plug-ins.
     """
     with suppress(ConfigError):
         extractor = make_extractor(plugin)

@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import fmean
 
 INLINE_CHARACTERS = 80
-"""An answer with more characters than this is shown as a block."""
+"""An answer with more characters than this is shown in a separate HTML block instead of inline."""
 ANSWER_CHARACTERS = 2000
 """The number of characters that are shown of one answer."""
 
@@ -43,7 +43,7 @@ def cut(text: str, limit: int) -> str:
 
 
 def indented_record(answer: str) -> str | None:
-    r"""Format a JSON object, or a list that starts with one, with one field per line. Return None for other answers.
+    r"""Pretty-print an answer that is a JSON object or a list starting with an object. Otherwise return None.
 
     Example:
         >>> indented_record('{"age":31}'), indented_record("[1, 2]")
@@ -58,7 +58,7 @@ def indented_record(answer: str) -> str | None:
 
 
 def answer_html(answer: str) -> str:
-    """Render an answer as escaped text. A record, or an answer that is long or has several lines, becomes a block."""
+    """Render an answer as escaped HTML. JSON objects and long or multi-line answers get a separate block."""
     text = indented_record(answer) or answer
     css = ' class="block"' if "\n" in text or len(text) > INLINE_CHARACTERS else ""
     return f"<code{css}>{escape(cut(text, ANSWER_CHARACTERS))}</code>"
@@ -71,7 +71,7 @@ def section(title: str, content: str, note: str = "") -> str:
 
 
 def tile(name: str, value: str, origin: str) -> str:
-    """Render a headline number with its name. `origin` is a caption below it, such as the starting value."""
+    """Render a box with one headline number (`value`), its `name`, and a caption below it (`origin`)."""
     return (
         f'<div class="tile"><div class="name">{escape(name)}</div><div class="value">{escape(value)}</div>'
         f'<div class="from">{escape(origin)}</div></div>'
@@ -241,7 +241,7 @@ class _Axes:
         self._low, self._high = min(xs), max(xs)
 
     def picture(self, plotted: Iterable[tuple[int, Series]], parts: Iterable[str]) -> str:
-        """Return an <svg> element that contains the grid and the given SVG fragments."""
+        """Return the chart's <svg> element, which contains the grid and the SVG fragments in `parts`."""
         label = escape(", ".join(item.name for _, item in plotted))
         inside = "".join([*self._grid(), *parts])
         return f'<svg viewBox="0 0 {WIDTH} {HEIGHT + 4}" role="img" aria-label="{label}">{inside}</svg>'

@@ -1,4 +1,4 @@
-"""Prepares a run's metrics, ground-truth scores and groups for the report and the text summary."""
+"""Prepares a run's metrics, ground-truth scores and sample completions for the report and the text summary."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ class SampleGroup:
     """One prompt's completions and votes at one step."""
 
     def __init__(self, step: int, row: Row) -> None:
-        """Build the sample from a row of a group file that has the columns in _COLUMNS."""
         self.step, self.prompt_text = step, row["prompt_text"]
         self.texts = [completion["text"] for completion in row["completions"]]
         self.answers = row["answers"]
@@ -49,7 +48,10 @@ class SampleGroup:
         return max(map(len, self.votes.values()), default=0) / len(self.answers)
 
     def vote(self) -> list[tuple[str, int]]:
-        """Return (answer, votes) for the top answers, followed by totals for other answers and for no answer."""
+        """Return (answer, vote count) pairs for display, such as [("7", 5), ("8", 2), ("no answer", 1)].
+
+        Answers beyond the six most common are combined in one entry, "other answers".
+        """
         shown = [(answer, len(places)) for answer, places in self.votes.items()]
         rest, given = sum(size for _, size in shown[ANSWERS_SHOWN:]), sum(size for _, size in shown)
         others = [("other answers", rest), ("no answer", len(self.answers) - given)]
@@ -66,7 +68,7 @@ class SampleGroup:
 
 @dataclass(frozen=True, slots=True)
 class SamplePrompt:
-    """The same prompt before and after training."""
+    """An example prompt for the report, with its completions from before and after training."""
 
     prompt_text: str
     reference: str | None
@@ -76,7 +78,7 @@ class SamplePrompt:
 
 
 class RunView(RunReader):
-    """A `RunReader` with the derived data that reports need. Data that the run lacks is empty or None."""
+    """Reads a run's files and derives the data that reports show. Missing data is returned as empty or None."""
 
     @cached_property
     def first_prompt(self) -> PromptSample | None:
@@ -95,9 +97,10 @@ class RunView(RunReader):
         return health_of_run(self.path)
 
     def ends(self, name: str) -> tuple[float, float] | None:
-        """Return the means of a metric's first five and last five values, or None if the metric was never measured.
+        """Return the (start, end) values of the metric `name`, or None if the metric was never logged.
 
-        With fewer than ten values, the means cover the first half and the last half instead.
+        The start is the mean of the first five values, and the end is the mean of the last five. With fewer than ten
+        values, the means cover the first half and the last half instead.
         """
         measured = [*self.series(name).values()]
         if not measured:
@@ -111,7 +114,7 @@ class RunView(RunReader):
         return prompt_rows(self.path, Role.EVAL)
 
     def transitions(self, between: Between = None) -> Transitions | None:
-        """Classify prompts by whether their majority answer was correct in each of two evaluations.
+        """Compare two evaluations and find the prompts whose majority answer became or stayed right or wrong.
 
         The result is None if the run has fewer than two scored evaluations.
 
@@ -122,7 +125,7 @@ class RunView(RunReader):
 
     @cached_property
     def histories(self) -> Mapping[str, Sequence[tuple[int, bool, str | None]]]:
-        """Maps each evaluation prompt to its (step, is correct, majority answer) tuples in step order."""
+        """Maps each evaluation prompt's ID to its results over time, as (step, is correct, majority answer) tuples."""
         found: dict[str, list[tuple[int, bool, str | None]]] = {}
         for step, rows in self.audited_prompts.items():
             for prompt_id, row in rows.items():
@@ -130,10 +133,13 @@ class RunView(RunReader):
         return found
 
     def other_regressions(self, found: Transitions) -> dict[str, bool]:
-        """Find prompts that turned from right to wrong during the run, other than those that `found` already reports.
+        """Find additional prompts whose majority answer went from right to wrong at some point in the run.
 
-        `found` compares only two evaluations, so it misses a prompt that went wrong and then recovered, for example.
-        The result maps each prompt ID to whether the prompt was right in its last evaluation.
+        `found` is a comparison of just two evaluations, so it misses a prompt that went wrong and then recovered, for
+        example. Prompts that `found` lists as right-to-wrong are excluded.
+
+        Returns:
+            {prompt ID: whether the majority answer was right in the prompt's last evaluation}.
         """
         others = (*found.right_to_right, *found.wrong_to_right, *found.wrong_to_wrong)
         histories = {change.prompt_id: self.histories[change.prompt_id] for change in others}
@@ -144,10 +150,10 @@ class RunView(RunReader):
         }
 
     def threshold_curves(self, role: Role) -> list[Row]:
-        """Return the curves of accuracy against minimum agreement, in step order, for one role such as evaluation.
+        """Return one curve per scored step, showing the accuracy on prompts whose agreement reaches each threshold.
 
-        The curves come from `audit/thresholds.jsonl`. If the evaluation prompts changed when the run was resumed, the
-        evaluations on the old prompts are left out.
+        `role` selects training or evaluation prompts. Each curve is a row of `audit/thresholds.jsonl`. If a resumed run
+        changed its evaluation prompts, the evaluations on the old prompts are left out.
         """
         rows = [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
         others = attempts_with_other_prompts(self.path) if role is Role.EVAL else ()

@@ -31,7 +31,10 @@ _HEADER = re.compile(r"(?:assistant|model)(?:<\|end_header_id\|>)?(?: ?<\w+>)?")
 
 
 def sentences(view: RunView) -> list[str]:
-    """Return the statements of a run's summary. The run does not need to have evaluations or ground-truth scores."""
+    """Return the sentences that summarize what a run did and how well it worked.
+
+    The run does not need to have evaluations or ground-truth scores.
+    """
     parts = [_describe_training(view), *_describe_evaluations(view)]
     if agreement := view.ends("vote/agreement_mean"):
         parts.append(f"Agreement with the majority answer {_describe_change(*agreement)} during training.")

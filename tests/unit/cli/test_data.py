@@ -70,7 +70,7 @@ def test_subset_says_how_many_labels_are_wrong(dapo: Path, capsys: pytest.Captur
     ("words", "code", "message"),
     [
         (("prepare", "dappo"), 3, "did you mean dapo?"),
-        (("prepare", "dapo", "math12k", "--revision", "x"), 2, "pass a single name"),
+        (("prepare", "dapo", "math12k", "--revision", "x"), 2, "apply to a single data set"),
         (("prepare", "dapo", "--columns", "prompt"), 2, "ROLE=COLUMN"),
         (("prepare", "rg_bitwise_2", "--from", "x.csv"), 3, "is generated"),
         (("subset", "a.parquet", "--out", "b.parquet", "--easiest", "some"), 2, "1/3"),
