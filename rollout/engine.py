@@ -1,4 +1,7 @@
-"""The interface between a sampler and its inference engine, which generates groups and receives weight updates."""
+"""The interface of an inference engine, which generates completions and receives weight updates for a sampler.
+
+A group is the set of completions that is generated for one prompt.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ from quorum.types import (
 # ---- Sampler settings. The driver builds them, so this module must not import any heavy library.
 
 NO_VERSION = -1
-"""The policy version of a sampler whose weights are unknown or partly updated. Such a sampler does not generate."""
+"""A placeholder policy version that means "no valid weights": they are unknown or only partly updated.
+
+A sampler does not generate while it has this version.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,11 +51,11 @@ class SamplerSettings:
     """The number of tensor-parallel worker processes in the engine. Each worker receives weight transfers itself."""
     device: Device = "cpu"
     plugins: tuple[str, ...] = ()
-    """The user's plug-in modules, which are imported before the engine is looked up."""
+    """The user's plug-in modules. The sampler imports them first, because they may register its engine."""
     engine: str = "vllm"
     """The engine's name in `rollout.engines.ENGINES`."""
     engine_options: Mapping[str, Any] = field(default_factory=dict)
-    """The validated options for the engine."""
+    """Engine-specific options from the configuration, such as extra vLLM arguments. They have been validated."""
     num_threads: int = 1
     """The number of threads per engine worker. It applies only on a CPU."""
     cpu_binding: str | None = None
@@ -62,14 +68,14 @@ class SamplerSettings:
     shares_device: bool = False
     """Whether the sampler is colocated with the learner. If so, the engine sleeps while the learner works."""
     gpu_bundles: tuple[int, ...] = ()
-    """Indices of the Ray placement group bundles whose GPUs this sampler shares with learner ranks.
+    """The GPUs that this sampler shares with learner ranks, given as bundle indices in a Ray placement group.
 
     The sampler's actor runs in the first of these bundles.
     """
     gpu_share: float | None = None
     """Largest fraction of each GPU's memory that the engine may use. None keeps the engine's default."""
     kv_cache_bytes: int | None = None
-    """Size of the KV cache on each GPU. With None, the cache fills the rest of the engine's share of the GPU."""
+    """The size of the KV cache on each GPU. None gives the cache all memory that remains within `gpu_share`."""
     initial_version: int = 0
     """The policy version that the sampler holds after loading `model`.
 
@@ -105,7 +111,7 @@ class SamplerInfo:
 
     node_id: str
     pid: int
-    """The process ID of the sampler's actor. When the actor exits, a watchdog kills all processes that it started."""
+    """The process ID of the sampler's Ray actor."""
     started_at: str | None
     """The start time of the actor's process, which distinguishes it from a later process that reuses its process ID."""
     start_seconds: float
@@ -129,7 +135,7 @@ class Engine(Protocol):
     async def generate(
         self, request: GroupRequest, version: int, on_completion: Callable[[Completion], None] | None = None
     ) -> tuple[RolloutGroup, int]:
-        """Generate a group of completions, or the part of a group that the request names.
+        """Generate a group (the completions of one prompt), or only some of its completions.
 
         `request.drawn` lists the indices of the completions to generate. Completion i uses the seed `request.seed + i`.
 
@@ -149,13 +155,14 @@ class Engine(Protocol):
         """
 
     def stop_completions(self, key: GroupKey, indices: Collection[int]) -> None:
-        """Stop the given completions of a running group early, without waiting.
+        """Stop some of a prompt's running completions early, without waiting for them to end.
 
-        They keep their tokens and get the finish reason "abort". Finished completions and unknown groups are ignored.
+        `key` identifies the request, and `indices` selects its completions. They keep their tokens and get the finish
+        reason "abort". Finished completions and unknown keys are ignored.
         """
 
     async def abandon(self) -> None:
-        """Abort all running groups and wait until the engine is idle. Their `generate` calls raise `RolloutError`."""
+        """Abort all generation and wait until the engine is idle. Pending `generate` calls raise `RolloutError`."""
 
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
         """Compute the log-probabilities of a token sequence under the current weights, without temperature scaling.
@@ -176,7 +183,9 @@ class Engine(Protocol):
         """
 
     async def join_transfer(self, init: TransferInit) -> None:
-        """Join the process group that `init` describes, to receive weights. Leave the previous such group, if any.
+        """Join the process group over which the learner will send weights, and leave the previous one.
+
+        `init` gives the process group's address and this engine's rank in it.
 
         Raises:
             WeightSyncError: not all members joined before the timeout.
@@ -198,10 +207,10 @@ class Engine(Protocol):
         """
 
     def probe(self) -> EngineProbe:
-        """Return the progress counters without contacting the engine process."""
+        """Return the numbers of generated tokens and running completions, without contacting the engine process."""
 
     async def sleep(self) -> None:
-        """Free the engine's GPU memory for the learner. No group may be running. A CPU engine frees nothing."""
+        """Free the engine's GPU memory for the learner. The engine must be idle. On a CPU, nothing is freed."""
 
     async def wake(self) -> None:
         """Allocate the GPU memory again after `sleep`. The weights are undefined until an update succeeds."""
@@ -224,7 +233,7 @@ def version_spans(spans: Iterable[VersionSpan]) -> tuple[VersionSpan, ...]:
 
 
 def group_of(request: GroupRequest, completions: Sequence[Completion]) -> RolloutGroup:
-    """Build the `RolloutGroup` for a request from its completions, sorted by index."""
+    """Combine a request and its generated completions into a `RolloutGroup`, with the completions sorted by index."""
     return RolloutGroup(
         group_id=request.key.group_id,
         prompt_id=request.prompt.prompt_id,

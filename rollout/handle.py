@@ -1,4 +1,4 @@
-"""The driver's record of one sampler: its state, its running groups and its last sign of progress."""
+"""The driver's record of one sampler: its state, the requests that it is running and when it last made progress."""
 
 from __future__ import annotations
 
@@ -35,26 +35,30 @@ class SamplerState(StrEnum):
 
 
 MEAN_WEIGHT = 0.1
-"""Weight of the newest finished group in the moving averages of completion length and sampler speed."""
+"""The weight of the newest value in the exponential moving averages of completion length and sampler speed."""
 ALIVE = (SamplerState.STALE, SamplerState.READY, SamplerState.SUSPECT)
-"""The states of samplers that have started and are not leaving."""
+"""The states of a sampler that has finished starting, has not failed and is not being removed from the pool."""
 
 
 def mean_length(receipt: RolloutMetadata) -> float:
-    """Return the mean length of a group's completions, in tokens."""
+    """Return the mean length in tokens of one prompt's completions, given their metadata."""
     return receipt.num_tokens / max(1, sum(receipt.finish_counts.values()))
 
 
 @dataclass(slots=True, eq=False)
 class Work:
-    """A request to generate a group of completions, or a part of a group, while it is queued or running in the pool."""
+    """The sampler pool's record of one queued or running request to generate completions for a prompt.
+
+    The completions of one prompt are called a group. The pool may split a group into parts for several samplers, and
+    each part then has its own record.
+    """
 
     request: GroupRequest
     order: tuple[float, ...]
     """The sort key in the pool's queue. The request with the lowest key is sent first, and no two keys are equal."""
     expected_tokens: float = 0.0
     group_ref: Any = None
-    """The Ray reference to the generated group. None until the request is sent to a sampler."""
+    """The Ray object reference to the generated completions. None until the request is sent to a sampler."""
     losses: int = 0
     """Number of samplers that crashed or hung while they were generating this request."""
     losses_alone: int = 0
@@ -65,13 +69,16 @@ class Work:
     A sampler appears twice if the request was retried on it because no other sampler was available.
     """
     whole: Work | None = None
-    """If this request is one part of a group that was split across samplers, the request for the whole group."""
+    """The original request, if this one is a part that was split off to run on a separate sampler. Otherwise None."""
     num_parts_left: int = 0
-    """If this group was split across samplers, the number of its parts that have not finished."""
+    """The number of unfinished parts, if this request was split across several samplers."""
     parts: list[tuple[RolloutMetadata, Any]] = field(default_factory=list)
-    """If this group was split across samplers, the metadata and Ray reference of each part that has finished."""
+    """The results of the finished parts, if this request was split across several samplers.
+
+    Each result is a pair of the metadata and the Ray reference to the completions.
+    """
     is_given_up: bool = False
-    """Whether this group was split across samplers and one part failed for good, which drops the whole group."""
+    """Whether this request is dropped because it was split across samplers and one part failed permanently."""
 
     @property
     def group_id(self) -> int:
@@ -97,20 +104,20 @@ class SamplerHandle:
     version: int = NO_VERSION
     """The policy version that the sampler holds."""
     calls: dict[int, Work] = field(default_factory=dict)
-    """The requests that this sampler is generating, keyed by the number that the pool gave to each call."""
+    """The requests that this sampler is working on, by call ID."""
     load: float = 0.0
     """The estimated total number of tokens in the requests that this sampler is generating."""
     num_completions: int = 0
     """The total number of completions in the requests that this sampler is generating."""
     is_in_transfer: bool = False
-    """Whether the sampler is receiving weights. It gets no health checks then, as the transfer has its own timeout."""
+    """Whether the sampler is receiving weights. Health checks pause meanwhile, as the transfer has its own timeout."""
     failed_transfers: int = 0
     """Number of consecutive failed weight transfers."""
     num_finished: int = 0
     seconds_per_token: float = 0.0
-    """The seconds that the sampler needs per token, as a moving average over its finished groups.
+    """The sampler's generation time per token, as a moving average over its finished requests.
 
-    Each group contributes its generation time divided by its mean completion length.
+    Each request contributes its duration divided by the mean length of its completions.
     """
     is_slow: bool = False
     """Whether the sampler is currently much slower than the others. The flag prevents repeated log messages."""
@@ -120,7 +127,7 @@ class SamplerHandle:
     The driver sets this field to None when it sees that the reference has resolved.
     """
     is_unschedulable: bool = False
-    """Whether the sampler is still waiting for a node with room after more than `deadlines.start_seconds`."""
+    """Whether Ray has found no node for this sampler within `deadlines.start_seconds`. The sampler keeps waiting."""
     is_preparing: bool = False
     """Whether the sampler is waiting for its node to pass the environment checks and download the model."""
     is_evicted: bool = False
@@ -130,17 +137,17 @@ class SamplerHandle:
     tokens_seen: int = -1
     probed_at: float = 0.0
     is_probed: bool = False
-    """Whether the sampler has yet to answer the health check that was sent at `probed_at`."""
+    """Whether a health check has been sent to the sampler and has not been answered yet."""
     asked_since: float | None = None
-    """The monotonic time of the first health check since the sampler last replied or made progress.
+    """The monotonic time at which the driver began checking on a silent sampler.
 
-    None if no health check has been sent since then.
+    The first health check sets it. Progress, or a reply from an idle sampler, resets it to None.
     """
     busy_seconds: float = 0.0
     """The total time that the sampler has spent generating. Call `count_busy` to bring the value up to date."""
     counted_at: float = 0.0
+    # The actor's generation method with its Ray call options, cached after the first call.
     _generate: Any = None
-    """The actor's generation method with its Ray call options, cached after the first call."""
 
     @property
     def sampler_id(self) -> str:
@@ -148,7 +155,7 @@ class SamplerHandle:
 
     @property
     def num_workers(self) -> int:
-        """Number of tensor-parallel workers. Each one receives weight transfers."""
+        """The number of tensor-parallel worker processes in the sampler's engine."""
         return self.settings.tensor_parallel_size
 
     @property
@@ -165,7 +172,10 @@ class SamplerHandle:
             self.enter(SamplerState.READY)
 
     def generate(self, request: GroupRequest) -> tuple[Any, Any]:
-        """Ask the sampler to generate a group. Return Ray references to its pickled metadata and to the group."""
+        """Send a generation request to the sampler without waiting.
+
+        Return two Ray object references: one to the pickled `RolloutMetadata`, and one to the completions.
+        """
         if self._generate is None:  # Building the options takes as long as sending a call.
             self._generate = self.actor.generate.options(num_returns=2, enable_task_events=False)
         # Pass the references as top-level arguments. Nested inside the request, they cost three times as much.
@@ -173,7 +183,7 @@ class SamplerHandle:
         return receipt_ref, group_ref
 
     def add(self, number: int, work: Work) -> None:
-        """Record that this sampler has started generating the request `work`. `number` identifies the call."""
+        """Record that this sampler has been sent the request `work`, under the call ID `number`."""
         self.count_busy()
         if not self.calls:
             self.record_progress()
@@ -182,7 +192,7 @@ class SamplerHandle:
         self.num_completions += work.num_completions
 
     def take(self, number: int) -> Work:
-        """Remove a request from this sampler's running requests and return it. `number` is the ID given to `add`."""
+        """Remove the request with the call ID `number` from this sampler's running requests, and return it."""
         self.count_busy()
         work = self.calls.pop(number)
         self.load = self.load - work.expected_tokens if self.calls else 0.0
@@ -194,7 +204,7 @@ class SamplerHandle:
         return [self.take(number) for number in list(self.calls)]
 
     def count_busy(self) -> None:
-        """Add the time since the last call to `busy_seconds` if the sampler is generating.
+        """Bring `busy_seconds`, the total time that the sampler has spent generating, up to date.
 
         Call this before reading `busy_seconds`, and before adding or removing a request.
         """
@@ -204,7 +214,7 @@ class SamplerHandle:
         self.counted_at = now
 
     def note_finished(self, receipt: RolloutMetadata) -> None:
-        """Update the sampler's speed estimate with a finished group."""
+        """Record that the sampler finished a request, and update its speed estimate from the metadata in `receipt`."""
         self.num_finished += 1
         speed = receipt.seconds / max(1.0, mean_length(receipt))
         share = 1 / min(self.num_finished, 1 / MEAN_WEIGHT)
@@ -212,7 +222,7 @@ class SamplerHandle:
         self.record_progress()
 
     def group_ids(self) -> str:
-        """Format the IDs of the running groups for the log. A long list is shortened."""
+        """Return the group IDs of the sampler's running requests as text for the log. A long list is shortened."""
         return join_names([str(work.group_id) for work in self.calls.values()]) or "none"
 
     def describe(self) -> str:

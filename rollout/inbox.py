@@ -10,12 +10,10 @@ from typing import Any
 Then = Callable[[Any, BaseException | None], None]
 """A callback that receives a call's (value, error). The error is None on success, and the value is None on failure."""
 
+# Parameters for processing the results of Ray calls in batches, which saves thread switches. Batching starts when more
+# than _BATCHING_THRESHOLD calls are pending. After the first result arrives, the polling thread sleeps for
+# _BATCHING_SECONDS so that more can arrive. Handling each result separately would cost about 10% more.
 _BATCHING_THRESHOLD, _BATCHING_SECONDS = 256, 0.005
-"""Parameters for processing the results of Ray calls in batches, which saves thread switches.
-
-Batching starts when more than _BATCHING_THRESHOLD calls are pending. After the first result arrives, the polling thread
-sleeps for _BATCHING_SECONDS so that more can arrive. Handling each result separately would cost about 10% more.
-"""
 
 
 class Inbox:
@@ -29,7 +27,10 @@ class Inbox:
         self._num_pending = 0
 
     def expect(self, ref: Any, then: Then) -> None:
-        """Register `then(value, error)` to be called by `process_replies` once `ref` has resolved."""
+        """Register a callback for the result of the Ray object reference `ref`.
+
+        After the result has arrived, `process_replies` calls `then(value, error)`.
+        """
         self._num_pending += 1
         ref.future().add_done_callback(lambda future: self._answers.put((then, future)))
 

@@ -1,4 +1,6 @@
-"""Dispatches group requests to samplers and retries the groups that fail.
+"""Distributes generation requests to the samplers, and retries the requests that fail.
+
+Each request asks for a group, which is the set of completions for one prompt.
 
 If a sampler crashes, hangs or leaves, another sampler generates its groups from the same seeds.
 
@@ -29,65 +31,65 @@ from .handle import ALIVE, MEAN_WEIGHT, SamplerHandle, SamplerState, Work, mean_
 from .inbox import Inbox
 from .supervisor import POLL_SECONDS, Placements, SamplerSupervisor
 
+# Timeout for fetching a result with `ray.get` after `ray.wait` has already waited for that result.
 _FETCH_SECONDS = 0.1
-"""Timeout for fetching a result with `ray.get` after `ray.wait` has already waited for that result."""
 KILLED_ENGINE_SECONDS = 5.0
-"""Time for the processes of a killed engine to exit and free their GPU memory before a colocated learner needs it."""
+"""How long to wait after killing a sampler, so that its GPU memory is free before the learner uses the same GPU."""
 SUSPECT_LOSSES = 2
-"""Once this many samplers have failed while generating the same group, that group is retried alone on a sampler.
+"""After a request has been running in this many sampler failures, it is retried on an otherwise idle sampler.
 
-Running the group alone shows whether it causes the failures. One failure is not enough evidence, because another group
-on the same sampler may have caused it.
+Running the request alone shows whether it causes the failures. One failure is not enough evidence, because another
+request on the same sampler may have caused it.
 """
 QUARANTINING_LOSSES = 2
-"""The minimum number of samplers that must fail while generating a group alone before that group is dropped.
+"""A request is dropped after it has crashed or hung this many samplers that were running nothing else.
 
-The group is kept if unrelated sampler failures in the last hour were at least as numerous, because the group may then
-not be the cause. MOST_LOSSES_ALONE limits that exception.
+There is one exception. If at least as many samplers failed without this request in the last hour, it may not be the
+cause. It is then retried until it reaches MOST_LOSSES_ALONE.
 """
 MOST_LOSSES_ALONE = 6
-"""A group is dropped once this many samplers have failed while generating only that group.
+"""A request is always dropped after it has crashed or hung this many samplers that were running nothing else.
 
 This limit applies even if samplers often fail for unrelated reasons.
 """
 MAX_REFUSALS = 2
-"""A group is dropped after samplers have rejected it this many times."""
+"""A generation request is dropped after samplers have rejected it with an error this many times."""
+# The states of samplers that can take work now or will be able to soon.
 _STAYING = (SamplerState.STARTING, *ALIVE)
-"""The states of samplers that can take work now or will be able to soon."""
 
 
 @dataclass(frozen=True, slots=True)
 class FinishedGroup:
-    """The result of a request to generate a group.
+    """The result of a request to generate a group, which is the set of completions for one prompt.
 
-    `receipt` holds the group's metadata. It is None if the group was dropped after repeated failures.
+    `receipt` holds the completions' metadata. It is None if the request was dropped after repeated failures.
     """
 
     request: GroupRequest
     receipt: RolloutMetadata | None
     group_ref: Any = None
-    """Ray object reference to the `RolloutGroup`. The driver owns the reference but never reads the tokens."""
+    """The Ray object reference to the generated completions (a `RolloutGroup`). The driver never fetches them."""
 
 
 class Backlog:
-    """A priority queue of groups that wait for a sampler.
+    """A priority queue of generation requests that are waiting for a sampler.
 
-    Groups for older policy versions come first. A group that is retried keeps its original position.
+    Requests for older policy versions come first. A request that is retried keeps its original position.
     """
 
     def __init__(self, order: Literal["admitted", "longest_first"]) -> None:
         self._is_longest_first = order == "longest_first"
         self._heap: list[tuple[tuple[float, ...], Work]] = []
         self._numbers = count()
+        # The mean completion length in tokens of each prompt's latest group, by prompt ID.
         self._lengths: dict[str, float] = {}
-        """The mean completion length of each prompt's latest group, in tokens."""
         self._mean: float | None = None
 
     def __len__(self) -> int:
         return len(self._heap)
 
     def add(self, request: GroupRequest) -> None:
-        """Queue a new request, with an estimate of its token count."""
+        """Queue a new request, and estimate how many tokens it will take so that the pool can balance its load."""
         most = request.sampling.max_completion_tokens
         length = min(most, self._lengths.get(request.prompt.prompt_id, self._mean or most))
         expected = len(request.prompt.token_ids) + len(request.drawn) * length
@@ -95,7 +97,7 @@ class Backlog:
         self.put(Work(request, (request.required_version, place, next(self._numbers)), expected))
 
     def put(self, work: Work) -> None:
-        """Queue a request that already has its sort key, such as a retried group or one part of a split group."""
+        """Queue `work` at the position `work.order`. Use this for retries and for the parts of a split request."""
         heapq.heappush(self._heap, (work.order, work))
 
     def first(self) -> Work:
@@ -105,14 +107,14 @@ class Backlog:
         return heapq.heappop(self._heap)[1]
 
     def waiting(self) -> list[int]:
-        """Return the IDs of the queued groups, in no particular order."""
+        """Return the group IDs of the queued requests, in no particular order."""
         return [work.group_id for _, work in self._heap]
 
     def clear(self) -> None:
         self._heap.clear()
 
     def learn(self, request: GroupRequest, receipt: RolloutMetadata) -> None:
-        """Update the completion length estimates from a finished group."""
+        """Update the expected length of future completions from `receipt`, the metadata of a finished request."""
         length = mean_length(receipt)
         self._mean = length if self._mean is None else (1 - MEAN_WEIGHT) * self._mean + MEAN_WEIGHT * length
         if self._is_longest_first:
@@ -120,10 +122,11 @@ class Backlog:
 
 
 class SamplerPool:
-    """Distributes group requests across the samplers (rollout workers) and collects the results.
+    """Distributes generation requests across the samplers (rollout workers) and collects the results.
 
-    Queue requests with `submit`, then call `poll` to receive finished groups. A group's tokens do not depend on which
-    sampler generates it or on how often it is retried.
+    Each request asks for a group, which is the set of completions for one prompt. Queue requests with `submit`, then
+    call `poll` to receive finished groups. A group's tokens do not depend on which sampler generates it or on how often
+    it is retried.
 
     Call all methods from one thread. A slow sampler does not block dispatch to the others.
     """
@@ -145,11 +148,11 @@ class SamplerPool:
         self._finished: list[FinishedGroup] = []
         self._waits_since = time.monotonic()
         self.num_requeued = 0
-        """The total number of times that a group was queued for a retry."""
+        """The total number of times that a generation request was queued for a retry."""
         self.is_asleep = False
         """Whether colocated engines have freed their GPU memory for the learner."""
+        # References to the samplers' latest `abandon` calls.
         self._abandoning: list[Any] = []
-        """References to the samplers' latest `abandon` calls."""
         self._num_cancelled = self._num_killed_before = 0
 
     @classmethod
@@ -179,7 +182,7 @@ class SamplerPool:
 
     @property
     def samplers(self) -> list[SamplerHandle]:
-        """All samplers that have neither failed nor been retired."""
+        """The samplers in the pool, including those that are still starting or are about to be removed."""
         return self.supervisor.samplers
 
     @property
@@ -196,20 +199,20 @@ class SamplerPool:
         return len(self._backlog) + len(self._joining) + sum(len(sampler.calls) for sampler in self.samplers)
 
     def submit(self, *requests: GroupRequest) -> None:
-        """Queue requests. Each goes to the least loaded sampler as soon as one has capacity.
+        """Queue generation requests. Each goes to the least loaded sampler as soon as one has capacity.
 
-        Submit all of a step's requests in one call. If the pool sees only a few requests, it may split their groups
-        across idle samplers that the remaining requests would have used.
+        Submit all of a training step's requests in one call. Otherwise the pool may spread the first few requests over
+        all idle samplers, and leave none idle for the rest.
         """
         for request in requests:
             self._backlog.add(request)
         self._dispatch()
 
     def poll(self, seconds: float) -> list[FinishedGroup]:
-        """Check the samplers' health, dispatch queued groups and wait up to `seconds` for groups to finish.
+        """Send queued requests to samplers, check the samplers' health, and wait up to `seconds` for results.
 
         Returns:
-            The groups that have finished, in no particular order.
+            The finished groups (one prompt's completions each), in no particular order.
 
         Raises:
             RolloutError: fewer than rollout.min_samplers are left and no replacements are expected.
@@ -229,13 +232,15 @@ class SamplerPool:
                 return []
 
     def take_finished(self) -> list[FinishedGroup]:
-        """Return the groups that have finished since the last call, without waiting or dispatching new work."""
+        """Return the results of the requests that have finished since the last call, without waiting."""
         self._inbox.process_replies(0.0)
         finished, self._finished = self._finished, []
         return finished
 
     def resize(self, num_samplers: int) -> None:
-        """Set the number of samplers without waiting. Departing samplers finish or requeue their groups.
+        """Grow or shrink the pool to `num_samplers`, without waiting.
+
+        A sampler that is being removed finishes its running requests, or they are retried on another sampler.
 
         Raises:
             ResourceError: the pool cannot add another sampler.
@@ -246,15 +251,15 @@ class SamplerPool:
             self._retire_if_idle(sampler)
 
     def retire_leaving(self) -> None:
-        """Stop the samplers that are leaving the pool, and requeue their groups.
+        """Stop the samplers that are marked for removal now, and requeue their unfinished requests.
 
-        Call this before a weight sync, because samplers that are leaving do not receive the new weights.
+        Call this before a weight sync, because those samplers do not receive the new weights.
         """
         for sampler in self.supervisor.in_state(SamplerState.DRAINING):
             self.supervisor.retire(sampler)
 
     def mark_ready(self, sampler: SamplerHandle, version: int) -> None:
-        """Record that a sampler holds policy `version` and may receive work. Only the weight sync calls this."""
+        """Record that a weight sync has given the sampler policy `version`, so that it can be sent requests."""
         sampler.version, sampler.failed_transfers = version, 0
         sampler.record_progress()
         if sampler.state is SamplerState.STALE:
@@ -267,7 +272,7 @@ class SamplerPool:
             sampler.enter(SamplerState.STALE)
 
     def finish_starting(self, check: Callable[[], None] = lambda: None) -> None:
-        """Wait until no sampler is starting, calling `check` regularly.
+        """Wait until no sampler is still starting. `check` is called regularly, and may raise to end the wait.
 
         When samplers share GPUs with the learner, call this before the learner uses the GPUs. A starting engine
         measures the free GPU memory, and cannot release its own memory until it has started.
@@ -284,11 +289,12 @@ class SamplerPool:
             self._num_cancelled += 1
 
     def sleep(self, check: Callable[[], None] = lambda: None) -> None:
-        """Make the engines that share GPUs with the learner free their GPU memory.
+        """Make the samplers free their GPU memory for the learner, which shares their GPUs.
 
-        Every group must have finished or been abandoned before this call. The method first waits for samplers that are
-        still starting, and calls `check` regularly meanwhile. Before the engines can generate again, they need
-        `wake_up` and a weight transfer.
+        All requests must have finished or been abandoned. The method first waits for samplers that are still starting.
+        During that wait it regularly calls `check`, which may raise to end the wait.
+
+        To generate again, the samplers need `wake_up` and then a weight transfer.
         """
         import ray
 
@@ -328,7 +334,7 @@ class SamplerPool:
                 self.mark_stale(sampler)
 
     def abandon(self) -> None:
-        """Drop every queued or running group, and tell the samplers to abort theirs without waiting for them."""
+        """Discard all queued and running requests. The samplers are told to abort, but this call does not wait."""
         self._abandoning = [sampler.actor.abandon.remote() for sampler in self.samplers if sampler.info is not None]
         for sampler in self.samplers:
             sampler.take_all()
@@ -345,7 +351,7 @@ class SamplerPool:
         return min(1.0, max(0.0, 1 - busy / total)) if total > 0 else 0.0
 
     def describe(self) -> list[str]:
-        """Return one status line per sampler, and one that lists the queued groups if there are any."""
+        """Return one status line per sampler, plus a line that lists the queued requests if there are any."""
         waiting = self._backlog.waiting()
         lines = [sampler.describe() for sampler in self.samplers]
         return lines + ([f"waiting for a sampler: groups {', '.join(map(str, waiting))}"] if waiting else [])
@@ -368,7 +374,7 @@ class SamplerPool:
     # ---- Dispatch and retries
 
     def _dispatch(self) -> None:
-        """Send each queued group to the least loaded sampler with capacity, until the next group does not fit."""
+        """Send queued requests to the least loaded samplers, until no sampler has capacity for the next request."""
         if not self._backlog:
             return
         ready = self.supervisor.in_state(SamplerState.READY)
@@ -393,7 +399,9 @@ class SamplerPool:
             self._backlog.put(work)
 
     def _take_free_sampler(self, work: Work, free: list[tuple[float, int, SamplerHandle]]) -> SamplerHandle | None:
-        """Remove and return the first sampler in `free` that has capacity for the request `work`, or return None.
+        """Choose the least loaded sampler with capacity for the request `work`, or return None if there is none.
+
+        `free` lists the candidates as sorted (load, slot, sampler) tuples. The chosen one is removed from it.
 
         A sampler that has already rejected this request is chosen only if no other sampler is running or starting.
         """
@@ -418,12 +426,12 @@ class SamplerPool:
         return not is_alone and sampler.num_completions + work.num_completions <= self._most
 
     def _parts_for_idle(self, work: Work) -> int:
-        """Return how many parts to split a group into, so that idle samplers can share its generation.
+        """Return the number of idle samplers across which to split the completions of the request `work`.
 
-        The result is the number of idle samplers per queued group. For example, 8 idle samplers and 2 queued groups
-        give 4 parts. A result below 2 means that the group stays whole.
+        The idle samplers are divided evenly among the queued requests. For example, 8 idle samplers and 2 queued
+        requests give 4. A result below 2 means no split.
 
-        A request is never split if it is already a part of a group, or if a sampler has failed while generating it.
+        A request is never split twice, or after a sampler has failed while running it.
         """
         if not self._splits_groups or work.request.indices is not None or work.losses:
             return 1
@@ -455,12 +463,12 @@ class SamplerPool:
         self._retire_if_idle(sampler)
 
     def _failed(self, number: int, sampler: SamplerHandle, error: BaseException) -> None:
-        """Handle a generation call that raised an error. The reaction depends on the cause.
+        """Handle the `error` that the generation call with the ID `number` raised.
 
-        - The sampler crashed or hung: it is treated as failed, and all its groups are requeued.
-        - The sampler had the wrong weights: the group is requeued, and the sampler waits for the next weight sync.
-        - The sampler rejected the group: the group is retried, or dropped after repeated rejections.
-        - The earlier completions for speculative decoding were lost: the group is retried without them.
+        - The sampler crashed or hung: it is treated as failed, and all its requests are requeued.
+        - The sampler had the wrong weights: the request is requeued, and the sampler waits for the next weight sync.
+        - The sampler rejected the request: the request is retried, or dropped after repeated rejections.
+        - The earlier completions for speculative decoding were lost: the request is retried without them.
         """
         who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", is_argument_lost(error)
         found = translate(error, who, RolloutError)
@@ -489,7 +497,10 @@ class SamplerPool:
         return f"groups {join_names([str(work.group_id) for work in works])}" if works else ""
 
     def _requeue(self, work: Work, refusal: str = "") -> None:
-        """Queue an unfinished group for a retry, or drop it if it has failed too often."""
+        """Queue a failed request for a retry, or drop it if it has failed too often.
+
+        If a sampler rejected the request, `refusal` is that sampler's error message.
+        """
         why = quarantine_reason(work, self.supervisor.num_lost_last_hour)
         if why:
             self.supervisor.log_event(f"Group {work.group_id} is dropped (quarantined): {refusal or why}")
@@ -507,10 +518,10 @@ class SamplerPool:
             self.supervisor.retire(sampler)
 
     def _part_ended(self, whole: Work, part: tuple[RolloutMetadata, Any] | None = None) -> None:
-        """Record the end of one part of a group that was split across samplers.
+        """Record that one part of the request `whole`, which was split across samplers, has finished or failed.
 
-        When all parts have ended, they are joined into the group. A `part` of None means that the part failed and will
-        not be retried. The whole group is then dropped.
+        `part` holds the metadata and the Ray reference to the completions, or is None after a permanent failure. After
+        the last part, the results are merged. If any part failed, the whole request is dropped instead.
         """
         whole.num_parts_left -= 1
         if part is None:
@@ -544,9 +555,9 @@ class SamplerPool:
 
 
 def quarantine_reason(work: Work, num_lost: int) -> str:
-    """Return the reason for dropping a group whose generation failed, or "" if the group should be retried.
+    """Return the reason for dropping a failed generation request, or "" if it should be retried.
 
-    `num_lost` is the number of sampler failures in the last hour, whether or not they involved this group.
+    `num_lost` is the total number of sampler failures in the last hour, from any cause.
     """
     alone, others = work.losses_alone, num_lost - work.losses
     if alone >= QUARANTINING_LOSSES and (alone > others or alone >= MOST_LOSSES_ALONE):
@@ -560,7 +571,7 @@ def quarantine_reason(work: Work, num_lost: int) -> str:
 
 
 def parts_of(whole: Work, num_parts: int) -> list[Work]:
-    """Split a group's completions into `num_parts` parts of nearly equal size."""
+    """Split a request into `num_parts` smaller ones, each for a nearly equal share of its completions."""
     request, drawn = whole.request, whole.request.drawn
     cuts = [len(drawn) * i // num_parts for i in range(num_parts + 1)]
     whole.num_parts_left, works = num_parts, []
@@ -574,7 +585,10 @@ def parts_of(whole: Work, num_parts: int) -> list[Work]:
 
 
 def join(parts: Sequence[tuple[RolloutMetadata, Any]]) -> tuple[Any, Any]:
-    """Start a Ray task that joins the parts of a group. Return references to the joined metadata and group.
+    """Start a Ray task that merges the results of a request that was split across samplers.
+
+    Each part is a pair of its metadata and a Ray reference to its completions. Return Ray references to the merged
+    metadata and to the merged completions.
 
     The task runs on the driver's node, so that its result survives the loss of a sampler's node.
     """
@@ -589,7 +603,7 @@ def join(parts: Sequence[tuple[RolloutMetadata, Any]]) -> tuple[Any, Any]:
 
 
 def join_parts(receipts: Sequence[RolloutMetadata], *parts: RolloutGroup) -> tuple[RolloutMetadata, RolloutGroup]:
-    """Merge the parts of a split group into the group that a single sampler would have generated.
+    """Merge one prompt's completions from several samplers, along with their metadata (`receipts`).
 
     The returned metadata counts the prompt once but sums the prefilled tokens of all parts. It has the duration of the
     slowest part, and its `sampler_id` lists all samplers involved.

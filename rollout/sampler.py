@@ -41,31 +41,26 @@ from .engines import ENGINES
 
 _LOG = logging.getLogger(__name__)
 ANSWER_SECONDS = 10.0
-"""How long a sampler waits for a voting worker to say whether a group's majority answer is already certain.
+"""How long a sampler waits for a voting worker to say whether a prompt's majority answer is already certain.
 
-Once the majority is certain, the sampler stops the extra completions that only vote and are not trained on. If the
-voting worker does not reply in time, the group is generated in full.
+A certain majority lets the sampler stop the completions that are used only for voting, not for training. Without a
+reply in time, all completions are generated in full.
 """
+# If no completion of a group finishes for this long, the sampler no longer tries to stop the others early.
 _QUIET_SECONDS = 3600.0
-"""Timeout for the next completion of a group to finish, while the sampler watches for an early majority.
-
-After the timeout, the sampler no longer tries to stop that group's completions early.
-"""
+# Upper bound on the number of phases in a weight update other than receiving weights, such as pausing and resuming.
+# Each phase and each bucket of weights may take one timeout period. A whole update can therefore last at most (number
+# of buckets + _UPDATE_STEPS) periods.
 _UPDATE_STEPS = 10
-"""Upper bound on the number of phases in a weight update other than receiving weights, such as pausing and resuming.
-
-Each phase and each bucket of weights may take one timeout period. A whole update can therefore last at most (number of
-buckets + _UPDATE_STEPS) periods.
-"""
+# Timeout for the `generate` calls of abandoned groups to return.
 _ABANDON_SECONDS = 15.0
-"""Timeout for the `generate` calls of abandoned groups to return."""
+# Timeout for the Ray tasks that look up the GPUs of the colocated learner ranks.
 _GPUS_SECONDS = 120.0
-"""Timeout for the Ray tasks that look up the GPUs of the colocated learner ranks."""
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 class Sampler:
-    """Generates groups with one inference engine, which holds one policy version at a time."""
+    """A rollout worker. It generates completions with one inference engine, and receives weights from the learner."""
 
     def __init__(self, settings: SamplerSettings) -> None:
         self._settings, self._name = settings, f"sampler {settings.sampler_id}"
@@ -108,7 +103,7 @@ class Sampler:
         return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
 
     async def generate(self, request: GroupRequest | bytes, *past: RolloutGroup) -> tuple[bytes, RolloutGroup]:
-        """Generate a group of completions, or part of a group.
+        """Generate a group (the completions of one prompt), or only those completions that the request selects.
 
         Call this through Ray with `num_returns=2`, so that the driver can fetch the metadata without the tokens.
 
@@ -151,9 +146,9 @@ class Sampler:
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
 
     async def _generate(self, request: GroupRequest) -> tuple[RolloutGroup, int]:
-        """Generate a group on the engine, stopping early the completions that are no longer needed.
+        """Generate a prompt's completions, and return them with the number of prefilled prompt tokens.
 
-        Some completions only vote and are not trained on. They are stopped once the majority answer cannot change.
+        Completions that are used only for voting, not for training, are stopped once the majority answer is certain.
         """
         engine = self._running_engine()
         if request.voter is None or not request.vote_only:
@@ -166,11 +161,11 @@ class Sampler:
             asking.cancel()
 
     async def _stop_decided(self, request: GroupRequest, finished: asyncio.Queue[Completion]) -> None:
-        """Stop a group's extra completions as soon as its majority answer cannot change.
+        """Once a prompt's majority answer is certain, stop the completions that are used only for voting.
 
-        Extra completions are those that only vote and are not trained on. Finished completions arrive in `finished`.
-        Once more than half have finished, this method repeatedly asks a voting worker whether the majority is certain.
-        If the voting worker fails or times out, no completion is stopped.
+        The engine puts each finished completion in the queue `finished`. When more than half have finished, this method
+        starts asking a voting worker whether the majority can still change. If that worker fails or times out, nothing
+        is stopped.
         """
         texts: list[tuple[int, str, FinishReason]] = []
         num_completions, stoppable = request.sampling.num_completions, set(request.vote_only) & set(request.drawn)
@@ -190,7 +185,7 @@ class Sampler:
                 self._has_complained = True
                 _LOG.warning(
                     f"{self._name}: could not ask the voting worker whether the vote is decided ({type(exc).__name__}: "
-                    f"{first_line(exc)}). Affected groups are generated in full."
+                    f"{first_line(exc)}). Without a reply, completions run to their end instead of stopping early."
                 )
 
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
@@ -198,7 +193,7 @@ class Sampler:
         return await self._running_engine().score(token_ids)
 
     async def abandon(self) -> None:
-        """Abort all groups and wait until the engine is idle. Their `generate` calls raise `RolloutError`.
+        """Abort all generation and wait until the engine is idle. Pending `generate` calls raise `RolloutError`.
 
         If a weight update is in progress, this method lets it finish first. A weight update that is requested during
         this call waits until the call returns.
@@ -230,14 +225,14 @@ class Sampler:
             await self._running_engine().check(seconds)
 
     async def probe(self) -> EngineProbe:
-        """Return the engine's progress counters immediately, even during generation."""
+        """Return the numbers of generated tokens and running completions, without waiting for the engine."""
         return self._running_engine().probe()
 
     async def sleep(self) -> None:
         """Free the engine's GPU memory for the learner. This discards the weights.
 
         Raises:
-            WeightSyncError: groups or a weight update are still running.
+            WeightSyncError: the sampler is still generating or updating its weights.
         """
         self._require_idle("it can sleep")
         self._version = NO_VERSION
@@ -259,21 +254,22 @@ class Sampler:
             raise _with_prefix(self._name, exc) from exc
 
     async def cancel_transfer(self, epoch: int) -> None:
-        """Stop waiting for weights, because the learner has aborted the transfer in the process group numbered `epoch`.
+        """Stop waiting for weights, because the learner has aborted the transfer.
 
-        If the engine has no `cancel_transfer` method, it keeps waiting until its own timeout expires.
+        `epoch` is the ID of the process group that the transfer used. An engine without a `cancel_transfer` method
+        keeps waiting until its own timeout expires.
         """
         if (cancel := getattr(self._running_engine(), "cancel_transfer", None)) is not None:
             cancel(epoch)
 
     async def update_weights(self, update: WeightUpdate) -> WeightReceipt:
-        """Receive and load a new policy version. Groups may be running only if `update.keeps_requests` is set.
+        """Receive new weights from the learner and load them into the engine.
 
-        The sampler's version is NO_VERSION during the update and after a failure, so it never generates with partly
-        loaded weights. After a failure, running groups stay paused until the next update.
+        The sampler must be idle, unless `update.keeps_requests` is set. It never generates with partly loaded weights:
+        after a failure, running completions stay paused until the next update.
 
         Raises:
-            WeightSyncError: groups are running, or the update failed. The message names the sampler, phase and bucket.
+            WeightSyncError: the sampler is not idle, or the update failed. The message says where it failed.
         """
         if not self._abandoned.is_set():
             await asyncio.wait_for(self._abandoned.wait(), 3 * _ABANDON_SECONDS)
@@ -294,7 +290,9 @@ class Sampler:
         return receipt
 
     async def take_chunk(self, info: dict[str, Any] | None) -> None:
-        """Load one chunk of the current weight update through vLLM's CUDA IPC backend. None ends the update.
+        """Load one chunk of weights that the learner shares through CUDA IPC.
+
+        `info` describes the chunk's tensors and holds their IPC handles. None means that all chunks have been sent.
 
         Raises:
             WeightSyncError: no update is in progress, or the update has failed.
@@ -333,7 +331,7 @@ class Sampler:
         return not self._updated.is_set()
 
     async def _finish_update(self, seconds: float) -> bool:
-        """Wait up to `seconds` for the current weight update. Return whether no update is running afterwards."""
+        """Wait up to `seconds` for any running weight update to end. Return False if it is still running."""
         if self._is_updating:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._updated.wait(), seconds)

@@ -12,16 +12,18 @@ from collections.abc import Sequence
 
 from quorum.types import SamplingSettings
 
+# Matches a closing mark (a closing tag, a code fence or a closing bracket), or else one character of a word.
 _MARK_OR_WORD = re.compile(r"(?P<mark></[\w.:-]+>|\[/[\w.:-]+\]|```|[}\]])|\w")
-"""Matches a closing mark (a closing tag, a code fence or a closing bracket), or else one character of a word."""
+# A closing mark that overlaps a stop string may begin up to this many characters before it.
 _LONGEST_MARK = 64
-"""The number of characters before a stop string in which a mark that overlaps the stop string may begin."""
 _OPENING_BRACKETS = {"}": "{", "]": "["}
 _FENCE = "```"
 
 
 def first_stop(text: str, stop: Sequence[str]) -> tuple[int, int] | None:
-    """Return the start and end offsets of the stop string that is completed first in `text`, or None if there is none.
+    """Find the first stop string in `text`, and return its (start, end) offsets, or None if there is none.
+
+    If several strings from `stop` occur, the one that ends earliest counts.
 
     Example:
         >>> first_stop("1, 2. 3", [". ", ","])
@@ -32,7 +34,9 @@ def first_stop(text: str, stop: Sequence[str]) -> tuple[int, int] | None:
 
 
 def text_until_stop(text: str, start: int, end: int, sampling: SamplingSettings) -> str:
-    r"""Cut a completion's text at the stop string `text[start:end]`, but keep the part of it that ends the answer.
+    r"""Cut a completion's text at the stop string `text[start:end]`.
+
+    If the stop string begins with the end of the answer, such as a closing tag, that part is kept.
 
     `text` may continue after `end`, because a stop string can end in the middle of a token.
 
@@ -48,15 +52,19 @@ def text_until_stop(text: str, start: int, end: int, sampling: SamplingSettings)
 
 
 def _end_of_overlap(text: str, start: int, end: int, ending: str) -> int:
-    """Return the offset after the first occurrence of `ending` that overlaps `text[start:end]`, or else `start`."""
+    """Return where to cut `text` so as to keep an answer's `ending`, such as "</answer>".
+
+    `text[start:end]` is the stop string. If `ending` does not overlap it, the result is `start`.
+    """
     found = re.compile(re.escape(ending), re.IGNORECASE).search(text, max(0, start - len(ending) + 1))
     return found.end() if found and found.start() < end else start
 
 
 def _end_of_closing_marks(text: str, start: int, end: int) -> int:
-    """Return the offset after the closing marks with which `text[start:end]` begins, or `start` if there are none.
+    """Return where to cut `text` to keep the closing tags, brackets or code fences that begin a stop string.
 
-    Whitespace and punctuation may come before a mark. A mark counts only if it closes something that the text opened.
+    `text[start:end]` is the stop string. Whitespace and punctuation between them are skipped, and each must close
+    something that the text opened. If there are none, the result is `start`.
     """
     kept = start
     for found in _MARK_OR_WORD.finditer(text, max(0, start - _LONGEST_MARK)):
@@ -69,7 +77,7 @@ def _end_of_closing_marks(text: str, start: int, end: int) -> int:
 
 
 def _is_open(mark: str, before: str) -> bool:
-    """Return whether the text `before` has an opening tag, fence or bracket that the closing `mark` would close."""
+    """Return whether `mark`, such as "</a>" or "}", closes a tag, bracket or code fence left open in `before`."""
     if mark == _FENCE:
         return before.count(_FENCE) % 2 == 1
     if mark in _OPENING_BRACKETS:

@@ -34,12 +34,12 @@ _LOG = logging.getLogger(__name__)
 
 HOUR_SECONDS = 3600.0
 POLL_SECONDS = 0.25
-"""Interval between two checks of health, pending starts and restarts."""
+"""The interval at which the supervisor checks the samplers' health and starts any replacements that are due."""
 KEPT_EVENTS = 20
+# Maximum number of concurrent calls to one sampler actor, including groups and health probes.
 _MAX_CONCURRENCY = 10_000
-"""Maximum number of concurrent calls to one sampler actor, including groups and health probes."""
+# Removal priority by sampler state. When the pool shrinks, STARTING samplers go first and READY samplers last.
 _LEAVING_ORDER = (SamplerState.STARTING, SamplerState.STALE, SamplerState.SUSPECT, SamplerState.READY)
-"""Removal priority by sampler state. When the pool shrinks, STARTING samplers go first and READY samplers last."""
 
 
 def end(actor: Any, info: SamplerInfo | None) -> None:
@@ -71,9 +71,9 @@ def count_last_hour(times: deque[float], now: float) -> int:
 PROBES_PER_DEADLINE = 4
 """A busy sampler is asked for its progress at least this many times per `deadlines.rollout_seconds`."""
 MIN_GROUPS_FOR_SPEED = 3
-"""Number of groups that a sampler must finish before its speed is compared with the others."""
+"""The number of requests that a sampler must finish before its speed is compared with that of other samplers."""
 SLOW_RATIO = 3.0
-"""A sampler is a straggler if its time per token exceeds the median by this factor."""
+"""A sampler is reported as slow if its time per token is more than this multiple of the median of all samplers."""
 
 
 def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, float]]:
@@ -98,10 +98,7 @@ def stragglers(samplers: Iterable[SamplerHandle]) -> list[tuple[SamplerHandle, f
 MAX_FAILED_STARTS = 3
 """A failed sampler is no longer replaced after this many of its replacements in a row have failed to start."""
 MAX_UNPRODUCTIVE_SAMPLERS = 20
-"""Limit on how many samplers in a row may fail without finishing a single group.
-
-The count covers one sampler and its successive replacements. At the limit, no further replacement is started.
-"""
+"""A sampler is no longer restarted after it has failed this many times in a row without finishing a request."""
 
 
 class Restarts:
@@ -113,17 +110,18 @@ class Restarts:
     def __init__(self, section: RestartSection) -> None:
         self._section = section
         self._times: deque[float] = deque()
+        # For each slot (position in the pool), how many samplers in a row failed before finishing any group.
         self._num_unproductive: Counter[int] = Counter()
-        """For each slot (position in the pool), how many samplers in a row failed before finishing any group."""
         self.failed_starts: Counter[int] = Counter()
         """For each slot (position in the pool), how many samplers in a row failed to start."""
 
     def due(self, slot: int, now: float, *, did_work: bool) -> float | str:
-        """Record that the sampler at position `slot` in the pool has failed, and decide when to replace it.
+        """Record a sampler's failure, and return the monotonic time at which to start its replacement.
 
-        Return the monotonic time at which to start the replacement. If there will be no replacement, return a string
-        that gives the reason. Set `did_work` if the failed sampler had finished a group. The replacement then starts
-        without a delay.
+        If there will be no replacement, return the reason as a string instead.
+
+        `slot` is the sampler's position in the pool. `did_work` says whether it had finished any request, in which case
+        the replacement starts without a delay.
         """
         if self.failed_starts[slot] >= MAX_FAILED_STARTS:
             return f"{MAX_FAILED_STARTS} consecutive replacements failed to start"
@@ -183,7 +181,7 @@ class Placements(Protocol):
     """
 
     needs_preparation: bool
-    """Whether a sampler added during the run must wait for `prepare` to check its node and download the model."""
+    """Whether `prepare` must check a node and download the model to it before a sampler is added there mid-run."""
 
     def settings(self, slot: int, /) -> SamplerSettings:
         """Return the settings of the sampler at position `slot` in the pool. Each position has a unique sampler ID."""
@@ -201,7 +199,7 @@ class Placements(Protocol):
         """Release the Ray resources that are reserved for the sampler at position `slot` in the pool."""
 
     def why_unplaced(self, slot: int) -> str:
-        """Explain why the sampler at position `slot` has no node, by listing the needed and free resources."""
+        """Explain why sampler number `slot` has no node: return a message with the needed and free resources."""
 
     def prepare(self, slot: int) -> bool:
         """Make the node of the sampler at position `slot` ready, by checking the node and downloading the model to it.
@@ -216,7 +214,7 @@ class Placements(Protocol):
         """Return the ID of the node for the sampler at position `slot` in the pool, or None if it has no node yet."""
 
     def nodes_in_other_use(self) -> Collection[str]:
-        """Return the IDs of nodes that would stay busy without this pool's samplers."""
+        """Return the IDs of the nodes that also run something other than this pool's samplers."""
 
     def draining_nodes(self) -> Collection[str]:
         """Return the IDs of nodes that are about to shut down, and whose samplers should be replaced now."""
@@ -249,8 +247,10 @@ class SamplerSupervisor:
     ) -> None:
         """Create a supervisor that has no samplers yet.
 
-        The supervisor calls `give_back(sampler, has_failed)` when a sampler fails or leaves. That callback must requeue
-        the sampler's unfinished groups and return a description of them for the log.
+        Samplers become named actors in the Ray `namespace`, unless it is None. Their replies arrive through `inbox`.
+
+        When a sampler fails or is removed, the supervisor calls `give_back(sampler, has_failed)`. That callback must
+        requeue the sampler's unfinished requests and return a description of them for the log.
         """
         self._placements, self._section, self._deadlines, self._namespace = placements, section, deadlines, namespace
         self._inbox, self._give_back = inbox, give_back
@@ -262,24 +262,21 @@ class SamplerSupervisor:
         """The error that prevents the pool from continuing, if there is one."""
         self.num_lost = 0
         self._lost_at: deque[float] = deque()
+        # By slot, the time at which the sampler was last killed for lack of memory.
         self._oom_killed_at: dict[int, float] = {}
-        """For each slot (position in the pool), the time at which its sampler was last killed for lack of memory."""
         self._restarts = Restarts(section.restart)
+        # By slot, the time at which to start the replacement of a failed sampler.
         self._due: dict[int, float] = {}
-        """For each slot (position in the pool) whose sampler has failed, the time at which to start the replacement."""
+        # The removed samplers that are still shutting down, each with the time at which it will be killed.
         self._ending: dict[SamplerHandle, float] = {}
-        """The removed samplers that are still shutting down, each with the time at which it will be killed."""
+        # By slot, the number of samplers that have been started.
         self._num_starts: Counter[int] = Counter()
-        """For each slot (position in the pool), the number of samplers that have been started in it."""
+        # Maps the slot of a sampler on a draining node to its replacement's slot. The slots differ because the old
+        # sampler keeps running while the replacement starts.
         self._replacement_slots: dict[int, int] = {}
-        """Maps an old sampler's slot (position in the pool) to the slot of its replacement.
-
-        Only samplers on nodes that are shutting down have an entry. They keep running while their replacement starts,
-        so the replacement needs a different slot.
-        """
         self._checked_at = 0.0
+        # Whether the initial samplers have all started. Until then, any failed start is fatal.
         self._is_up = False
-        """Whether the initial samplers have all started. Until then, any failed start is fatal."""
 
     @property
     def num_wanted(self) -> int:
@@ -287,7 +284,6 @@ class SamplerSupervisor:
         return len(self._staying()) + len(self._due)
 
     def _staying(self) -> list[SamplerHandle]:
-        """Return the samplers that are not leaving the pool and whose node is not about to shut down."""
         return [sampler for sampler in self.in_state(*_LEAVING_ORDER) if not sampler.is_evicted]
 
     @property
@@ -297,12 +293,12 @@ class SamplerSupervisor:
 
     @property
     def num_starting(self) -> int:
-        """Number of samplers that are starting, excluding those that no node has room for."""
+        """The number of samplers that are starting. Those for which Ray found no node in time are not counted."""
         return len(self.in_state(SamplerState.STARTING)) - self.num_unschedulable
 
     @property
     def num_unschedulable(self) -> int:
-        """Number of samplers that have waited longer than `deadlines.start_seconds` for a node with room for them."""
+        """The number of samplers for which Ray has found no node within `deadlines.start_seconds`."""
         return sum(sampler.is_unschedulable for sampler in self.in_state(SamplerState.STARTING))
 
     def in_state(self, *states: SamplerState) -> list[SamplerHandle]:
@@ -324,10 +320,10 @@ class SamplerSupervisor:
         self._is_up = True
 
     def check_health(self) -> None:
-        """Do the periodic supervision, at most once every `POLL_SECONDS`.
+        """Check the samplers for failures and hangs, and start any replacements that are due.
 
-        This checks running and starting samplers, replaces samplers on nodes that are about to shut down, and starts
-        the replacements whose backoff delay has passed.
+        Samplers on nodes that are about to shut down are replaced too. The call does nothing if the last check was less
+        than `POLL_SECONDS` ago.
         """
         now = time.monotonic()
         if now - self._checked_at < POLL_SECONDS:
@@ -377,10 +373,9 @@ class SamplerSupervisor:
                 sampler.enter(SamplerState.DRAINING)
 
     def _is_covered(self, evicted: SamplerHandle) -> bool:
-        """Return whether a sampler whose node is about to shut down can be removed, because its replacement is ready.
+        """Return whether the replacement for `evicted`, a sampler whose node is about to shut down, is ready.
 
-        The replacement may itself have been removed when the pool shrank. In that case, it is enough that any sampler
-        that stays in the pool is ready.
+        If the pool has shrunk and the replacement was removed, any ready sampler that stays in the pool counts.
         """
         slot = evicted.slot
         while slot in self._replacement_slots:  # The replacement's node may be draining too.
@@ -476,13 +471,16 @@ class SamplerSupervisor:
         self.history.append(event)
 
     def reset_health_timers(self) -> None:
-        """Reset all health timers after an operation that paused the engines, such as a weight sync."""
+        """Restart the timers that detect hung samplers. Call this after an expected pause, such as a weight sync."""
         for sampler in self.samplers:
             sampler.is_probed, sampler.asked_since = False, None
             sampler.probed_at = sampler.last_sign = time.monotonic()
 
     def handle_failure(self, sampler: SamplerHandle, reason: str) -> None:
-        """Handle a failed sampler: kill it, requeue its groups and schedule a replacement unless it was leaving."""
+        """Kill a failed sampler, requeue its requests and schedule a replacement. `reason` is logged.
+
+        No replacement is scheduled for a sampler that was already being removed.
+        """
         if sampler.state in (SamplerState.DEAD, SamplerState.RETIRED):
             return
         was_leaving, did_work = sampler.state is SamplerState.DRAINING or sampler.is_evicted, sampler.num_finished > 0
@@ -499,10 +497,10 @@ class SamplerSupervisor:
         self._check_strength(sampler.slot, reason)
 
     def remove(self, count: int) -> list[SamplerHandle]:
-        """Shrink the pool by `count` samplers. Return the samplers that will leave after finishing their groups.
+        """Shrink the pool by `count` samplers, and return those that are now marked for removal.
 
-        Scheduled replacements that have not started yet are cancelled first, and count toward `count`.
-        `choose_to_remove` selects the remaining samplers.
+        The marked samplers may first finish their running requests. If replacements for failed samplers are scheduled,
+        those are cancelled first and count toward `count`.
         """
         for slot in sorted(self._due, reverse=True)[: max(0, count)]:
             del self._due[slot]
@@ -517,7 +515,7 @@ class SamplerSupervisor:
         return leaving
 
     def retire(self, sampler: SamplerHandle) -> None:
-        """Remove a sampler in an orderly way. Requeue its unfinished groups and ask its engine to stop."""
+        """Remove a sampler from the pool cleanly: requeue its unfinished requests and ask its engine to stop."""
         self._give_back(sampler, False)
         sampler.enter(SamplerState.RETIRED)
         self.samplers.remove(sampler)
@@ -622,7 +620,10 @@ class SamplerSupervisor:
         )
 
     def _schedule_replacement(self, slot: int, did_work: bool) -> str:
-        """Schedule a replacement if the restart budget allows it, and describe the outcome for the log."""
+        """Schedule a failed sampler's replacement if the restart limits allow it. Return the outcome as log text.
+
+        `slot` is the sampler's position in the pool, and `did_work` says whether it had finished any request.
+        """
         now = time.monotonic()
         when = self._restarts.due(slot, now, did_work=did_work)
         if isinstance(when, str):

@@ -1,4 +1,4 @@
-"""A watchdog process that kills the processes that a run leaves behind.
+"""A watchdog process that kills any processes left over when a training run ends or crashes.
 
 The process that starts a watchdog is its owner. The watchdog cleans up when the owner or the driver exits. It kills the
 owner's descendants, and removes their shared memory and temporary files.
@@ -43,7 +43,10 @@ _DISMISS_SECONDS = 10.0
 
 
 def new_mark(kind: str) -> str:
-    """Return a unique environment entry, "QUORUM_<KIND>=<random hex>", that marks processes for a watchdog to kill."""
+    """Return a unique environment entry of the form "QUORUM_<KIND>=<random hex>".
+
+    A watchdog recognizes the processes to kill by this entry in their environment.
+    """
     return f"QUORUM_{kind.upper()}={os.urandom(16).hex()}"
 
 
@@ -71,10 +74,10 @@ def marking(mark: str, folder: str = "", defaults: Mapping[str, str] = MappingPr
 
 
 def start(mark: str, *watched: int, folder: str = "") -> int:
-    """Start a watchdog that is owned by the calling process.
+    """Start a watchdog process that kills the caller's leftover descendants when the caller exits.
 
     Args:
-        mark: the mark of the processes to kill.
+        mark: an environment entry from `new_mark`. Processes that have it in their environment are killed.
         watched: other local processes, typically the driver, whose exit also triggers the cleanup.
         folder: a directory of temporary files to remove during the cleanup, or "" for none.
 
@@ -159,9 +162,9 @@ def shared_names(pids: Iterable[int]) -> set[str]:
 
 
 def _listing() -> dict[str, str]:
-    """Return the inode of every Python shared memory block and semaphore on this machine, by name.
+    """Return `{name: inode}` for every Python shared memory block and semaphore on this machine.
 
-    Callers match by inode, because a semaphore appears under a different name in a process's memory map.
+    The inode is needed because a semaphore has a different name in a process's memory map.
     """
     try:
         with os.scandir(SHARED_MEMORY) as entries:
@@ -183,8 +186,8 @@ def started_at(pid: int) -> str | None:
     return None if fields[0] == "Z" else fields[19]
 
 
+# A flag that says whether this watchdog has been told to exit. The SIGUSR1 handler sets it by appending an item.
 _DISMISSED: list[bool] = []
-"""A flag that says whether this watchdog has been told to exit. The SIGUSR1 handler sets it by appending an item."""
 
 
 def watch(mark: str, folder: str, watched: Sequence[int]) -> None:
@@ -219,7 +222,7 @@ def watch(mark: str, folder: str, watched: Sequence[int]) -> None:
 
 
 def detach(mark: str, folder: str, watched: Sequence[int]) -> None:
-    """Fork a detached process that runs `watch`. The parent prints the new process ID and returns."""
+    """Fork a background watchdog process, print its process ID and return. See `watch` for the arguments."""
     signal.signal(signal.SIGUSR1, lambda *_: _DISMISSED.append(True))
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):  # These may be sent to all of a run's processes.
         signal.signal(signum, signal.SIG_IGN)

@@ -32,32 +32,29 @@ from quorum.types import Int32Array
 from .vllm_completions import GROUP, PAST
 
 CONTEXT = 4
-"""The number of most recent tokens that must match an earlier completion before its next token is used as a draft.
+"""The length in tokens of the n-gram with which speculative decoding looks up draft tokens.
 
-The matching tokens must be at the same positions in both completions.
+If the last CONTEXT tokens of a completion match an earlier completion at the same positions, the token that followed
+there is a candidate for the draft.
 """
 LEAST_CHANCE = 0.6
-"""A draft is extended only while the estimated probability that all its tokens are accepted is at least this value."""
+"""The minimum estimated probability that a whole speculative draft is accepted.
+
+A draft ends before the token that would take it below this probability.
+"""
+# Smoothing constant in the estimated probability that a draft token is accepted. If n earlier completions match the
+# context and c of them continue with the token, the estimate is c / (n + _UNSEEN).
 _UNSEEN = 0.3
-"""Smoothing constant in the estimated probability that a draft token is accepted.
-
-If n earlier completions match the context and c of them continue with the token, the estimate is c / (n + _UNSEEN).
-"""
 MOST_TOKENS = 1 << 18
-"""The maximum number of tokens from earlier completions that an engine stores."""
+"""The maximum total number of tokens of earlier completions that an engine keeps for speculative decoding."""
+# Drafting pauses while the acceptance rate (accepted tokens / drafted tokens) is low. Both counts start at _PRIOR and
+# decay toward it by the factor _MEMORY after each decoding step. During a pause, the rate therefore drifts back toward
+# 1, and drafting resumes.
 _PRIOR, _MEMORY = 64.0, 0.98
-"""Parameters for estimating the fraction of draft tokens that are accepted. Drafting pauses while it is low.
-
-The estimate is a count of accepted tokens divided by a count of drafted tokens. Both counts start at _PRIOR. After each
-decoding step, they decay toward _PRIOR by the factor _MEMORY. During a pause, the estimate therefore drifts back toward
-1, and drafting resumes.
-"""
+# The maximum size of the logits from which tokens are sampled in one call. The limit bounds memory use. With a
+# vocabulary of 150,000, the logits of one position take about half a megabyte, and sampling makes several copies of
+# them.
 _PIECE_BYTES = 16 << 20
-"""The maximum size of the logits from which tokens are sampled in one call.
-
-The limit bounds memory use. With a vocabulary of 150,000, the logits of one position take about half a megabyte, and
-sampling makes several copies of them.
-"""
 _PER_REQUEST = ("temperature", "top_p", "top_k")
 
 
@@ -77,9 +74,9 @@ class EarlierAnswers:
             self._likeliest[context] = token, count / (found.total() + _UNSEEN)
 
     def after(self, answer: Int32Array, most: int, ends: Iterable[int] = ()) -> list[int]:
-        """Return up to `most` tokens that probably follow the partial completion `answer`.
+        """Predict up to `most` tokens that follow the partial completion `answer`, as a speculative draft.
 
-        The stop tokens in `ends` are never drafted, because drafting the final token saves no forward pass.
+        The draft ends before any stop token listed in `ends`, because drafting the final token saves no forward pass.
         """
         place, recent, draft, chance = len(answer), answer[-CONTEXT:].tolist(), list[int](), 1.0
         while len(draft) < most:
@@ -94,7 +91,10 @@ class EarlierAnswers:
 
 
 class Drafter:
-    """Proposes draft tokens for all groups of one engine, within a fixed memory limit."""
+    """Proposes draft tokens for speculative decoding by looking them up in earlier completions of the same prompt.
+
+    One drafter serves all prompts of an engine, within a fixed memory limit.
+    """
 
     def __init__(self) -> None:
         self._groups: OrderedDict[str, EarlierAnswers] = OrderedDict()
@@ -102,10 +102,10 @@ class Drafter:
         self._num_drafted = self._num_accepted = 0
 
     def learn(self, group: str, answers: Sequence[Int32Array]) -> None:
-        """Index the earlier completions of a group's prompt, so that drafts can be taken from them.
+        """Store `answers`, the earlier completions of one prompt, as a source of draft tokens under the key `group`.
 
-        The oldest groups are evicted to keep at most MOST_TOKENS tokens in total. If `answers` alone has more tokens
-        than that, it is not indexed.
+        The oldest entries are evicted to keep at most MOST_TOKENS tokens in total. If `answers` alone exceeds that
+        limit, it is not stored.
         """
         self._groups.pop(group, None)
         if sum(map(len, answers)) <= MOST_TOKENS:
@@ -114,7 +114,11 @@ class Drafter:
             self._groups.popitem(last=False)
 
     def after(self, group: str, answer: Int32Array, most: int, ends: Iterable[int] = ()) -> list[int]:
-        """Return draft tokens for a partial completion of `group`, or none while the acceptance rate is too low."""
+        """Return up to `most` draft tokens that continue the partial completion `answer`.
+
+        `group` is the key under which `learn` stored the prompt's earlier completions. The draft ends before any stop
+        token listed in `ends`. It is empty if too few recent draft tokens were accepted.
+        """
         answers = self._groups.get(group)
         if answers is None or self._accepted < LEAST_CHANCE * self._drafted:
             return []
@@ -128,9 +132,10 @@ class Drafter:
         self._accepted += num_accepted
 
     def end_step(self) -> None:
-        """Reduce the influence of past steps on the draft acceptance rate.
+        """Decay the running counts of drafted and accepted tokens, so that recent decoding steps weigh more.
 
-        Call this after every decoding step, even one without drafts, so that paused drafting resumes.
+        Call this after every decoding step, even one without drafts. Drafting pauses while few drafts are accepted, and
+        only this decay lets it resume.
         """
         self._drafted = _PRIOR + (self._drafted - _PRIOR) * _MEMORY
         self._accepted = _PRIOR + (self._accepted - _PRIOR) * _MEMORY
@@ -143,7 +148,10 @@ class Drafter:
 
 
 class EarlierAnswersProposer:
-    """The custom draft proposer that vLLM creates in its worker. `vllm_options.SPECULATION` selects it."""
+    """A speculative decoding proposer for vLLM that takes draft tokens from earlier completions of the same prompt.
+
+    vLLM creates it in the worker process, as configured by `vllm_options.SPECULATION`.
+    """
 
     def __init__(self, vllm_config: Any) -> None:
         self._longest = vllm_config.speculative_config.num_speculative_tokens
@@ -210,8 +218,8 @@ class Seeds:
     """
 
     def __init__(self) -> None:
+        # For each generator, the random numbers that `take_back` marked for reuse. They are used before new ones.
         self._returned: WeakKeyDictionary[torch.Generator, list[int]] = WeakKeyDictionary()
-        """For each generator, the random numbers that `take_back` marked for reuse. They are used before new ones."""
         self._used: list[int] = []
 
     def forward(
@@ -232,9 +240,9 @@ class Seeds:
         return tokens, logits.log_softmax(dim=-1, dtype=torch.float32)
 
     def take_back(self, generator: torch.Generator, rows: Sequence[int]) -> None:
-        """Make `generator` reuse the random numbers that the last `forward` call spent on the given rows of logits.
+        """Rewind `generator`, so that the random numbers spent on discarded draft positions are used again.
 
-        `rows` must be in ascending order.
+        `rows` lists those positions in ascending order, as row indices into the logits of the last `forward` call.
         """
         self._returned.setdefault(generator, []).extend(self._used[row] for row in reversed(rows))
 
@@ -290,9 +298,10 @@ def accept(sampler: Any, seeds: Seeds, metadata: Any, logits: torch.Tensor, samp
 
 
 def _pieces(drafted: Sequence[int], most_rows: int) -> Iterator[range]:
-    """Split the requests into consecutive ranges, each of which has at most `most_rows` rows of logits in total.
+    """Split a batch of requests into index ranges that need at most `most_rows` rows of logits each.
 
-    A request that exceeds the limit by itself forms its own range.
+    `drafted[i]` is the number of draft tokens of request i, which needs `drafted[i] + 1` rows. A request that exceeds
+    the limit by itself forms its own range.
     """
     first = num_rows = 0
     for request, count in enumerate(drafted):
@@ -304,7 +313,11 @@ def _pieces(drafted: Sequence[int], most_rows: int) -> Iterator[range]:
 
 
 def _drawn(sampler: Any, logits: torch.Tensor, sampling: Any, piece: range, drafted: Sequence[int]) -> SamplerOutput:
-    """Sample one token from each row of `logits`, for the requests whose indices are in the range `piece`."""
+    """Sample one token from each row of `logits` with vLLM's token `sampler`, for a slice of the batch.
+
+    `piece` is the range of request indices in the slice. Request i has `drafted[i] + 1` rows, one for each draft token
+    and one more. `sampling` holds the sampling parameters of the whole batch.
+    """
     repeats = torch.tensor(drafted[piece.start : piece.stop]) + 1
     owners = torch.tensor(piece).repeat_interleave(repeats).tolist()
     generators = {row: sampling.generators[owner] for row, owner in enumerate(owners) if owner in sampling.generators}

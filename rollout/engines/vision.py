@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 RUNS_WITHOUT_TORCHVISION = frozenset(("gemma3",))
-"""The `model_type` values of the models with a vision tower that samplers can run without torchvision."""
+"""The vision-language models, by Hugging Face `model_type`, that can generate text without torchvision."""
 
 
 def has_torchvision() -> bool:
@@ -17,10 +17,12 @@ def has_torchvision() -> bool:
 
 
 def text_only_arguments(model: str, revision: str | None) -> dict[str, Any]:
-    """Return the engine arguments that make vLLM skip the vision tower. They are empty unless torchvision is missing.
+    """Return the vLLM arguments that let a vision-language model generate text when torchvision is not installed.
 
-    vLLM's own implementations of such models import torchvision even if they receive only text. Its Transformers
-    backend does not. `model` is a directory, or the Hub name of a model that has been downloaded.
+    The result is empty if torchvision is installed, or if the model's type is not in RUNS_WITHOUT_TORCHVISION. `model`
+    is a directory, or the Hub name of a downloaded model.
+
+    vLLM's own implementations of these models import torchvision even for text. Its Transformers backend does not.
     """
     if has_torchvision() or _model_type(model, revision) not in RUNS_WITHOUT_TORCHVISION:
         return {}

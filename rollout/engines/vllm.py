@@ -50,13 +50,13 @@ from .vllm_options import engine_arguments, set_environment
 
 _KEPT_LINES = 400
 _ERROR_LINE = re.compile(r"(?:^|\s)((?:[A-Za-z_]\w*\.)*[A-Z]\w*(?:Error|Exception|Interrupt|Exit)\b: ?\S.*)$")
+# Messages with which vLLM's outer processes report that an inner process failed. They do not name the cause.
 _WRAPPERS = (
     "Engine core initialization failed",
     "EngineCore encountered an issue",
     "WorkerProc initialization failed",
     "Failed core proc",
 )
-"""Messages with which vLLM's outer processes report that an inner process failed. They do not name the cause."""
 
 
 @contextmanager
@@ -111,15 +111,15 @@ def last_error_line(lines: Sequence[str]) -> str | None:
 _LOG = logging.getLogger(__name__)
 _LOOK_SECONDS = 0.2
 """Interval between checks that the engine process is alive."""
+# Extra time to wait beyond the engine process's own timeout, so that the process's reply can still arrive.
 _REPLY_SECONDS = 15.0
-"""Extra time to wait beyond the engine process's own timeout, so that the process's reply can still arrive."""
+# Time to wait for the last output of an engine process that has died.
 _SETTLE_SECONDS = 0.2
-"""Time to wait for the last output of an engine process that has died."""
+# Timeout for aborted completions to end.
 _END_SECONDS = 15.0
-"""Timeout for aborted completions to end."""
 _WARM_UP_TOKENS = 4
+# Timeout for the request that warms up a new engine. The driver separately limits the sampler's total startup time.
 _WARM_UP_SECONDS = 300.0
-"""Timeout for the request that warms up a new engine. The driver separately limits the sampler's total startup time."""
 _SLEEP_SECONDS = 120.0
 """Timeout for releasing GPU memory or for allocating it again."""
 T = TypeVar("T")
@@ -136,42 +136,38 @@ class VllmEngine:
         self._lines: deque[str] = deque(maxlen=_KEPT_LINES)
         """The most recent output lines of vLLM's processes."""
         self._serial = itertools.count()
+        # The group and the index of each running completion, by vLLM request ID.
         self._running: dict[str, tuple[GroupKey, int]] = {}
-        """The group and the index of each running completion, by vLLM request ID."""
+        # Request IDs of the completions that `stop_completions` ended early.
         self._stopped: set[str] = set()
-        """Request IDs of the completions that `stop_completions` ended early."""
         self._finished_tokens = 0
         self._stops: set[asyncio.Task[None]] = set()
         self._has_cache = True
+        # The pending call that allocates the KV cache again after `sleep`, or None if no such call is pending.
         self._waking: asyncio.Future[None] | None = None
-        """The pending call that allocates the KV cache again after `sleep`, or None if no such call is pending."""
         self._stamps = map(str, itertools.count())
         self.stamp = next(self._stamps)
-        """A unique label of the loaded weights, which vLLM attaches to the tokens that it generates.
+        """A unique ID of the currently loaded weights. vLLM tags each generated token with it.
 
-        The policy version cannot serve as this label, because a restarted learner may send different weights under the
-        same version number.
+        The policy version would not be unique, because a restarted learner may send different weights under the same
+        version number.
         """
+        # Maps each value that `stamp` has had to its policy version.
         self._versions = {self.stamp: settings.initial_version}
-        """Maps the labels that vLLM attaches to generated tokens (see `stamp`) to policy versions."""
+        # A value that vLLM mixes into the prefix cache keys of new requests. Changing the value keeps new requests from
+        # reusing cache entries that were computed with old weights. It changes after each weight update that leaves
+        # such entries in the cache.
         self._salt: str | None = None
-        """A value that vLLM mixes into the prefix cache keys of new requests.
-
-        Changing the value keeps new requests from reusing cache entries that were computed with old weights. It changes
-        after each weight update that leaves such entries in the cache.
-        """
+        # Whether generation is paused because an update failed. Running completions then wait for the next update.
         self._is_paused = False
-        """Whether generation is paused because an update failed. Running completions then wait for the next update."""
         self._joined: TransferInit | None = None
+        # The chunks of weights that have arrived through CUDA IPC and wait to be loaded. None between weight updates.
+        # Each chunk comes with a future that resolves when the chunk has been loaded.
         self._chunks: asyncio.Queue[tuple[dict[str, Any] | None, asyncio.Future[None]]] | None = None
-        """The chunks of weights that have arrived through CUDA IPC and wait to be loaded. None between weight updates.
-
-        Each chunk comes with a future that resolves when the chunk has been loaded.
-        """
+        # The file through which workers report that weights are arriving, or None between weight updates.
         self._progress: ProgressFile | None = None
-        """The file through which workers report that weights are arriving, or None between weight updates."""
+        # Whether the learner has aborted the weight transfer. Joining a new process group resets this flag.
         self._is_cancelled = False
-        """Whether the learner has aborted the weight transfer. Joining a new process group resets this flag."""
         self._temporary_folder: str | None = None
 
     async def start(self) -> None:
@@ -248,7 +244,7 @@ class VllmEngine:
         except RolloutError:
             raise
         except Exception as exc:
-            raise EngineTimeout(f"A worker of the engine did not answer: {first_line(exc)}") from exc
+            raise EngineTimeout(f"A vLLM worker did not answer the health check: {first_line(exc)}") from exc
 
     def probe(self) -> EngineProbe:
         """Return the numbers of generated tokens and running completions, without calling the engine process."""
@@ -310,7 +306,9 @@ class VllmEngine:
         if answer.finish_reason not in ("stop", "length", "abort"):
             raise RolloutError(f"vLLM ended completion {index} with the unexpected reason {answer.finish_reason!r}.")
         if list(sampled.token_ids) != token_ids:
-            raise RolloutError(f"vLLM's log-probabilities do not match the tokens of completion {index}.")
+            raise RolloutError(
+                f"vLLM returned log-probabilities that do not match the tokens of completion number {index}."
+            )
         spans = [VersionSpan(self._versions[span.version], span.start) for span in answer.weight_versions]
         return Completion(
             index=index,
@@ -341,14 +339,16 @@ class VllmEngine:
                 raise EngineDied(f"The engine process died: {cause}") from exc
             raise RolloutError(f"Request {name} failed: {type(exc).__name__}: {exc}") from exc
         if final is None or not final.finished:
-            raise RolloutError(f"The engine ended request {name} without a result.")
+            raise RolloutError(f"vLLM ended the generation request {name} without returning a finished completion.")
         return final
 
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
         from vllm import SamplingParams
 
         if self._is_paused:
-            raise RolloutError("Cannot score tokens, because the last weight update failed and left undefined weights.")
+            raise RolloutError(
+                "Cannot compute log-probabilities, because the last weight update failed. Send the weights again."
+            )
         params = SamplingParams(max_tokens=1, prompt_logprobs=0, temperature=0.0, detokenize=False)
         output = await self._run(list(token_ids), params, f"score-{next(self._serial)}")
         pairs = zip(token_ids[1:], output.prompt_logprobs[1:], strict=True)
@@ -365,7 +365,7 @@ class VllmEngine:
         try:
             await self._answer(self._end(names), _END_SECONDS)
         except RolloutError as exc:
-            _LOG.warning("Could not stop completions that are no longer needed: %s", exc)
+            _LOG.warning("The vote is already decided, but the remaining completions could not be stopped: %s", exc)
 
     async def _end(self, names: Collection[str]) -> None:
         """Abort the vLLM requests whose IDs are in `names`, and wait until they have ended.
@@ -397,9 +397,9 @@ class VllmEngine:
         self._joined = init
 
     def cancel_transfer(self, epoch: int) -> None:
-        """Abort the weight update that is running, or the next one if none is running yet.
+        """Abort the current weight update, or the next one if it has not begun yet.
 
-        `epoch` is the number of the process group whose transfer the learner gave up. The call does nothing if the
+        `epoch` is the ID of the process group over which the weights were to be sent. The call does nothing if the
         engine has since joined another process group.
         """
         if self._joined is not None and self._joined.epoch == epoch:
@@ -411,9 +411,9 @@ class VllmEngine:
         limit, version = update.timeout_seconds, update.manifest.version
         if (epoch := self._joined and self._joined.epoch) != update.epoch:
             raise WeightSyncError(
-                f"The weight sync failed in phase update: the learner sent the weights to process group number "
-                f"{update.epoch} (update.epoch), but this engine is in process group number {epoch}. Call "
-                "join_transfer with the learner's group first."
+                "The weight sync failed in phase update: this engine has not joined the process group over which the "
+                f"learner sends the weights. Call join_transfer first. (The learner's group has the ID {update.epoch} "
+                f"in update.epoch, and the engine's group has the ID {epoch}.)"
             )
         if self._is_cancelled:
             raise TransferAborted("The transfer was cancelled because another member failed.")
@@ -444,9 +444,10 @@ class VllmEngine:
         )
 
     async def _load_weights(self, update: WeightUpdate, stamp: str, progress: ProgressFile) -> Any:
-        """Pause generation, receive and load the weights, and clear the caches.
+        """Pause generation, receive and load new weights, and invalidate the prefix cache.
 
-        Return the first worker's report, which holds the weights' checksums and the speculative decoding counts.
+        `stamp` is a unique ID for the new weights. Return a dict with the `checksums` of the received tensors and
+        `drafts`, the numbers of tokens that speculative decoding drafted and accepted.
         """
         llm, limit = self._llm, update.timeout_seconds
         options = {
@@ -485,9 +486,9 @@ class VllmEngine:
         await self._call_workers("update_weights", info)
 
     async def _receive_chunks(self, seconds: float, progress: ProgressFile) -> None:
-        """Load chunks of weights as they arrive through CUDA IPC, until the update ends.
+        """Load chunks of weights as they arrive through CUDA IPC, until the weight update is complete.
 
-        `take_chunk` puts each chunk in a queue, and marks the end with None. `seconds` is the timeout per chunk.
+        `seconds` is the timeout per chunk. Each chunk is reported to `progress`.
         """
         assert self._chunks is not None
         while True:
@@ -513,7 +514,7 @@ class VllmEngine:
                 return
 
     async def _call_workers(self, method: str, info: dict[str, Any]) -> None:
-        """Call the weight transfer method named `method` on every vLLM worker.
+        """Call `method(info)` on every vLLM worker. `method` names one of the worker's weight transfer methods.
 
         Raises:
             TransferAborted: the workers stopped because another participant in the transfer failed.
@@ -525,7 +526,9 @@ class VllmEngine:
             raise (TransferAborted if first["is_aborted"] else WeightSyncError)(first["message"])
 
     async def take_chunk(self, info: dict[str, Any] | None) -> None:
-        """Load one chunk of weights through CUDA IPC, or end the current weight update if `info` is None.
+        """Load one chunk of weights that the learner shares through CUDA IPC.
+
+        `info` describes the chunk's tensors and holds their IPC handles. None means that all chunks have been sent.
 
         Ray does not keep the order of calls to an asynchronous actor, so the first chunk may arrive before
         `update_weights` is called. This method then waits for that call for at most `sync.join_seconds`.
@@ -554,10 +557,9 @@ class VllmEngine:
             )
 
     async def _clear_caches(self, update: WeightUpdate, stamp: str) -> None:
-        """Keep new requests from reusing KV cache blocks that were computed with the old weights.
+        """Invalidate the prefix cache after a weight update. `stamp` is the unique ID of the new weights.
 
-        Requests that are already running recompute their KV cache with the new weights, unless `update.kv_cache` is
-        "keep".
+        Running requests recompute their KV cache with the new weights, unless `update.kv_cache` is "keep".
         """
         if self._running and update.kv_cache == "keep":
             self._salt = stamp
@@ -569,7 +571,7 @@ class VllmEngine:
             )
 
     async def _recover_from_failure(self, limit: float) -> None:
-        """Prepare the workers for a retry after a failed weight update.
+        """Reset vLLM's workers so that a failed weight update can be retried. `limit` is a timeout in seconds.
 
         If completions are running, the engine stays paused, because they must not continue with partly loaded weights.
         """
@@ -581,14 +583,14 @@ class VllmEngine:
             _LOG.warning("The engine did not recover from a failed weight update: %s", exc)
 
     async def _resume(self) -> None:
-        """Resume generation after a pause. If completions are running, the weights must be fully loaded first."""
+        # If completions are running, the caller must have loaded all weights first.
         await self._llm.resume_generation()
         self._is_paused = False
 
     async def _phase(self, name: str, call: Awaitable[T], limit: float) -> T:
-        """Await `call`, which is one phase of a weight update, and add the phase's `name` to any error.
+        """Await `call`, one phase of a weight update, and add the phase's `name` to any error message.
 
-        The timeout restarts whenever a bucket of weights arrives.
+        `limit` is the timeout in seconds. It restarts whenever more weights arrive.
 
         Raises:
             EngineDied, EngineTimeout: the engine is unusable and must be replaced.

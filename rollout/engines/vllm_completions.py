@@ -1,4 +1,4 @@
-"""Builds vLLM's sampling parameters for a group, and decodes the finished completions."""
+"""Builds vLLM's sampling parameters for a prompt's completions, and decodes finished completions to text."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ such a pair, so they must be excluded explicitly.
 CHANNELS = frozenset(("<|start|>", "<|channel|>", "<|message|>", "<|end|>"))
 """The special tokens that separate reasoning from the final answer in gpt-oss models."""
 MAX_BEGUN_TOKENS = 3
-"""The maximum number of tokens that an unfinished character can span at the end of a completion.
+"""The maximum number of tokens that an incomplete UTF-8 character can occupy at the end of a completion.
 
 A UTF-8 character has at most four bytes, so an unfinished one has at most three, and each may be a separate token.
 """
 
 
 def finished_text(tokenizer: Any, request: GroupRequest, output: Any) -> str:
-    """Return the text that the vote reads for `output`, which is a finished vLLM `CompletionOutput` of `request`.
+    """Decode a finished completion to the text from which its answer will be extracted.
 
-    The text is decoded from the tokens in the same way with and without stop strings. It has no end-of-text token. A
-    stop string is removed, except for the part that ends the answer (see `rollout.stop_strings`).
+    `output` is vLLM's `CompletionOutput`. The text has no end-of-text token. A stop string is removed, except for any
+    part that belongs to the answer, such as "</answer>" (see `rollout.stop_strings`).
     """
     prompt_ids, token_ids, stop = request.prompt.token_ids.tolist(), list(output.token_ids), output.stop_reason
     if output.finish_reason != "stop":
@@ -122,14 +122,15 @@ def _removed_names(tokenizer: Any) -> tuple[str, ...]:
 # ---- Requests
 
 PAST, GROUP = "quorum_past", "quorum_group"
-"""Keys in vLLM's `SamplingParams.extra_args` that carry the inputs of speculative decoding.
+"""The keys under which a vLLM request's `extra_args` pass data to speculative decoding.
 
-PAST holds earlier completions of the prompt, from which drafts are taken. GROUP identifies the request's group.
+The value for PAST is the prompt's earlier completions, from which draft tokens are taken. The value for GROUP is an ID
+that all completions of the same request share.
 """
 
 
 def sampling_params(request: GroupRequest) -> Any:
-    """Return the vLLM `SamplingParams` that all completions of the group share."""
+    """Convert the request's sampling settings to vLLM's `SamplingParams`. The caller adds each completion's seed."""
     from vllm.sampling_params import RequestOutputKind, SamplingParams
 
     sampling = request.sampling
@@ -152,9 +153,9 @@ def sampling_params(request: GroupRequest) -> Any:
 
 
 def draft_arguments(request: GroupRequest, index: int) -> dict[str, Any]:
-    """Return the vLLM `extra_args` that enable speculative decoding for completion number `index` of a group.
+    """Return the vLLM `extra_args` that enable speculative decoding for completion number `index` of the request.
 
-    The prompt's earlier completions, from which drafts are taken, are sent only with the group's first completion.
+    Draft tokens come from earlier completions of the prompt. Only the first completion's arguments include those.
     """
     if not request.past:
         return {}

@@ -1,4 +1,4 @@
-"""The samplers' side of weight transfers: extensions of vLLM's NCCL and IPC engines, and a Gloo engine for CPUs.
+"""Receives the learner's weights inside vLLM, over NCCL or CUDA IPC on GPUs and over Gloo on CPUs.
 
 Importing this package imports neither vLLM nor torch.
 """

@@ -29,12 +29,12 @@ class ProgressFile(NamedTuple):
         return cls(path)
 
     def report(self) -> None:
-        """Touch the file to signal that a bucket of weights has arrived. A deleted file is not created again."""
+        """Touch the file to signal that more weights have arrived. Do nothing if the file has been deleted."""
         with suppress(FileNotFoundError):
             os.utime(self.path)
 
     def read(self) -> int | None:
-        """Return a number that changes with each report, or None after the transfer was cancelled."""
+        """Return a number that changes whenever more weights arrive, or None if the transfer was cancelled."""
         try:
             return os.stat(self.path).st_mtime_ns
         except FileNotFoundError:

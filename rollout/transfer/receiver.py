@@ -87,11 +87,14 @@ class BaseWeights:
             RuntimeError: the tensor is missing, or its shape is not `shape`.
         """
         if name not in self._file_of:
-            raise RuntimeError(f"The learner has a tensor {name}, but the model directory does not. {_REMEDY}")
+            raise RuntimeError(
+                f"Cannot merge the LoRA adapters, because the base model lacks the tensor {name}. {_REMEDY}"
+            )
         tensor: Tensor = self._file_of[name].get_tensor(name)
         if tuple(tensor.shape) != tuple(shape):
             raise RuntimeError(
-                f"{name} has shape {list(tensor.shape)} on disk but {list(shape)} in the learner. {_REMEDY}"
+                f"Cannot merge the LoRA adapters, because the base model's tensor {name} has shape "
+                f"{list(tensor.shape)} on disk but {list(shape)} in the learner. {_REMEDY}"
             )
         return tensor
 
@@ -99,7 +102,7 @@ class BaseWeights:
 def merged_weights(
     base: BaseWeights, adapters: Mapping[str, Tensor], merges: Sequence[AdapterMerge], device: torch.device
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the full weights as (name, tensor) pairs, computing one at a time.
+    """Merge LoRA adapters into the base model's weights, and yield the results one at a time as (name, tensor).
 
     Args:
         base: the base checkpoint.
@@ -123,10 +126,10 @@ def merged_weights(
 
 
 class InPlace:
-    """Writes new weights directly into a vLLM model's unquantized embeddings, output layers and experts.
+    """Updates a vLLM model's largest layers in place: its unquantized embeddings, output layers and MoE experts.
 
-    These are the largest layers. vLLM's usual update, the layerwise reload, builds a second copy of each layer and
-    loads every tensor twice. This class avoids that cost for these layers.
+    vLLM normally updates weights with its "layerwise reload", which builds a second copy of each layer and loads every
+    tensor twice. This class avoids that cost for the largest layers.
 
     Create this object from a freshly loaded model. For each weight update:
 
@@ -148,10 +151,10 @@ class InPlace:
         self._tie_packed()
 
     def begin(self, model: torch.nn.Module) -> None:
-        """Exclude the embeddings, output layers and experts from vLLM's layerwise reload. Call this before the reload.
+        """Make vLLM's next weight reload skip the embeddings, output layers and MoE experts.
 
-        The method marks these layers as already being reloaded, which makes vLLM skip them. It also discards any
-        tensors that an interrupted update left queued in other layers.
+        Call this before the reload starts. These layers are then updated in place, without a second copy. The method
+        also discards any tensors left over from an interrupted update.
         """
         for layer in model.modules():
             info = get_layerwise_info(layer)
@@ -166,16 +169,15 @@ class InPlace:
                 getattr(layer, name).data = torch.empty(shapes[name].shape, dtype=shapes[name].dtype)
 
     def leave_out(self) -> None:
-        """Make vLLM write incoming tensors directly into the embeddings, output layers and experts.
+        """Make vLLM write incoming weights directly into the embeddings, output layers and MoE experts.
 
-        Call this after vLLM's layerwise reload has started. `begin` marked these layers as being reloaded, so that the
-        start of the reload would skip them. This method removes that mark.
+        Call this after `begin`, once vLLM's weight reload has started.
         """
         for layer in [*self._vocabulary, *self._experts]:
             get_layerwise_info(layer).reset()
 
     def finish(self) -> None:
-        """Convert the newly loaded weights of the in-place layers to the packed layout that vLLM's CPU kernels need.
+        """Repack the updated embeddings, output layers and MoE experts into the layout of vLLM's CPU kernels.
 
         The old packed copies are freed first, to limit peak memory.
         """
@@ -201,9 +203,9 @@ class InPlace:
 
 
 def _has_plain_experts(layer: torch.nn.Module) -> bool:
-    """Return whether `layer` holds experts that can be loaded in place.
+    """Return whether `layer` is a mixture-of-experts layer whose weights can be overwritten in place.
 
-    They must be unquantized, have no bias, and use the Triton or the CPU kernel.
+    The experts must be unquantized, have no bias, and use the Triton or the CPU kernel.
     """
     if not isinstance(layer, RoutedExperts) or type(layer.quant_method) is not UnquantizedFusedMoEMethod:
         return False
@@ -211,7 +213,7 @@ def _has_plain_experts(layer: torch.nn.Module) -> bool:
 
 
 def find_tied_heads(model: torch.nn.Module) -> dict[torch.nn.Module, torch.nn.Module]:
-    """Map each tied output layer of a freshly loaded model to the input embedding that shares its weight."""
+    """Return `{output layer: input embedding}` for each pair with tied weights in a freshly loaded model."""
     layers = [layer for layer in model.modules() if isinstance(layer, VocabParallelEmbedding)]
     heads = [layer for layer in layers if isinstance(layer, ParallelLMHead) and layer.weight.numel()]
     return {
@@ -242,13 +244,13 @@ class Receiver:
         self.expect(verify=False, merges=())
 
     def expect(self, *, verify: bool, merges: Sequence[Any], seconds: float = 0.0, progress_path: str = "") -> None:
-        """Prepare for the next update.
+        """Set the options for receiving the next weight update.
 
         Args:
             verify: whether to compute a checksum of each received tensor.
-            merges: the manifest's `AdapterMerge` entries as plain sequences. Empty if full weights are sent.
-            seconds: timeout for each bucket.
-            progress_path: path of the update's `ProgressFile`.
+            merges: how to merge each LoRA adapter, as `AdapterMerge` tuples. Empty if full weights are sent.
+            seconds: the timeout for each bucket (batch of tensors).
+            progress_path: the file to touch whenever weights arrive (see `ProgressFile`).
         """
         self._verify, self._seconds, self.progress = verify, seconds, ProgressFile(progress_path)
         self._merges = tuple(AdapterMerge(_meta(*meta), *rest) for meta, *rest in merges)
@@ -290,12 +292,12 @@ class Receiver:
 
 
 class NcclReceiver(Receiver, NCCLWeightTransferEngine):
-    """Receives weights with vLLM's NCCL engine, and adds a timeout per bucket and cancellation."""
+    """Receives weights over NCCL. Unlike vLLM's own receiver, it can time out and be cancelled."""
 
     model_update_group: Any
 
     def init_transfer_engine(self, init_info: NCCLWeightTransferInitInfo) -> None:
-        """Free the previous communicator, which vLLM would leak, and join the new group."""
+        """Join a new NCCL process group. The previous communicator is freed first, because vLLM would leak it."""
         self.shutdown()
         try:
             super().init_transfer_engine(init_info)
@@ -328,7 +330,7 @@ class IpcReceiver(Receiver, IPCWeightTransferEngine):
 
 @dataclass(kw_only=True)
 class GlooInitInfo(NCCLWeightTransferInitInfo):
-    """The settings for joining a Gloo group: vLLM's NCCL settings, plus the group's number and a timeout."""
+    """The settings for joining a Gloo process group: vLLM's NCCL settings, plus an ID (`epoch`) and a timeout."""
 
     epoch: int
     timeout_seconds: float
@@ -336,9 +338,10 @@ class GlooInitInfo(NCCLWeightTransferInitInfo):
 
 @dataclass
 class GlooUpdateInfo(NCCLWeightTransferUpdateInfo):
-    """The description of a weight update over Gloo.
+    """Describes the tensors that a weight update will send over Gloo.
 
-    It extends vLLM's list of tensors for NCCL with the number of tensors in each bucket and the timeout per bucket.
+    The tensors are sent in batches called buckets. `counts` gives the number of tensors in each bucket, and
+    `timeout_seconds` applies to each bucket.
     """
 
     counts: list[int] = field(default_factory=list)
@@ -346,21 +349,24 @@ class GlooUpdateInfo(NCCLWeightTransferUpdateInfo):
 
 
 class GlooReceiver(Receiver, NCCLWeightTransferEngine):
-    """Receives weights on a CPU over Gloo. Rank 0 broadcasts each bucket as one flat uint8 tensor."""
+    """Receives weights on a CPU over Gloo. The learner broadcasts several tensors at a time as one byte buffer."""
 
     init_info_cls = GlooInitInfo
     update_info_cls = GlooUpdateInfo
     model_update_group: Any
 
     def init_transfer_engine(self, init_info: GlooInitInfo) -> None:
-        """Leave the previous group and join the new one."""
+        """Join the Gloo process group that `init_info` describes, and leave the previous one."""
         self.shutdown()
         host, port = str(init_info.master_address), int(init_info.master_port or 0)
         rank, size = init_info.rank_offset + self.parallel_config.rank, init_info.world_size
         self.model_update_group = join_gloo(host, port, init_info.epoch, rank, size, init_info.timeout_seconds)
 
     def update_weights(self, update_info: dict[str, Any]) -> None:
-        """Receive and load all buckets. Unlike vLLM's method, this does not synchronize an accelerator afterwards."""
+        """Receive and load all weights. `update_info` holds the fields of a `GlooUpdateInfo`.
+
+        Unlike the vLLM method that it overrides, this does not synchronize a GPU afterwards.
+        """
         with one_thread():  # Leave the other cores to the learner, which packs the next bucket.
             self.receive_weights(self.parse_update_info(update_info))
 
@@ -427,13 +433,16 @@ class ReceiptExtension:
         self.model_runner.drafter.begin(self.model_runner)
 
     def quorum_expect(self, **options: Any) -> None:
-        """Prepare for the next update. `Receiver.expect` describes the options."""
+        """Prepare this worker for the next weight update. `options` are the arguments of `Receiver.expect`."""
         self.weight_transfer_engine.expect(**options)
 
     def quorum_try(self, method: str, info: dict[str, Any]) -> dict[str, Any] | None:
-        """Call one of the worker's weight transfer methods. Return None on success, or a description of the error.
+        """Call the worker's weight transfer method `method` with `info`, and return any error as a dict.
 
-        Raising the error instead would break an engine with several workers. vLLM stops reading the workers' replies at
+        The result is None on success. Otherwise it holds the error's `message` and `is_aborted`, which is true if the
+        transfer was aborted from outside this worker.
+
+        Raising the error would break an engine with several workers. vLLM stops reading the workers' replies at
         the first error, and then mistakes the unread replies for replies to the next call.
         """
         try:
@@ -444,7 +453,7 @@ class ReceiptExtension:
         return None
 
     def quorum_leave_transfer(self) -> None:
-        """Free the communicator or shared buffer of a failed update, and allow a new update to start."""
+        """Clean up after a failed weight update: free its communicator or shared buffer, so that a retry can start."""
         self._weight_update_active = False
         self.weight_transfer_engine.shutdown()
 

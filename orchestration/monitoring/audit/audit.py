@@ -1,11 +1,11 @@
-"""Entry point of the audit process, and the handle through which the driver controls it.
+"""Starts and controls the audit, a subprocess that scores a run's completions against ground truth.
 
-The audit scores groups against ground truth. It runs in a separate process so that the driver never sees the answers.
+The audit is a separate process so that the training driver never sees the correct answers.
 
     python -m quorum.orchestration.monitoring.audit.audit RUN_DIR            # score all finished steps, then exit
     python -m quorum.orchestration.monitoring.audit.audit RUN_DIR --follow   # keep scoring until stdin closes
 
-A failed audit never stops a run. Its results are missing, and `AuditProcess.failure` gives the reason.
+If the audit fails, training continues without its scores, and `AuditProcess.failure` gives the reason.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from ..metrics import METRICS
 from ..source_metrics import split_source
 
 SCORE = "python -m quorum.orchestration.monitoring.audit.audit"
-"""The command that scores a run's unscored steps. Append the run directory to it."""
+"""The shell command that scores a run's completions against ground truth. Append the run directory to it."""
 FILES = {Role.TRAIN: "labels.jsonl", Role.EVAL: "eval.jsonl"}
-"""Maps each role (training or evaluation) to its file of ground-truth scores under `audit/`.
+"""The names of the files under `audit/` that hold the ground-truth scores of training and of evaluation.
 
-Each file has one row per scored training step or evaluation.
+Each file has one row per training step or per evaluation.
 """
 PROMPTS_FILE = "prompts.jsonl"
 THRESHOLDS_FILE = "thresholds.jsonl"
 FINISH = b"finish\n"
 POLL_SECONDS = 0.2
 _LOG = logging.getLogger(__name__)
+# Starts each line of `audit.log` that the driver shows to the user.
 _WARNING_PREFIX = "ground-truth warning: "
-"""Starts each line of `audit.log` that the driver shows to the user."""
+# The loggers that warn about ground truth without quoting it. The driver may show only their messages.
 _SHOWN_LOGGERS = ("quorum.data.references", "quorum.orchestration.monitoring.audit.grader")
-"""The loggers that warn about ground truth without quoting it. The driver may show only their messages."""
 
 
 class AuditProcess:
@@ -53,15 +53,15 @@ class AuditProcess:
     """
 
     def __init__(self, run_dir: Path, process: subprocess.Popen[bytes], log_start: int = 0) -> None:
-        """Wrap a running audit. `log_start` is the size in bytes that `audit.log` had when the audit started."""
+        """Wrap `process`, a running subprocess that scores completions against ground truth.
+
+        `log_start` is the byte offset in `audit.log` at which the output of this subprocess begins.
+        """
         self._run_dir, self._process, self._log_position = run_dir, process, log_start
         self._shown: set[str] = set()
         self._tails = {role: RowTail(run_dir / "audit" / name) for role, name in FILES.items()}
+        # Result rows that a caller may still ask for, by role and by (step, rollback number, attempt number).
         self._rows: dict[Role, dict[tuple[int, ...], dict[str, Any]]] = {role: {} for role in FILES}
-        """Ground-truth results that were read from the subprocess's files and that a caller may still ask for.
-
-        The outer key is training or evaluation. The inner key is (step, rollback number, attempt number).
-        """
         self._was_killed = False
 
     @classmethod
@@ -99,7 +99,7 @@ class AuditProcess:
 
     @property
     def command(self) -> str:
-        """The shell command, in backticks, with which a user can score this run's remaining steps."""
+        """The shell command that scores this run's unscored steps against ground truth, quoted for use in messages."""
         return f"`{SCORE} {self._run_dir}`"
 
     @property
@@ -116,7 +116,7 @@ class AuditProcess:
         return f"The audit process exited with code {code}: {lines[-1] if lines else 'no message'} (see {log})"
 
     def show_warnings(self) -> None:
-        """Log the audit's new warnings about doubtful ground truth in this process, each only once."""
+        """Log the scoring subprocess's new warnings about suspicious ground-truth answers. Each is logged once."""
         with suppress(OSError), open(self._run_dir / "audit" / "audit.log", "rb") as log:
             log.seek(self._log_position)
             while (line := log.readline()).endswith(b"\n"):
@@ -171,10 +171,10 @@ class AuditProcess:
             time.sleep(POLL_SECONDS)
 
     def stop(self, timeout: float) -> bool:
-        """Let the audit score the remaining steps and exit. Kill it if that takes longer than `timeout` seconds.
+        """Tell the scoring subprocess to finish the remaining steps and exit. Kill it after `timeout` seconds.
 
         Returns:
-            True if the audit exited by itself without an error.
+            True if the subprocess exited by itself without an error.
         """
         assert self._process.stdin is not None
         try:
@@ -194,7 +194,10 @@ class AuditProcess:
 
 
 def main(arguments: list[str]) -> int:
-    """Run the audit with the given command-line arguments and return the exit code."""
+    """Score a run's completions against ground truth, and return the exit code.
+
+    `arguments` is the command line without the program name: `RUN_DIR [--follow]`.
+    """
     flags, paths = [a for a in arguments if a.startswith("-")], [a for a in arguments if not a.startswith("-")]
     if len(paths) != 1 or set(flags) - {"--follow"}:
         sys.stderr.write("usage: python -m quorum.orchestration.monitoring.audit.audit RUN_DIR [--follow]\n")

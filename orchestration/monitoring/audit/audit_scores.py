@@ -51,14 +51,17 @@ class PromptScore:
     majority_ratio: float
     """The fraction of all completions that gave the most common answer."""
     label: str | None
-    """The pseudo-label of a training group, or None if the vote selected none."""
+    """The answer that the vote selected as this prompt's pseudo-label in training, or None if it selected none."""
     label_correct: bool
     rewards: tuple[float, ...] | None
     """The reward of each completion, or None if no rewards were computed for this prompt."""
     num_abstained: int
     num_tokens: int
     similarity: float | None = None
-    """The answers' mean similarity to the ground truth, in [0, 1]. Only records, tool calls and free text have one."""
+    """Partial credit: the mean similarity of the answers to the ground truth, from 0 to 1.
+
+    It is None unless the answers are JSON records, tool calls or free text.
+    """
 
     @property
     def accuracy(self) -> float:
@@ -67,7 +70,9 @@ class PromptScore:
 
 
 def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[PromptScore]:
-    """Score each prompt's completions in `rows` against ground truth, and return the scores in row order.
+    """Score each prompt's completions against ground truth, and return the scores in row order.
+
+    Each row of `rows` holds one prompt's stored completions. `references` supplies the ground-truth answers.
 
     A prompt is skipped if it has no usable ground truth, or if answers were not extracted from its completions.
     """
@@ -240,9 +245,9 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
 
 
 def figures_by_source(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an evaluation's statistics by data source, given the result of `summarize`.
+    """Return an evaluation's accuracy statistics, keyed by the name of the data source.
 
-    If there are several data sources, their macro average is included.
+    `row` is the result of `summarize`. With several data sources, an extra entry holds the average over the sources.
     """
     return {**row["sources"], **({"macro average": row["macro"]} if len(row["sources"]) > 1 else {})}
 
@@ -272,7 +277,10 @@ def score_table(row: Mapping[str, Any]) -> str:
 
 
 def left_out_notes(count: int) -> list[str]:
-    """Return a sentence saying that `count` prompts have unusable ground truth, or an empty list if `count` is 0."""
+    """Return a note for the user that `count` prompts were not scored because their ground truth is unusable.
+
+    The list holds that one sentence, or nothing if `count` is 0.
+    """
     why = "such as a malformed record, an unknown class, or a query that fails or returns no rows"
     prompts = f"{count:,} prompt{'s' * (count > 1)}"
     return [f"The accuracy leaves out {prompts} with unusable ground truth, {why}."] if count else []
@@ -280,11 +288,11 @@ def left_out_notes(count: int) -> list[str]:
 
 # ---- Training steps, and accuracy as a function of agreement
 
+# Multiplying by 0.05 would round badly: 3 * 0.05 is slightly above 0.15, which 3 of 20 votes would not reach.
 THRESHOLDS = tuple(index / 20 for index in range(21))
-"""The minimum levels of agreement (0, 0.05, ..., 1) at which the accuracy of the majority vote is reported.
+"""The agreement thresholds 0, 0.05, ..., 1. Agreement is the fraction of completions with the most common answer.
 
-The code divides by 20 instead of multiplying by 0.05 to avoid rounding errors. For example, 3 * 0.05 is slightly above
-0.15, so a prompt with 3 of 20 votes would fall below that threshold.
+For each threshold, accuracy is reported on the prompts that reach it.
 """
 REWARD_TOLERANCE = 1e-6
 """Rewards are float32, so differences below this tolerance are ignored."""
@@ -296,7 +304,7 @@ PASS_RATE_BINS = {
     "audit/pass_rate_share_last_quarter": "under 100%",
     "audit/pass_rate_share_one": "all correct",
 }
-"""Maps the metric for each bin of the pass-rate histogram to the bin's caption in the report.
+"""The bins of the pass-rate histogram. Each key is a bin's metric name, and the value is its caption in the report.
 
 A prompt's pass rate is the fraction of its completions that are correct. The bins do not overlap: "up to 50%" means
 above 25% and at most 50%.
@@ -334,10 +342,10 @@ def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
     """Compute the audit/* metrics of one training step, which compare its labels and rewards with ground truth.
 
     Args:
-        scores: the scores of the step's groups that have ground truth, including dropped groups.
+        scores: the scores of the step's prompts that have ground truth, including those not trained on.
 
     Returns:
-        The metrics by name, or an empty dict if `scores` is empty. A value is None if no group qualifies for it, for
+        The metrics by name, or an empty dict if `scores` is empty. A value is None if no prompt qualifies for it, for
         example label accuracy in a step without pseudo-labels.
     """
     if not scores:
@@ -369,7 +377,7 @@ def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
 
 
 def _similarity_metric(name: str, sources: Iterable[Sequence[PromptScore]]) -> dict[str, float | None]:
-    """Average the similarities within each source and then over the sources. The result is empty if there are none."""
+    # Every data source has equal weight, whatever its number of prompts.
     means = [_mean([score.similarity for score in source if score.similarity is not None]) for source in sources]
     known = [mean for mean in means if mean is not None]
     return {name: _mean(known)} if known else {}
@@ -380,12 +388,12 @@ def _mean(flags: Sequence[float]) -> float | None:
 
 
 class PromptHistory:
-    """Tracks whether each prompt's majority answer was correct over time, to detect when that changes."""
+    """Remembers at which steps each prompt's majority answer was correct, to detect when it turns right or wrong."""
 
     def __init__(self, rows: Iterable[Mapping[str, Any]] = ()) -> None:
-        """Restore the history from the `audit/prompts.jsonl` rows that an earlier audit of the run wrote."""
+        """Create a history. To continue an existing one, pass the rows of the run's `audit/prompts.jsonl`."""
+        # Each prompt's results in step order, by (role, prompt ID). A result is encoded as `2 * step + is_correct`.
         self._occurrences: dict[tuple[str, str], array[int]] = {}
-        """Each prompt's results in step order, by (role, prompt ID). A result is encoded as `2 * step + is_correct`."""
         for row in rows:
             self._record_occurrence(row["role"], row["prompt_id"], row["step"], row["is_correct"])
 
@@ -463,9 +471,9 @@ def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
 
 
 def pooled(curves: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Merge several results of `threshold_curve` into one, as if all their prompts had been graded together.
+    """Merge several curves of accuracy against agreement into one, as if all their prompts had been graded together.
 
-    Each curve gives the accuracy on the prompts whose agreement reaches a threshold, for a range of thresholds.
+    The inputs and the result have the format that `threshold_curve` returns.
     """
     sizes = np.array([curve["num_prompts"] for curve in curves])
     kept = sizes[:, None] * np.array([curve["kept_share"] for curve in curves])

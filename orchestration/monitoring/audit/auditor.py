@@ -1,11 +1,12 @@
-"""The audit's main loop: scores finished group files against ground truth and writes the results under `audit/`.
+"""Scores each step's stored completions against ground truth, and writes the results under `audit/`.
 
-It runs in a separate process (see `audit.py`), which keeps the ground truth away from training. The process polls
-`groups/` for finished Parquet files, and ends when the driver closes its stdin. It appends to these files:
+This code runs in a separate process (see `audit.py`), which keeps the ground truth away from training. The process
+polls `groups/` for finished Parquet files of completions, and ends when the driver closes its stdin. It appends to
+these files:
 
 - labels.jsonl: one row per training step.
 - eval.jsonl: one row per evaluation.
-- prompts.jsonl: one row per group.
+- prompts.jsonl: one row per prompt in each training step or evaluation.
 - thresholds.jsonl: one row per training step and per evaluation.
 """
 
@@ -39,9 +40,9 @@ from .audit_scores import PromptHistory, label_metrics, read_scored, summarize, 
 from .grader import Grader
 
 FILE_NAME = "pass_rates.parquet"
-"""The file under `audit/` that stores the pass rate of each prompt."""
+"""The file under `audit/` that stores each prompt's pass rate, the fraction of its completions that are correct."""
+# Some file systems record modification times only to the second.
 _CLOCK_TICK_NS = 1_000_000_000
-"""The coarsest resolution of file modification times that the code allows for: one second, in nanoseconds."""
 
 
 class Auditor:
@@ -51,10 +52,10 @@ class Auditor:
     """
 
     def __init__(self, run_dir: Path, config: RunConfig) -> None:
-        """Prepare the audit of a run and load the results that already exist.
+        """Prepare to score the run in `run_dir` against ground truth, and load any scores that it already has.
 
         Raises:
-            ConfigError: the equivalence or a plug-in is unknown.
+            ConfigError: the configuration names an unknown plug-in or method of comparing answers.
             StorageError: `audit/` cannot be created.
         """
         self._run_dir, self._config = run_dir, config
@@ -71,18 +72,15 @@ class Auditor:
         }
         self._history = PromptHistory(stream_rows(self._folder / PROMPTS_FILE))
         self._files = ClosedFiles(run_dir)
+        # A heap of unscored files. The flag is False for evaluations, so that they are scored first.
         self._waiting: list[tuple[bool, GroupFile]] = []
-        """A heap of the files of completions that have not been scored yet.
-
-        Each entry's flag is False for an evaluation and True otherwise, so that evaluations are scored first.
-        """
+        # The modification time of `groups/` at the last scan, in nanoseconds.
         self._scanned_mtime_ns = 0
-        """The modification time of `groups/` at the last scan, in nanoseconds."""
 
     def poll(self, should_stop: Callable[[], bool] = lambda: False) -> None:
-        """Score all finished, unscored files in step order, or until `should_stop` returns True.
+        """Score every finished file of completions that has no scores yet. Stop early if `should_stop()` is true.
 
-        Evaluations are scored before training steps, because the driver waits for their results.
+        Files are scored in step order. Evaluations come first, because the driver waits for their results.
         """
         while not should_stop():
             self._scan_for_new_files()
@@ -93,7 +91,7 @@ class Auditor:
                 self._score(file)
 
     def _scan_for_new_files(self) -> None:
-        """Queue newly finished group files if `groups/` has changed since the last scan."""
+        """Queue the files of completions that have appeared in `groups/` since the last scan."""
         folder = self._run_dir / "groups"
         changed = folder.stat().st_mtime_ns if folder.is_dir() else 0
         if changed == self._scanned_mtime_ns:
@@ -149,7 +147,11 @@ def follow(auditor: Auditor, driver: int) -> None:
 
 
 def run(run_dir: Path, *, should_follow: bool) -> int:
-    """Score a run against ground truth and return the exit code. Quorum errors go to stderr without a traceback."""
+    """Score a run's completions against ground truth, and return the process's exit code.
+
+    With `should_follow`, keep scoring new steps until training ends. A `QuorumError` is printed to stderr without a
+    traceback.
+    """
     try:
         config = read_config(run_dir)
         auditor = Auditor(run_dir, config)
@@ -170,7 +172,7 @@ def run(run_dir: Path, *, should_follow: bool) -> int:
 
 
 def write_pass_rates(run_dir: Path, config: RunConfig) -> tuple[Path, int] | None:
-    """Score the groups that `quorum label` generated, and write the pass rate of each prompt.
+    """Grade the completions that `quorum label` generated, and write the fraction that is correct for each prompt.
 
     The output, `audit/pass_rates.parquet`, has the columns prompt_id, data_source, pass_rate, num_completions,
     num_correct and is_label_correct.

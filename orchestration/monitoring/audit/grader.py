@@ -1,4 +1,7 @@
-"""Compares extracted answers with ground truth of the same kind: a short answer, a record, a class, a query or text."""
+"""Grades extracted answers against ground truth.
+
+It handles short answers, JSON records, tool calls, class names, SQL queries and free text.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,12 @@ from quorum.voting.api import Voting, group_of_texts
 from quorum.voting.similarity import chrf, field_overlap
 from quorum.voting.sql_execution import RESULT
 
+# The training driver shows these messages, so they must not quote ground truth.
 _LOG = logging.getLogger(__name__)
-"""The training driver shows these messages, so they must not quote ground truth."""
+# Each of the grader's caches is cleared when it exceeds this size.
 _MAX_CACHED_PAIRS = 1 << 20
-"""Each of the grader's caches is cleared when it exceeds this size."""
+# For all other kinds, the ground truth is converted to the form in which answers are stored, and compared as text.
 _COMPARED_BY_EQUIVALENCE = (AnswerKind.SHORT, AnswerKind.TEXT)
-"""For all other kinds, the ground truth is converted to the form in which answers are stored, and compared as text."""
 
 
 class Grader:
@@ -35,12 +38,12 @@ class Grader:
     """
 
     def __init__(self, section: VotingSection, plugins: Sequence[str] = (), run: RunConfig | None = None) -> None:
-        """Create a grader that uses the extractor, the equivalence and the resource limits of the voting settings.
+        """Create a grader that extracts and compares answers as the voting settings in `section` specify.
 
         Args:
             section: the voting settings.
             plugins: the plug-in modules to import.
-            run: the configuration whose data sources give each prompt's extractor and SQL databases, if it has its own.
+            run: the run's configuration. It is needed if data sources set their own extractor or SQL databases.
 
         Raises:
             ConfigError: the extractor or the equivalence is unknown.
@@ -49,8 +52,8 @@ class Grader:
         reading = VotingSection(extractor=section.extractor, equivalence=used, service=section.service)
         self._section, self._run, self._voting = section, run, Voting(reading, plugins=plugins)
         self._cache: dict[tuple[str, str], bool] = {}
+        # Maps (prompt ID, text) to the text's canonical record, class or query result. None means unusable.
         self._forms: dict[tuple[str, str], str | None] = {}
-        """Maps (prompt ID, text) to the text's canonical record, class or query result. None means unusable."""
         self.unusable_prompts: set[str] = set()
         """The IDs of the prompts that could not be graded because their ground truth is invalid."""
 
@@ -66,10 +69,10 @@ class Grader:
         return answer_kind(self._section, self._extractors.get(prompt_id))
 
     def grade(self, reference: str, answers: Sequence[str | None]) -> list[bool]:
-        """Return whether each extracted answer is equivalent to the ground truth `reference`.
+        """Return, for each extracted answer, whether it is equivalent to the ground truth `reference`.
 
-        Under any equivalence, a number is right if it differs from the ground truth only in notation, as "43" does from
-        "43.0". An answer is wrong if it is None, if its comparison times out, or if the ground truth is empty.
+        Numbers that differ only in notation, such as "43" and "43.0", always match. An answer is wrong if it is None,
+        if its comparison times out, or if the ground truth is empty.
 
         Raises:
             VotingError: no worker process can be started.
@@ -112,8 +115,8 @@ class Grader:
         if unusable and not self.unusable_prompts:
             _LOG.warning(
                 f"The accuracy leaves out {len(unusable):,} of the {len(prompts):,} prompts just scored, such as "
-                f"{unusable[0]}, because their ground truth would cast no vote as an answer. Check that each is a "
-                "valid record or class name, or a query that returns rows. This warning is not repeated."
+                f"{unusable[0]}, because their ground truth is not a valid answer. Depending on the task, it must be a "
+                "JSON record, a class name or a SQL query that returns rows. This warning is not repeated."
             )
         self.unusable_prompts.update(unusable)
         return verdicts
@@ -126,7 +129,11 @@ class Grader:
         return [form in accepted for form in forms] if accepted else None
 
     def _convert_batch(self, prompts: Sequence[tuple[str, Sequence[str], Sequence[str | None]]]) -> None:
-        """Read each ground truth as if it were a completion, and cache the answer. Run all queries in the same way."""
+        """Convert structured ground truth to the canonical form of extracted answers, and cache the results.
+
+        Each prompt is given as (ID, ground-truth answers, extracted answers). The canonical form of a SQL query is its
+        result, so queries are executed, including those among the extracted answers.
+        """
         if len(self._forms) > _MAX_CACHED_PAIRS:
             self._forms.clear()
         extractors: dict[tuple[str, str], str | None] = {}
@@ -158,7 +165,7 @@ class Grader:
 
     @property
     def pids(self) -> list[int]:
-        """The process IDs of the running workers."""
+        """The process IDs of the worker processes that compare answers."""
         return self._voting.pids
 
     def close(self) -> None:

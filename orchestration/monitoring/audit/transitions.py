@@ -37,10 +37,13 @@ class PromptChange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Transitions:
-    """Prompts in four classes, by whether their majority answer was right or wrong at each of two compared steps."""
+    """A comparison of two steps of a run that shows which prompts' majority answers turned right or wrong.
+
+    Each prompt falls into one of four classes: stayed right, turned wrong, turned right or stayed wrong.
+    """
 
     before: int
-    """The first of the two compared steps."""
+    """The earlier of the two steps whose majority answers are compared."""
     after: int
     role: Role
     right_to_right: tuple[PromptChange, ...]
@@ -81,7 +84,9 @@ class Transitions:
 
 
 def prompt_rows(run_dir: str | Path, role: Role) -> Rows:
-    """Read each prompt's ground-truth scores, by step and prompt ID. The result is empty if the run was not scored.
+    """Read each prompt's ground-truth scores as `{step: {prompt ID: row}}`.
+
+    `role` selects training or evaluation prompts. The result is empty if the run was not scored.
 
     If a prompt occurs twice in a step, its last row is used.
     """
@@ -105,7 +110,7 @@ def transitions(
         before: the earlier step. None selects the first scored step. If the evaluation prompts changed during the
             run, None selects the first evaluation on the current prompts.
         after: the later step. None selects the last scored step.
-        role: whether to compare evaluation groups or training groups.
+        role: whether to compare evaluation prompts or training prompts.
 
     Returns:
         The prompts that stayed right, turned wrong, turned right and stayed wrong, each sorted by prompt ID.

@@ -50,7 +50,7 @@ def test_merge_errors_name_the_problem_and_the_fix(tmp_path, receiver):
         receiver.BaseWeights(str(tmp_path))
     save_file(STATE, tmp_path / "model.safetensors")
     base = receiver.BaseWeights(str(tmp_path))
-    with pytest.raises(RuntimeError, match="tensor other.weight, but the model directory does not. Set sync.lora"):
+    with pytest.raises(RuntimeError, match="the base model lacks the tensor other.weight. Set sync.lora"):
         base.read("other.weight", (1,))
     with pytest.raises(RuntimeError, match=r"norm\.weight has shape \[3\] on disk but \[4\] in the learner"):
         base.read("norm.weight", (4,))
