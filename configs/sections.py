@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
 PositiveInt = Annotated[int, Field(ge=1)]
 NonNegativeInt = Annotated[int, Field(ge=0)]
@@ -30,9 +30,11 @@ def _check_top_k(top_k: int) -> int:
     return max(top_k, 0)
 
 
-TopK = Annotated[int, Field(ge=-1), AfterValidator(_check_top_k)]
+_NULL_IS_ZERO = BeforeValidator(lambda value: 0 if value is None else value)
+"""Reads null as 0, because TRL's configurations disable a sampling limit with null."""
+TopK = Annotated[int, Field(ge=-1), _NULL_IS_ZERO, AfterValidator(_check_top_k)]
 """A limit for top-k sampling, where 0 means no limit. vLLM also accepts -1 for no limit, so -1 is read as 0."""
-MinP = Annotated[float, Field(ge=0, lt=1)]
+MinP = Annotated[float, Field(ge=0, lt=1), _NULL_IS_ZERO]
 
 
 class Section(BaseModel):

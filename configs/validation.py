@@ -225,7 +225,8 @@ def _named_alike(key: str) -> list[str]:
 
     If the matches are nested to different depths, only the shallowest are returned.
     """
-    fields = list(field_names())
+    # Requiring the same first letter keeps unrelated words apart, such as `dropout` and `rollout`.
+    fields = [field for field in field_names() if field.rpartition(".")[2][:1] == key[:1].lower()]
     leaf = intended_name(key, {field.rpartition(".")[2] for field in fields})
     found = [field for field in fields if field.rpartition(".")[2] == leaf]
     return [field for field in found if field.count(".") == min(other.count(".") for other in found)]

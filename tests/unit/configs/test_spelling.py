@@ -53,6 +53,9 @@ def test_setting_of_another_section_is_mentioned_with_a_warning() -> None:
         ("rollout.temp", "rollout.temperature"),
         ("rollout.topp", "rollout.top_p"),
         ("rollout.top-k", "rollout.top_k"),
+        ("learner.lora.r", "learner.lora.rank"),
+        ("lora_alpha", "learner.lora.alpha"),
+        ("actor_rollout_ref.model.target_modules", "learner.lora.target_modules"),
         ("rollout.max_tokens", "rollout.max_completion_tokens"),
         ("rollout.completion_per_prompt", "rollout.completions_per_prompt"),
         ("rollout.num_steps", "run.num_steps"),
@@ -72,3 +75,9 @@ def test_setting_of_another_section_is_mentioned_with_a_warning() -> None:
 )
 def test_misspelled_or_foreign_name_gets_the_setting_with_the_same_effect(key: str, meant: str) -> None:
     assert f"did you mean {meant}?" in message(key)
+
+
+def test_an_unrelated_word_is_not_called_similar() -> None:
+    with pytest.raises(ConfigError, match="no such setting") as caught:
+        load_config("demo", ["learner.lora.dropout=0.05"])
+    assert "rollout" not in str(caught.value)
