@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import islice, pairwise, takewhile
+from itertools import islice, pairwise, product, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple, overload
 
@@ -135,16 +135,17 @@ def _mixing_schedule(parts: Sequence[Part]) -> list[int]:
 # A cache file is named by a hash of the data, the tokenizer and the rendering settings. The cache folder is safe to
 # delete.
 
-_TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messages", "columns")
+_TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messages", "columns", "question_hash")
 SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.list_(pa.int32()))])
 """Arrow schema of the `Prompt` fields. `messages` is JSON, [[role, content], ...], or null for plain text.
 
-`columns` is a JSON object, or null if `voting.columns` is empty.
+`columns` is a JSON object, or null if `voting.columns` is empty. `question_hash` is not a `Prompt` field. It identifies
+the question as the data has it, without the configured prompt suffix and system prompt.
 """
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
 """Name of the folder that caches tokenized prompts. It is created next to the run directory."""
-FORMAT = 3
+FORMAT = 4
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 MIN_CACHED_BYTES = 1 << 18
 """Tokenized prompts are cached only for data of at least this size. Less data is tokenized in a second or two."""
@@ -192,7 +193,7 @@ class PromptTable(Sequence[Prompt]):
         place = range(len(self))[index]
         if isinstance(place, range):
             return tuple(self[one] for one in place)
-        values = {name: self._table[name][place] for name in SCHEMA.names}
+        values = {name: self._table[name][place] for name in SCHEMA.names if name != "question_hash"}
         token_ids = values.pop("token_ids").values.to_numpy()
         turns = json.loads(values.pop("messages").as_py() or "[]")
         return Prompt(
@@ -312,6 +313,16 @@ class PromptSet:
         """Return the given texts that are also prompts in this set."""
         return set(texts).intersection(self.column("text"))
 
+    def count_shared(self, other: PromptSet) -> int:
+        """Count the prompts of `other` that this set also has, even with another prompt suffix or system prompt."""
+        texts = list(other.column("text"))
+        same_texts = self.texts_among(texts)
+        if self.facts is None or other.facts is None:
+            return sum(text in same_texts for text in texts)
+        hashes = list(other.column("question_hash"))
+        same_hashes = set(hashes).intersection(self.column("question_hash"))
+        return sum(text in same_texts or one in same_hashes for text, one in zip(texts, hashes, strict=True))
+
     @property
     def longest(self) -> int:
         """Length of the longest prompt in tokens, or 0 if the set is empty."""
@@ -392,6 +403,12 @@ def load_prompts(
     return PromptSet(table, table.facts.num_dropped_too_long)
 
 
+def _hash_question(asked: ParsedPrompt) -> str:
+    """Hash the turns and tools that the data provides. Plain text has the same hash as a chat of one user turn."""
+    turns = [(turn.role, turn.content.strip()) for turn in asked.turns()]
+    return hashlib.blake2b(ascii((turns, asked.tools)).encode(), digest_size=8).hexdigest()
+
+
 class _Loader:
     """Renders the rows of each source in order, drops overlong prompts and collects statistics."""
 
@@ -461,15 +478,17 @@ class _Loader:
         """
         settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
         reader = self._extractor and (source.extractor or self._extractor)
-        rendered = [
-            renderer.render(self._read(row, source, setting), row.where, reader) for row in rows for setting in settings
-        ]
-        prompts = zip(rendered, renderer.tokenize(rendered), strict=True)
+        rendered, hashes = [], []
+        for row, setting in product(rows, settings):
+            asked = self._read(row, source, setting)
+            rendered.append(renderer.render(asked, row.where, reader))
+            hashes.append(_hash_question(asked))
+        prompts = zip(rendered, renderer.tokenize(rendered), hashes, strict=True)
         for row in rows:
             views, ids = list(islice(prompts, len(settings))), row_ids(row, source, identity)
-            if not self._fits(row, [len(token_ids) for _, token_ids in views]):
+            if not self._fits(row, [len(token_ids) for _, token_ids, _ in views]):
                 continue
-            for place, (text, token_ids) in enumerate(views):
+            for place, (text, token_ids, question_hash) in enumerate(views):
                 self._texts.add(hash(text.text))
                 self._remarks.update(text.remarks)
                 self._remarks[Remark.ENDED] += renderer.ends_with_end_token(token_ids)
@@ -483,6 +502,7 @@ class _Loader:
                     "other_view": ids[1 - place] if len(ids) > 1 else None,
                     "messages": json.dumps([[m.role, m.content] for m in text.messages]) if text.messages else None,
                     "columns": encode_columns(row, columns),
+                    "question_hash": question_hash,
                     "token_ids": token_ids,
                 }
 

@@ -8,6 +8,8 @@ from quorum.configs.schema import RunConfig
 from quorum.data.answer_forms import requested_formats
 from quorum.errors import ConfigError
 
+_REASONING_ENDS = ("</think>", "</thinking>", "</thought>", "</reasoning>")
+
 
 def check_sampling(config: RunConfig, *, syncs_weights: bool) -> None:
     """Raise `ConfigError` if the engine would fail with these settings after the run has started.
@@ -39,11 +41,14 @@ def _problems(config: RunConfig, *, syncs_weights: bool) -> Iterator[str]:
 
 
 def early_stop_notes(stop: Sequence[str], prompt: str) -> list[str]:
-    """Return a warning for each stop string that would end a completion just before its answer.
-
-    For example, if `prompt` asks for the answer after "####", the stop string "####" would cut off every answer.
-    """
-    return [
+    """Warn about each stop string that ends the reasoning, or that introduces the answer format `prompt` asks for."""
+    notes = [
+        f"rollout.stop contains {one!r}, which ends the model's reasoning. Completions would stop before the final "
+        "answer, and the vote would read a draft or nothing. Remove this stop string."
+        for one in stop
+        if one.strip() in _REASONING_ENDS
+    ]
+    return notes + [
         f"rollout.stop contains {one!r}, but the prompts ask for an answer as {form.name}. Completions would stop "
         "before they give the answer. Remove this stop string, or stop at the text that follows the answer."
         for form in requested_formats(prompt)

@@ -55,7 +55,7 @@ from .engine_checks import check_sampling, early_stop_notes
 from .evaluation_passes import evaluation_sources, health_notes
 from .guard_actions import switched
 from .labels import check_pairs, make_label_provider, needs_pairs
-from .prompt_notes import check_formats, prompt_notes
+from .prompt_notes import check_formats, instruction_notes, prompt_notes
 from .stored_groups import GroupSource, find_groups
 from .vision_check import check_torchvision
 from .votes import load_base_agreements
@@ -289,8 +289,8 @@ def _sample(
             continue
         checks = check_formats(config, prompts, sources, name)
         notes += [check.note for check in checks if check.note]
+        notes += [note for check in checks for note in early_stop_notes(config.rollout.stop, check.prompt)]
         if sample is None:
-            notes += early_stop_notes(config.rollout.stop, prompts.prompts[0].text)
             sample = preview_first_prompt(prompts, sources, config.model, tokenizer, config.rollout.stop)
             first = checks[0]
             sample = replace(sample, asks_for=first.formats, is_read=first.is_read, extractor_setting=first.setting)
@@ -518,7 +518,7 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
         notes.append(f"learner.learning_rate {rate:g} is likely to destroy the model. Use 1e-6 to 1e-3.")
     if (warning := rounding_warning(config)) is not None:
         notes.append(warning)
-    notes += _text_notes(config)
+    notes += _text_notes(config) + instruction_notes(config)
     if num_prompts < wanted:
         notes.append(
             f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step."

@@ -39,14 +39,28 @@ _REMARK_NOTES = {
 def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
     """Return notes on prompts that are too long, malformed, duplicated or used for both training and evaluation."""
     notes = _notes_on(train, "training") + (_notes_on(evaluation, "evaluation") if evaluation is not None else [])
-    measured = list(evaluation.column("text")) if evaluation is not None else []
-    trained = train.texts_among(measured)
-    if num_shared := sum(text in trained for text in measured):
+    if evaluation is not None and (num_shared := train.count_shared(evaluation)):
         notes.append(
-            f"{num_shared:,} of {len(measured):,} evaluation prompts are also training prompts, so their accuracy is "
-            "not a held-out result."
+            f"{num_shared:,} of {len(evaluation.prompts):,} evaluation prompts are also training prompts, so their "
+            "accuracy is not a held-out result."
         )
     return list(dict.fromkeys(notes))
+
+
+def instruction_notes(config: RunConfig) -> list[str]:
+    """Warn about each evaluation set that inherits a prompt suffix or system prompt that no training source uses."""
+    notes = []
+    for name in ("prompt_suffix", "system_prompt"):
+        shared = getattr(config.data, name)
+        trained = [getattr(source, name) for source in config.data.train]
+        if trained and None not in trained and shared not in trained:
+            notes += [
+                f"Every training source sets its own {name}, but the evaluation set {source.path} uses "
+                f"data.{name}={shared!r}. To prompt it as in training, set evaluation.data.{index}.{name}."
+                for index, source in enumerate(config.evaluation.data)
+                if getattr(source, name) is None
+            ]
+    return notes
 
 
 def _notes_on(prompts: PromptSet, kind: str) -> list[str]:
@@ -85,6 +99,8 @@ class FormatCheck(NamedTuple):
     """Whether the answer extractor can read at least one of the requested formats. None if the test could not tell."""
     setting: str
     """The name of the setting that selects the answer extractor, such as `voting.extractor`."""
+    prompt: str
+    """The text of the prompt that was checked."""
     note: str | None
     """A warning if the extractor cannot read the requested format."""
 
@@ -111,7 +127,8 @@ def check_formats(
                 f"{setting}={source.extractor or config.voting.extractor.name} cannot extract. "
                 f"Set {setting}={AUTO_EXTRACTOR}."
             )
-            checks.append(FormatCheck(names, is_read, setting, note if names and is_read is False else None))
+            text = prompts.prompts[place].text
+            checks.append(FormatCheck(names, is_read, setting, text, note if names and is_read is False else None))
     return checks
 
 

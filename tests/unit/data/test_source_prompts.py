@@ -333,3 +333,21 @@ def test_column_is_reported_only_where_the_prompt_lacks_its_content(tmp_path):
 )
 def test_prompts_that_ask_for_two_formats_are_reported(tmp_path, prompt, extractor, remarks):
     assert load(tmp_path, [{"prompt": prompt}], prompt_suffix=BOX, extractor=extractor).facts.remarks == remarks
+
+
+def test_shared_questions_are_counted_under_other_instructions(tmp_path):
+    trained = [
+        {"prompt": "A?"},
+        {"prompt": "B?"},
+        {"prompt": "C?", "system_prompt": "Context 1"},
+        {"prompt": "D?" + BOX},
+    ]
+    train = load(tmp_path, trained, {"prompt_suffix": " Be brief.", "system_prompt": "Be kind."}, {})
+    for row, count in [
+        ({"prompt": "A?"}, 1),
+        ({"prompt": [{"role": "user", "content": "B?"}]}, 1),
+        ({"prompt": "C?", "system_prompt": "Context 2"}, 0),
+        ({"prompt": "D?"}, 1),  # Only the rendered texts are equal.
+        ({"prompt": "E?"}, 0),
+    ]:
+        assert train.count_shared(load(tmp_path, [row], {"prompt_suffix": BOX})) == count, row

@@ -8,7 +8,7 @@ from quorum.configs.identity import identity_differences, result_differences, re
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
 from quorum.orchestration.driver.engine_checks import check_sampling, early_stop_notes
-from quorum.orchestration.driver.preflight import preflight
+from quorum.orchestration.driver.preflight import preflight, setting_notes
 from quorum.orchestration.driver.sampling import evaluation_sampling, train_sampling
 
 LIMITS = ["rollout.top_p=0.9", "rollout.top_k=20", "rollout.min_p=0.05"]
@@ -88,3 +88,28 @@ def test_a_stop_string_before_the_requested_answer_gets_a_warning(prompt: str, e
 def test_dry_run_shows_the_warning_about_an_early_stop_string() -> None:
     words = ["data.prompt_suffix=' Answer after \"####\".'", "data.max_prompt_tokens=99", "rollout.stop=['###']"]
     assert any("stop before" in note for note in preflight(load_config("counting", words), new_run=False).notes)
+
+
+def test_a_stop_string_at_the_end_of_the_reasoning_gets_a_warning() -> None:
+    [note] = early_stop_notes(["</think>\n", "</answer>"], "What is 1 + 1?")
+    assert "ends the model's reasoning" in note
+
+
+@pytest.mark.stack
+def test_stop_strings_are_checked_against_the_suffix_of_every_source() -> None:
+    suffix = "evaluation.data.0.prompt_suffix=' Answer after \"####\".'"
+    config = load_config("counting", [suffix, "data.max_prompt_tokens=99", "rollout.stop=['###']"])
+    assert any("stop before" in note for note in preflight(config, new_run=False).notes)
+
+
+def test_null_disables_top_k_and_min_p() -> None:
+    assert load_config("demo", ["rollout.top_k=null", "rollout.min_p=null"]) == load_config("demo")
+
+
+@pytest.mark.parametrize("name", ["prompt_suffix", "system_prompt"])
+def test_an_evaluation_set_without_the_instructions_of_training_gets_a_warning(name: str) -> None:
+    own = f"data.train.0.{name}=' Be brief.'"
+    [note] = setting_notes(load_config("demo", [own]), 6000)
+    assert f"set evaluation.data.0.{name}" in note
+    for fix in (f"evaluation.data.0.{name}=''", f"data.{name}=' Be brief.'"):
+        assert setting_notes(load_config("demo", [own, fix]), 6000) == []
