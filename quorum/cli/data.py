@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 from fractions import Fraction
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from ..errors import ConfigError, DataError
 from ..terminal import print_escaped, print_status
+
+if TYPE_CHECKING:
+    from quorum.data.prepare.catalog import Recipe
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -100,14 +103,9 @@ def prepare(
       quorum data prepare rg_bitwise_3 rg_bitwise_3_eval --size 2000
     """
     from quorum.data.prepare.build import prepare as make
-    from quorum.data.prepare.catalog import CATALOG, SUFFIX, find_recipe, own_recipe
+    from quorum.data.prepare.catalog import SUFFIX
 
-    if names == ["all"]:
-        chosen = list(CATALOG.values())
-    elif local is not None and len(names) == 1 and names[0] not in CATALOG:
-        chosen = [own_recipe(names[0])]
-    else:
-        chosen = [find_recipe(name) for name in names]
+    chosen = _select_recipes(names, has_local_file=local is not None)
     if len(chosen) > 1 and (local or columns or hub or revision or split):
         raise ConfigError(
             "--from, --columns, --split, --hub and --revision apply to a single data set, but several were selected. "
@@ -143,6 +141,16 @@ def prepare(
     if failures:
         lines = "".join(f"\n  - {error}" for error in failures)
         raise DataError(f"{len(failures)} of {len(chosen)} sets could not be prepared:{lines}")
+
+
+def _select_recipes(names: list[str], *, has_local_file: bool) -> list[Recipe]:
+    from quorum.data.prepare.catalog import CATALOG, find_recipe, own_recipe
+
+    if names == ["all"]:
+        return list(CATALOG.values())
+    if has_local_file and len(names) == 1 and names[0] not in CATALOG:
+        return [own_recipe(names[0])]
+    return [find_recipe(name) for name in names]
 
 
 @app.command("report")
