@@ -50,9 +50,10 @@ class InProcess:
         revealed: Any = (),
         jury_refs: Any = (),
         scores: Any = None,
+        prompt: Any = None,
     ) -> Tally:
         jury = Jury(provenance, tuple(jury_refs), revealed) if provenance else None
-        return asyncio.run(self._phases.tally(group, extractor, jury, scores))
+        return asyncio.run(self._phases.tally(group, extractor, jury, scores, prompt))
 
     def close(self) -> None:
         self._phases.stop()
