@@ -266,8 +266,8 @@ class ResourcePlan:
             lines.append(f"note             {note}")
         if self.total_cpus > cores:
             lines.append(
-                f"note             {self.total_cpus} logical CPUs share {cores} cores. In synchronous training, "
-                "samplers and learner run alternately."
+                f"note             {self.total_cpus} logical CPUs share {cores} cores, so workers that run at the "
+                "same time slow each other down."
             )
         return lines
 

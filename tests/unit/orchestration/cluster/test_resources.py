@@ -24,7 +24,7 @@ from tests.builders import run_config
 def test_cpu_plan_notes_that_actors_outnumber_cores() -> None:
     made = make_plan(run_config(cluster={"device": "cpu", "cpus_per_sampler": 64}))
     assert made.total_gpus == 0
-    assert any("run alternately" in line for line in made.describe())
+    assert any("slow each other down" in line for line in made.describe())
 
 
 def test_cuda_without_a_gpu_names_the_fix() -> None:
