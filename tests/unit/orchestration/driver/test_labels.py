@@ -53,7 +53,7 @@ class InProcess:
         prompt: Any = None,
     ) -> Tally:
         jury = Jury(provenance, tuple(jury_refs), revealed) if provenance else None
-        return asyncio.run(self._phases.tally(group, extractor, jury, scores, prompt))
+        return asyncio.run(self._phases.tally(group, extractor, jury, scores))
 
     def close(self) -> None:
         self._phases.stop()
