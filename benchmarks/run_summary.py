@@ -198,7 +198,7 @@ def read_stored_rates(path: Path) -> dict[str, Any] | None:
         return None
     if not isinstance(rates := figures.get("rates"), dict):
         raise ConfigError(
-            f"--rates {path} is a benchmark result without sampler and learner rates. Store one with "
+            f"--rates {path} is a benchmark result without sampler and learner rates. Measure them with "
             "`quorum bench run CONFIG --json FILE`, using a configuration that updates the policy."
         )
     return rates

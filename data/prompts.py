@@ -404,7 +404,10 @@ def load_prompts(
 
 
 def _hash_question(asked: ParsedPrompt) -> str:
-    """Hash the turns and tools that the data provides. Plain text has the same hash as a chat of one user turn."""
+    """Hash a prompt's chat turns and tools, without any configured suffix or system prompt.
+
+    Plain text has the same hash as a chat of one user turn.
+    """
     turns = [(turn.role, turn.content.strip()) for turn in asked.turns()]
     return hashlib.blake2b(ascii((turns, asked.tools)).encode(), digest_size=8).hexdigest()
 

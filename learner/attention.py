@@ -49,7 +49,8 @@ class Packing:
         Args:
             lengths: [S] the length of each sequence. Adjacent sequences of equal length are batched together.
             device: the device that holds the row.
-            continues: [S] for each sequence, the index of its shared prefix, or -1. Empty if no prefixes are shared.
+            continues: [S] for each sequence, the index of the sequence that holds its prompt, or -1 if it needs none.
+                A prompt that several completions share is packed only once. Empty if no prompt is shared.
         """
         assert all(i < 0 or continues[i] < 0 for i in continues), "A shared prefix cannot have a prefix itself."
         parents = continues or (-1,) * len(lengths)
@@ -58,7 +59,9 @@ class Packing:
         """For each sequence, the length of the shared prefix (usually a prompt) that precedes it, or 0."""
         positions = [torch.arange(past, past + length) for past, length in zip(self.pasts, lengths, strict=True)]
         self.positions = torch.cat(positions).unsqueeze(0).to(device)
-        """[1, T] position ID of each token. A sequence with a shared prefix continues the prefix's numbering."""
+        """[1, T] position ID of each token. If a prompt is packed once for several completions, each completion's
+        positions start where that prompt's positions end.
+        """
         self.bounds = torch.tensor([0, *itertools.accumulate(lengths)], dtype=torch.int32).to(device)
         """The offset at which each sequence starts, then the total length. Lengths (3, 2) give [0, 3, 5]."""
         self.keys = Keys.of(lengths, parents, device) if any(self.pasts) else None

@@ -100,7 +100,7 @@ class SamplerClient:
     def __init__(
         self, sending: TransferRequest, first_epoch: int, on_progress: Callable[[], None] = lambda: None
     ) -> None:
-        """Assign each sampler in the request `sending` to a process group over which it will receive weights.
+        """Assign each sampler to a process group over which it will receive weights. `sending` lists the samplers.
 
         With Gloo, each sampler gets a separate process group with the learner, so that its failure affects no other
         sampler. With NCCL, all samplers share one process group.
@@ -231,9 +231,9 @@ class SamplerClient:
         self.receipts = self._wait_for_answers(calls, self.sending.update.timeout_seconds + REPLY_SECONDS)
 
     def _wait_for_answers(self, calls: Iterable[tuple[str, Any]], seconds: float) -> dict[str, Any]:
-        """Wait until one call to each sampler has ended. Return the successful results by sampler ID.
+        """Wait until all the given calls have ended. Return the successful results by sampler ID.
 
-        Samplers whose call fails or times out are recorded for `delivery` to report.
+        A sampler whose call fails or times out is recorded as failed.
 
         Args:
             calls: pairs of a sampler ID and the Ray reference of a call to that sampler.

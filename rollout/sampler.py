@@ -161,7 +161,7 @@ class Sampler:
             asking.cancel()
 
     async def _stop_decided(self, request: GroupRequest, finished: asyncio.Queue[Completion]) -> None:
-        """Once a prompt's majority answer is certain, stop the completions that are used only for voting.
+        """Once a prompt's majority answer is certain, stop its completions that vote but are not trained on.
 
         The engine puts each finished completion in the queue `finished`. When more than half have finished, this method
         starts asking a voting worker whether the majority can still change. If that worker fails or times out, nothing

@@ -138,8 +138,8 @@ class GroundTruthOptions(NoiseOptions):
     def _check_share(self) -> GroundTruthOptions:
         if not self.share.greatest:
             raise ValueError(
-                "share is 0 at every step, so no ground-truth label would be used. Set share above 0, or use "
-                "labels=vote."
+                "The option share, the fraction of prompts that get a ground-truth label, is 0 at every step. "
+                "Set it above 0, or use voting.labels=vote."
             )
         return self
 

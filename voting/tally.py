@@ -34,7 +34,7 @@ class Jury:
     provenance: str
     """The name of the source of these votes, such as "teacher". It is recorded as the origin of the pseudo-label."""
     groups: tuple[RolloutGroup, ...] = ()
-    """Sets of completions whose answers each cast one extra vote, such as a teacher model's completions."""
+    """Completions from elsewhere, such as a teacher model. Each of these completions casts one extra vote."""
     revealed: tuple[RevealedLabel, ...] = ()
     """Given labels, such as ground-truth answers. Each casts one vote."""
 
@@ -99,8 +99,8 @@ def read_answers(
     """Extract the answer of each completion. Return the answers (None if missing) and a status for each completion.
 
     The status is ANSWERED if the extractor ran successfully, even if it found no answer. It is STOPPED if generation
-    was stopped early. `truncated` says whether an answer is extracted from a completion that hit the length limit. The
-    answers are not yet normalized.
+    was aborted because the vote was already decided. `truncated` says whether an answer is extracted from a completion
+    that hit the length limit. The answers are not yet normalized.
     """
     answers: list[str | None] = [None] * len(completions)
     outcomes = [Outcome.ANSWERED] * len(completions)

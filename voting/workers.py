@@ -107,7 +107,11 @@ class Server:
         return int(REPLY.unpack(data)[0])
 
     def fork(self, lane: Lane) -> Worker:
-        """Fork a new worker for the fast or the slow set of workers. Raise `OSError` if the server has died."""
+        """Fork a new worker process. Raise `OSError` if the server has died.
+
+        A worker for `Lane.FAST` runs jobs under a short time limit. A worker for `Lane.SLOW` reruns the jobs that
+        exceeded that limit, at a low priority.
+        """
         ours, theirs = socket.socketpair()
         with theirs:
             socket.send_fds(self._control, [CONTROL.pack(FORK, lane)], [theirs.fileno()])
@@ -391,7 +395,9 @@ class WorkerPool:
         worker.next_look = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._check_timeouts, worker, call)
 
     async def _serve(self, call: Call, lane: Lane, num_stops: int) -> None:
-        """Send the queued jobs of one `run` call to the fast or slow workers (`lane`) until none are left.
+        """Send the queued jobs of one `run` call to workers until none are left.
+
+        `lane` selects the workers: those with the short time limit, or those that rerun slow jobs.
 
         `num_stops` is how often the pool had been stopped when the call began. If it is stopped again, `VotingError` is
         raised.
@@ -487,7 +493,7 @@ class WorkerPool:
     # ---- Process management
 
     def _worker(self, lane: Lane) -> Worker:
-        """Return an idle fast or slow worker, as `lane` specifies, or fork a new one.
+        """Return an idle worker for quick jobs or for slow jobs, as `lane` specifies, or fork a new one.
 
         Raise `VotingError` if the server process that forks workers cannot be started.
         """

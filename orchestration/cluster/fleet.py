@@ -57,7 +57,7 @@ class Places:
     ranks: list[dict[str, Any]]
     """The Ray actor options of each learner rank."""
     samplers: dict[str, Place] = field(default_factory=dict)
-    """The reservations of policy and teacher samplers, by sampler ID.
+    """The CPUs and GPUs reserved in advance for each policy or teacher sampler, by sampler ID.
 
     A sampler that is not listed here reserves its resources when it starts.
     """

@@ -106,13 +106,13 @@ def _changes(old: Section, new: Section, prefix: str = "") -> Iterator[_Change]:
 
 
 def _with_saved_settings(path: Path, saved: RunConfig, given: RunConfig) -> RunConfig:
-    """Fill the unset settings of `given`, the configuration of a resume, from the run's `saved` configuration.
+    """Return the configuration for a resume: `given`, with every setting that it omits taken from `saved`.
 
     This is needed for runs from early releases. They did not record their command-line overrides, so those values exist
     only in the saved configuration.
 
     Raises:
-        ConfigError: the saved configuration needs the user's approval, or uses a plug-in that is unavailable.
+        ConfigError: the saved configuration names code that the user has not approved, or an unavailable plug-in.
     """
     kept = {change.name: change.old for change in _changes(saved, given) if not change.is_explicit}
     if is_ray_job():  # The job's cluster replaces the saved one.

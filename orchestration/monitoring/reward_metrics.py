@@ -43,7 +43,7 @@ def with_reward_terms(
 class ConstantTermWarning:
     """Warns about a reward function that gives all completions of a step the same value.
 
-    A function that treats chat messages as strings, for example by calling `len`, does so without raising an error.
+    This usually reveals a bug that raises no error. For example, `len` of a chat counts messages, not characters.
     """
 
     def __init__(self) -> None:

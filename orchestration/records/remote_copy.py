@@ -138,7 +138,7 @@ TABLE = "copied.json"
 """The name of the index file in remote storage. It lists each uploaded file's size and modification time."""
 LATEST = "checkpoints/latest"
 LOOK_SECONDS = 5.0
-"""Seconds between two scans for other new files, such as metrics, while a checkpoint is being uploaded.
+"""While a checkpoint is being uploaded, the seconds between two checks for new metrics or other files to upload.
 
 Scanning the directory of a long run is slow, so it is not done after every uploaded file.
 """

@@ -184,7 +184,8 @@ def report(
     A `near` match shares most of its three-word sequences (3-grams) with another prompt. Symbols count as words. Two
     problems that differ only in a number can be near matches.
 
-    An `ngram` match shares 13 consecutive words with a test prompt, or contains a whole test prompt of 8 to 12 words.
+    A prompt is an `ngram` match if it shares 13 consecutive words with a test prompt. A shorter test prompt must occur
+    in full, and must have at least 8 words.
 
     If all your prompts come from one template, they all resemble each other. In that case, use --kinds exact.
 

@@ -80,8 +80,8 @@ def vote(
     quotes is part of the value.
 
     All other settings come from the run, or from the defaults if the input is not a run. Add preset=NAME to take them
-    from a preset or configuration file instead. The settings voting.rewards and voting.verifier apply only if they come
-    from such a file.
+    from a preset or configuration file instead. A run's own voting.rewards and voting.verifier are ignored. To apply
+    them, pass a configuration that sets them with preset=.
 
     \b
     Examples:

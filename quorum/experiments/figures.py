@@ -125,7 +125,7 @@ def band(values: Sequence[float]) -> Band:
     """
     count = len(values)
     if not count:
-        raise ValueError("A confidence interval needs at least one value, but there are no seeds.")
+        raise ValueError("A confidence interval needs the result of at least one seed, but none was given.")
     mean = math.fsum(values) / count
     if count == 1:
         return Band(mean, None, None)

@@ -140,7 +140,7 @@ BANDS = (
     "- Final maj@n: the accuracy of the majority answer on held-out prompts after training.\n\n"
     "The remaining columns are measured on the training prompts at the end of the run:\n\n"
     "- Label accuracy: the fraction of training labels that match the ground truth.\n"
-    "- Reward accuracy: the fraction of completions that were rewarded if correct and not rewarded if wrong.\n"
+    "- Reward accuracy: the fraction of completions that got the reward that the ground truth would give.\n"
     "- Pseudo-reward: the mean reward per completion.\n"
     "- KL: the divergence from the reference model, in nats per token. The cell is empty if it was not computed.\n"
     "- Entropy: the entropy of the policy, in nats per token.\n"

@@ -50,9 +50,9 @@ class Target(Section):
     tolerance: NonNegativeFloat | None = None
     """How far the measurement may be from the published value. If omitted, the default in the targets file applies."""
     variant: str | None = None
-    """Which of the paper's models this published result is for, such as "sft".
+    """The baseline that this published result is for, such as "sft", if the paper reports several models.
 
-    None means the model that the run itself trains.
+    None means that the result is for the paper's main model, which the run reproduces.
     """
     source: Annotated[str, Field(alias="from", min_length=1)]
     """The figure or table of the paper that the target comes from."""
