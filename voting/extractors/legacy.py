@@ -14,7 +14,7 @@ from quorum.registry import Options
 from .boxed import BRACE_OR_ESCAPE, closing_brace, last_match
 from .boxed import NUMBER as NUMBER_IN_BOX
 from .last_number import NUMBER, format_signed
-from .marked import JsonFieldOptions, ReasoningGymOptions, TagOptions, first_tags, last_field, last_tag
+from .marked import JsonFieldOptions, ReasoningGymOptions, TagOptions, last_field, last_tag, read_answer_tags
 from .stated import (
     EMPHASIS,
     HEADING,
@@ -138,7 +138,7 @@ def extract_json_field(text: str, options: JsonFieldOptions = _ANSWER_FIELD) -> 
 
 def extract_reasoning_gym(text: str, options: ReasoningGymOptions = _ABSTAIN) -> str | None:
     """Extract the content of the last `<answer>...</answer>`, or use `options.fallback` if no tag is closed."""
-    answer, has_tag = first_tags(text)
+    answer, has_tag = read_answer_tags(text)
     if has_tag or options.fallback == "abstain":
         return answer
     if options.fallback == "boxed":

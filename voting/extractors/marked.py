@@ -84,7 +84,7 @@ def extract_reasoning_gym(text: str, options: ReasoningGymOptions = _ABSTAIN) ->
         >>> extract_reasoning_gym("The answer is 5") is None
         True
     """
-    answer, has_tag = first_tags(text)
+    answer, has_tag = read_answer_tags(text)
     if has_tag or options.fallback == "abstain":
         return answer
     if options.fallback == "boxed":
@@ -92,7 +92,7 @@ def extract_reasoning_gym(text: str, options: ReasoningGymOptions = _ABSTAIN) ->
     return extract_last_number(text) if options.fallback == "last_number" else text.strip() or None
 
 
-def first_tags(text: str) -> tuple[str | None, bool]:
+def read_answer_tags(text: str) -> tuple[str | None, bool]:
     """Return (content of the last `<answer>...</answer>`, whether the text has any such pair of tags).
 
     Each opening tag is paired with the first closing tag after it. The content is None if it is empty or missing.
