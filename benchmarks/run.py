@@ -220,10 +220,10 @@ def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequen
     for step, row in enumerate(rows, first_step + 1):
         if row["rollout/num_lost"] or row["rollout/num_samplers"] != count or "rollout/tokens_per_second" not in row:
             raise StageError(
-                f"Step {step} is not a valid measurement of {sampler_count(count)}. In a valid step, all samplers are "
-                "ready, none fails and at least one group finishes. "
-                f"Failed samplers: {row['rollout/num_lost']:g}. Ready samplers: {row['rollout/num_samplers']:g}. "
-                f"Finished groups: {row['rollout/num_groups']:g}. "
+                f"Step {step} cannot be used for the benchmark, because generation was disturbed. "
+                f"Ready samplers: {row['rollout/num_samplers']:g} (expected {count}). "
+                f"Failed samplers: {row['rollout/num_lost']:g} (expected 0). "
+                f"Finished prompts: {row['rollout/num_groups']:g} (expected at least 1). "
                 "See the lines above for the cause, and run the benchmark again."
             )
 

@@ -140,8 +140,8 @@ class FlipSection(Section):
     keeps changing is down-weighted further, by `confident_discount`.
     """
     minority_share: Share = 0.3
-    """Fraction of the reward that goes to minority answers if a prompt's pseudo-label keeps changing. They divide it in
-    proportion to their votes. 0 rewards only the majority answer.
+    """Fraction of the reward that goes to minority answers if a prompt's pseudo-label keeps changing. Each minority
+    answer gets a part in proportion to its votes. 0 rewards only the majority answer.
     """
     minority_votes: Share = 0.25
     """A minority answer is rewarded only if at least this fraction of the prompt's completions give it. See

@@ -34,7 +34,7 @@ def columns_to_read(source: DataSource, names: Sequence[str]) -> frozenset[str]:
             raise DataError(
                 f"{source.path}: voting.columns names the column {name!r}, which can hold the ground-truth answer. "
                 "Answers must stay out of training, so remove this name. Reward functions receive the prompt and the "
-                "pseudo-label without this setting."
+                "pseudo-label in any case."
             )
     return top_level(names)
 

@@ -314,7 +314,7 @@ class Rank:
         return self._weights[of].manifest(version, incarnation)
 
     def checksums(self, version: int) -> dict[str, str]:
-        """Return the checksum of each policy tensor, by name. `version` must be the number of the current weights."""
+        """Return the checksum of each policy tensor, by name. `version` must be the current weight version."""
         return self._held(version, "policy").read_checksums()
 
     def send(self, sending: TransferRequest) -> TransferResult | None:

@@ -342,8 +342,7 @@ class Sql(Equivalence):
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         """Run each SQL query in `keys`, and return which pairs of queries give the same rows.
 
-        An entry of `keys` may already be the summary of an earlier query's result. It is then compared without being
-        run.
+        `keys` may also hold the stored results of queries from earlier steps. These are compared without being run.
         """
         options: SqlOptions = self._options
         results = {key: key for key in keys if RESULT.fullmatch(key)}

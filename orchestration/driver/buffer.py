@@ -23,7 +23,7 @@ class Buffer:
     A group is one prompt with its completions.
 
     The buffer has (max_off_policy_steps + 1) * prompts_per_step slots. A group needs a free slot to start generating.
-    It holds the slot until it is dropped, or until the samplers have the weights that were trained on it.
+    It holds the slot until it is dropped, or until the learner has trained on it and the samplers have the new weights.
 
     - In synchronous training, the slots hold exactly one step's groups.
     - In asynchronous training (`max_off_policy_steps` > 0), later groups are generated while the learner trains on

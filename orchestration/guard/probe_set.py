@@ -266,7 +266,10 @@ class EvaluationAnswerLog:
         self._last = step, found.majorities
 
     def _read(self, step: int) -> None:
-        """Load the baseline and the last evaluation before `step`. The file is streamed, because it can be large."""
+        """Load the stored answers of two evaluations from `probe.jsonl`, without holding the whole file in memory.
+
+        One is the baseline, normally the run's first evaluation. The other is the last evaluation before `step`.
+        """
         places, anchor = [], None
         for number, row in enumerate(stream_rows(self._path)):
             if row["incarnation"] not in self._outdated_attempts:

@@ -39,7 +39,7 @@ from .jsonl import as_fields
 ARROW_BYTES = (1 << 31) - 1
 """Maximum size in bytes of one column of an Arrow record batch, which uses 32-bit offsets."""
 RECORD_BYTES = 1 << 30
-"""The size limit in bytes for the completions in one Arrow record batch. Only a single prompt's may exceed it."""
+"""The size limit in bytes for the completions in one Arrow record batch. A batch of one prompt may be larger."""
 FINISH_REASONS: tuple[str, ...] = get_args(FinishReason)
 _GROUP_FIELDS = ("group_id", "prompt_id", "branch", "role", "data_source", "prompt_text", "attempts")
 

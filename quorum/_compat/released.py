@@ -151,6 +151,6 @@ OFFERED_NAMES = {
 }
 """The public names of earlier releases, as {old module path: space-separated names}.
 
-The old modules named `library` are included so that old pickles still load. Pickled results of `quorum.vote` refer to
-classes in those modules.
+Old pickled results of `quorum.vote` refer to classes in modules whose paths end in `library`. Those modules are listed
+too, so that such results still load.
 """

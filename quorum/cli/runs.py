@@ -104,8 +104,8 @@ def trust(run: Run) -> None:
     Quorum therefore refuses these actions until you approve them. Runs that you started on this machine need no
     approval.
 
-    This command approves the actions that the run needs, and prints each one. If the run changes later, it needs a new
-    approval.
+    This command prints each plug-in, download and symbolic link that the run uses, and approves it. If these change
+    later, run the command again.
     """
     from quorum.configs import trust
     from quorum.orchestration.records.run_dir import read_config, resolve_run

@@ -50,9 +50,7 @@ class Target(Section):
     tolerance: NonNegativeFloat | None = None
     """How far the measurement may be from the published value. If omitted, the default in the targets file applies."""
     variant: str | None = None
-    """The baseline that this published result is for, such as "sft", if the paper reports several models.
-
-    None means that the result is for the paper's main model, which the run reproduces.
+    """The training method that gave this published result, such as "sft". None means the run's own method.
     """
     source: Annotated[str, Field(alias="from", min_length=1)]
     """The figure or table of the paper that the target comes from."""

@@ -43,8 +43,8 @@ def config_for(
     """Build the run configuration for `quorum eval`, `label` or `probe` from a preset, then apply `overrides`.
 
     `data` becomes both the training and the evaluation data, and `out` becomes the run directory. If the preset already
-    lists `data`, that entry's options, such as column names, are reused. If it lists `data` for both training and
-    evaluation, `is_evaluated` selects the evaluation entry.
+    lists `data`, that entry's options, such as column names, are reused. If the preset has such an entry under both
+    training and evaluation, `is_evaluated=True` reuses the options of the evaluation entry.
 
     Raises:
         ConfigError: the resulting configuration is invalid.

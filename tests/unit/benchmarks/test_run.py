@@ -133,7 +133,7 @@ def test_throughput_is_all_tokens_over_all_step_time(words: tuple[str, ...], tok
 @pytest.mark.parametrize("fault", [{"rollout/num_lost": 1.0}, {"rollout/num_samplers": 1.0}])
 def test_step_with_a_missing_sampler_is_not_reported_as_a_measurement(fault: dict[str, float]) -> None:
     config = load_run_config("demo", ["cluster.device=cpu"])
-    with pytest.raises(StageError, match="Step 2 is not a valid measurement of 2 samplers"):
+    with pytest.raises(StageError, match="Step 2 cannot be used .* \\(expected 2\\)"):
         make_point(Layout(config, ()), make_plan(config), 1, [step_metrics(1, 1, 100) | fault])
 
 
