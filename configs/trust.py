@@ -2,7 +2,7 @@
 
 A run directory may come from someone else, so its contents are untrusted. These actions need approval:
 
-- executing a model's custom code, a reward function, or a Python module inside a run directory;
+- executing a model's custom code, a reward or similarity function, or a Python module inside a run directory;
 - downloading from the Hugging Face Hub;
 - uploading to an object store;
 - following a symlink that points outside the run directory.
@@ -89,8 +89,11 @@ def needs(config: RunConfig, home: Path | None = None) -> list[ApprovalRequest]:
 
 
 def _needs(config: RunConfig) -> Iterator[ApprovalRequest]:
-    teachers = [config.voting.labels.options.get("model"), config.guard.safe_labels.options.get("model")]
-    for path in dict.fromkeys([config.model.path, *(name for name in teachers if isinstance(name, str))]):
+    plugins = [config.voting.labels, config.guard.safe_labels]  # These can name a teacher model.
+    if config.voting.rule.name == "consensus":  # This rule can name an embedding model.
+        plugins.append(config.voting.rule)
+    models = [plugin.options.get("model") for plugin in plugins]
+    for path in dict.fromkeys([config.model.path, *(name for name in models if isinstance(name, str))]):
         is_beside_others = path.count("/") == 1 and Path(path).parent.is_dir()
         if is_hub_name(path) and path != PLACEHOLDER and not is_beside_others:
             yield ApprovalRequest(path, f"fetches the model {path} from the hub", cache=_in_cache("models", path))
@@ -105,6 +108,9 @@ def _needs(config: RunConfig) -> Iterator[ApprovalRequest]:
     for one in config.voting.functions.values():
         yield ApprovalRequest(one.function, f"calls the function {one.function}", repr(sorted(one.options.items())))
         yield from module_files_in_runs(one.module)
+    if function := config.voting.similarity_function:
+        yield ApprovalRequest(function, f"calls the function {function}")
+        yield from module_files_in_runs(function.partition(":")[0])
     if config.run.copy_to:
         yield ApprovalRequest(config.run.copy_to, f"copies itself to {config.run.copy_to}")
 

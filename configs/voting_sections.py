@@ -309,6 +309,12 @@ class VotingSection(Section):
         return terms if self.verifier is None else terms | {VERIFIER: self.verifier}
 
     @property
+    def similarity_function(self) -> str | None:
+        """The user's function, as "module:function", with which the rule `consensus` compares answers, if any."""
+        name = str(self.rule.options.get("similarity")) if self.rule.name == "consensus" else ""
+        return name if ":" in name else None
+
+    @property
     def uses_self_certainty(self) -> bool:
         """Whether `rewards` has the term `self_certainty`."""
         return any(term.function == SELF_CERTAINTY for term in self.rewards)

@@ -20,6 +20,8 @@ from typing import Any, Literal
 import numpy as np
 from pydantic import field_validator, model_validator
 
+from quorum.configs import trust
+from quorum.configs.load import import_plugins
 from quorum.configs.voting_sections import ElectionSection, VotingSection
 from quorum.errors import VotingError
 from quorum.registry import Options
@@ -229,13 +231,11 @@ class ConsensusOptions(Options):
             return name
         if ":" not in name or name.startswith("__main__:"):
             raise ValueError(f"similarity must be chrf, embedding or an importable module:function, got {name!r}.")
+        import_plugins([name.partition(":")[0]], "voting.rule.options.similarity")
         try:
             function = pkgutil.resolve_name(name)
-        except (ImportError, AttributeError, ValueError) as error:
-            raise ValueError(
-                f"Cannot import the similarity function {name}: {error}. Check its name, and put its module on "
-                "PYTHONPATH."
-            ) from error
+        except (AttributeError, ValueError) as error:
+            raise ValueError(f"Cannot import the similarity function {name}: {error}. Check its name.") from error
         if not callable(function):
             raise ValueError(
                 f"The option similarity must name a function that takes two answers, but {name} is a "
@@ -260,9 +260,11 @@ def prepare_measure(options: object) -> tuple[str, ...]:
 
     Raises:
         VotingError: The model cannot be loaded.
+        DataError: The options come from a stored run, and the user has not approved its model or function.
     """
     if not isinstance(options, ConsensusOptions):
         return ()
+    trust.check_name(options.model or options.similarity)
     if options.model is not None:
         _embedding_model(options.model)
     return (options.similarity.partition(":")[0],) if ":" in options.similarity else ()

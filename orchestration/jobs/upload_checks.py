@@ -142,6 +142,8 @@ def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, st
         yield "data.groups", os.path.join("runs", run)
     modules = [("run.plugins", module) for module in config.run.plugins]
     modules += [(f"The function {one.function}", one.module) for one in config.voting.functions.values()]
+    if function := config.voting.similarity_function:
+        modules.append((f"The function {function}", function.partition(":")[0]))
     for setting, module in modules:
         stem = module.replace(".", os.sep)
         yield from ((setting, path) for path in (f"{stem}.py", f"{stem}/**/*.py"))

@@ -373,6 +373,26 @@ def test_function_of_an_untrusted_run_is_not_imported(tmp_path, monkeypatch):
     Voting(config.voting).close()
 
 
+def test_similarity_function_and_embedding_model_of_an_untrusted_run_need_approval(tmp_path, monkeypatch):
+    monkeypatch.setenv(trust.TRUSTED, "")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(trust, "_unapproved", {})
+
+    def consensus(**options):
+        return run_config(voting={"extractor": "text", "rule": {"name": "consensus", "options": options}})
+
+    for name in ("run.json", "config.yaml"):
+        (tmp_path / name).touch()
+    config = consensus(similarity="operator:eq")
+    with pytest.raises(ConfigError, match="calls the function operator:eq"):
+        trust.ask(config, tmp_path / "config.yaml", (), is_used=True)
+    trust.ask(config, tmp_path / "config.yaml", (), is_used=False)
+    with pytest.raises(DataError, match="untrusted run"):
+        vote([["a cat", "a dog"]], extractor="text", rule="consensus", similarity="operator:eq")
+    assert ("The function operator:eq", "operator.py") in _input_paths(config, tmp_path)
+    assert "someone/encoder" in [need.subject for need in trust.needs(consensus(model="someone/encoder"))]
+
+
 def test_submission_checks_that_the_module_is_uploaded(tmp_path):
     config = run_config(voting={"verifier": "my.checks:solves"})
     assert ("The function my.checks:solves", "my/checks.py") in _input_paths(config, tmp_path)
