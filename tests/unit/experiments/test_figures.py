@@ -173,7 +173,7 @@ def test_a_band_is_the_t_interval_and_one_seed_has_none() -> None:
     half = 4.303 / math.sqrt(3)  # t with 2 degrees of freedom, standard deviation 1
     assert found == pytest.approx((2.0, 2.0 - half, 2.0 + half))
     assert band([0.5]) == (0.5, None, None)
-    with pytest.raises(ValueError, match="no seeds"):
+    with pytest.raises(ValueError, match="at least one seed"):
         band([])
 
 

@@ -57,8 +57,9 @@ def test_suffix_of_the_preset_srt_never_adds_a_second_format_silently(tmp_path: 
 
 
 def test_setting_notes_cover_source_suffixes_and_skip_an_absent_learner() -> None:
-    [note] = setting_notes(load_run_config("demo", ["data.train.0.prompt_suffix=Think."]), 600)
-    assert note.startswith("data.train.0.prompt_suffix does not begin with a space")
+    spacing, evaluation = setting_notes(load_run_config("demo", ["data.train.0.prompt_suffix=Think."]), 600)
+    assert spacing.startswith("data.train.0.prompt_suffix does not begin with a space")
+    assert "set evaluation.data.0.prompt_suffix" in evaluation
     assert setting_notes(load_run_config("demo", ["run.mode=rollout_only", "learner.learning_rate=1"]), 600) == []
 
 
