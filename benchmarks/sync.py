@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -269,10 +269,6 @@ class _BareLLM:
         kind = kinds.get(backend, receiver.IpcReceiver)
         self._engine = kind(SimpleNamespace(backend=backend), config, device, model)
 
-    async def init_weight_transfer_engine(self, request: Any) -> None:
-        engine = self._engine
-        await asyncio.to_thread(lambda: engine.init_transfer_engine(engine.parse_init_info(request.init_info)))
-
     def drop(self, sizes: Sequence[int]) -> None:
         import torch
 
@@ -281,16 +277,21 @@ class _BareLLM:
             work.wait(timedelta(seconds=SECONDS))
 
     async def collective_rpc(self, method: str, kwargs: Any = None) -> list[Any]:
-        if method == "quorum_expect":
-            return [self._engine.expect(**kwargs)]
-        assert method == "quorum_receipt"
-        return [{"checksums": self._engine.checksums, "drafts": [0, 0]}]
+        """Run one of the calls that a sampler makes to vLLM's workers during a weight sync."""
+        engine = self._engine
+        calls: dict[str, Callable[[], Any]] = {
+            "quorum_expect": lambda: engine.expect(**kwargs),
+            "init_weight_transfer_engine": lambda: engine.init_transfer_engine(engine.parse_init_info(kwargs["info"])),
+            "update_weights": lambda: engine.update_weights(kwargs["info"]),
+            "quorum_leave_transfer": engine.shutdown,
+        }
+        if method == "quorum_receipt":
+            return [{"checksums": engine.checksums, "drafts": [0, 0]}]
+        await asyncio.to_thread(calls[kwargs["method"] if method == "quorum_try" else method])
+        return [None]
 
     async def start_weight_update(self) -> None:
         self._engine.start_weight_update()
-
-    async def update_weights(self, request: Any) -> None:
-        await asyncio.to_thread(self._engine.update_weights, request.update_info)
 
     async def finish_weight_update(self, weight_version: str | None = None) -> None:
         self._engine.finish_weight_update()

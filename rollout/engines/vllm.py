@@ -604,7 +604,7 @@ class VllmEngine:
             # After a worker raises, vLLM takes the other workers' unread answers for answers to the next call.
             is_out_of_step = self._settings.tensor_parallel_size > 1 and not isinstance(exc, WeightSyncError)
             kind = EngineDied if is_out_of_step or self._llm.errored else WeightSyncError
-            raise kind(f"The weight sync failed in phase {name}: {exc}") from exc
+            raise kind(f"The weight sync failed in phase {name}: {str(exc) or type(exc).__name__}") from exc
 
     # ---- Sleep and wake on a GPU that is shared with a learner rank
 
