@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from quorum.configs.rollout_sections import DispatchSection, RestartSection, RolloutSection
@@ -131,8 +132,9 @@ def hosted_pool(num_samplers: int) -> Iterator[SamplerPool]:
     hosts = [remote.remote(settings[number::NUM_HOSTS]) for number in range(NUM_HOSTS)]
     try:
         ray.get([host.__ray_ready__.remote() for host in hosts], timeout=START_SECONDS)
-        nowhere: Any = None  # No placements are needed, because no sampler is started or removed.
-        pool = SamplerPool(nowhere, rollout_section(GROUPS_AT_ONCE, K), DeadlineSection())
+        # No sampler is started or removed, so the pool only asks whether a node is about to shut down.
+        placements: Any = SimpleNamespace(draining_nodes=lambda: ())
+        pool = SamplerPool(placements, rollout_section(GROUPS_AT_ONCE, K), DeadlineSection())
         for slot, one in enumerate(settings):
             actor = HostedSampler(hosts[slot % NUM_HOSTS], slot // NUM_HOSTS)
             sampler = SamplerHandle(slot, one, actor, state=SamplerState.STALE)
