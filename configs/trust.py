@@ -105,14 +105,18 @@ def _needs(config: RunConfig) -> Iterator[ApprovalRequest]:
             yield ApprovalRequest(source.path, f"fetches the data set {source.path} from the hub", cache=cache)
     for module in (*config.run.plugins, *_modules_in(config.rollout.engine.options)):
         yield from module_files_in_runs(module)
+    yield from _function_needs(config)
+    if config.run.copy_to:
+        yield ApprovalRequest(config.run.copy_to, f"copies itself to {config.run.copy_to}")
+
+
+def _function_needs(config: RunConfig) -> Iterator[ApprovalRequest]:
     for one in config.voting.functions.values():
         yield ApprovalRequest(one.function, f"calls the function {one.function}", repr(sorted(one.options.items())))
         yield from module_files_in_runs(one.module)
     if function := config.voting.similarity_function:
         yield ApprovalRequest(function, f"calls the function {function}")
         yield from module_files_in_runs(function.partition(":")[0])
-    if config.run.copy_to:
-        yield ApprovalRequest(config.run.copy_to, f"copies itself to {config.run.copy_to}")
 
 
 def _links_out_of(home: Path) -> Iterator[ApprovalRequest]:
