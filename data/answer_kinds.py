@@ -7,7 +7,6 @@ text are kept whole.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from decimal import Decimal
 from enum import Enum, auto
 from typing import Any
@@ -16,6 +15,7 @@ from quorum.configs.schema import VotingSection
 
 from .answer_forms import accepted_answers
 from .conversation import parsed
+from .tools import without_nulls
 
 
 class AnswerKind(Enum):
@@ -62,15 +62,9 @@ def whole_answers(value: Any, kind: AnswerKind, *, has_fixed_fields: bool) -> tu
         return tuple(one for item in items for one in ((item,) if isinstance(item, str) else accepted_answers(item)))
     if isinstance(value, str):
         return (value,) if (record := parsed(value)) is None else (_as_json(record),)
-    forms = [value, _without_null_fields(value)] if has_fixed_fields else [value]
+    forms = [value, without_nulls(value)] if has_fixed_fields else [value]
     # Training uses the first form. A null argument of a tool call is almost always an absent one.
     return tuple(dict.fromkeys(map(_as_json, forms[::-1] if kind is AnswerKind.TOOL_CALL else forms)))
-
-
-def _without_null_fields(value: Any) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _without_null_fields(inner) for key, inner in value.items() if inner is not None}
-    return [_without_null_fields(item) for item in value] if isinstance(value, list) else value
 
 
 def _as_json(value: Any) -> str:

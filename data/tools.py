@@ -58,12 +58,13 @@ def _decode(value: Any) -> Any:
     otherwise appear in the prompt, for example as parameters that belong to another tool.
     """
     if not isinstance(value, str):
-        return _without_nulls(value)
+        return without_nulls(value)
     decoded = parsed(value)
     return value if decoded is None else decoded
 
 
-def _without_nulls(value: Any) -> Any:
+def without_nulls(value: Any) -> Any:
+    """Remove null fields from nested records. Parquet adds a null for every field that only other rows have."""
     if isinstance(value, Mapping):
-        return {key: _without_nulls(one) for key, one in value.items() if one is not None}
-    return [_without_nulls(one) for one in value] if isinstance(value, (list, tuple)) else value
+        return {key: without_nulls(one) for key, one in value.items() if one is not None}
+    return [without_nulls(one) for one in value] if isinstance(value, (list, tuple)) else value
