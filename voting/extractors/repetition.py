@@ -41,6 +41,8 @@ def without_loop(text: str) -> str | None:
     if earlier < 0:
         return None
     unit = text[earlier:start]
+    if _MIN_REPEATS * len(unit) > len(text):
+        return None
     cells = unit.replace("&", " ").replace("\\", "\n") if "&" in unit else unit  # A LaTeX matrix is a grid too.
     is_numeric = _NUMERIC.fullmatch(cells) is not None
     if is_numeric and "\n" in cells and len(unit) >= _MIN_GRID_ROW_CHARACTERS:
