@@ -350,7 +350,7 @@ def copy_processor_files(section: ModelSection, directory: Path, chat_template: 
     for name in PROCESSOR_FILES:
         try:
             found = cached_file(section.path, name, revision=section.revision)
-        except OSError:  # The base model has no such file.
+        except OSError:  # The base model has no such file, or the file is not cached and the Hub is unreachable.
             continue
         if found is None:
             continue

@@ -69,7 +69,7 @@ class RankSettings:
 
 
 class Progress(NamedTuple):
-    """What a learner rank is doing, and a counter of its finished work. The driver polls this to detect a hang."""
+    """A learner rank's current phase and a counter of its finished work. The driver polls this to detect a hang."""
 
     num_done: int
     phase: str

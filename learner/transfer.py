@@ -134,7 +134,7 @@ class SamplerClient:
         self.receipts: dict[str, WeightReceipt] = {}
         self.failed: dict[str, str] = {}
         self.lost: dict[str, str] = {}
-        # Error message by sampler ID, for samplers whose transfer was aborted through no fault of their own.
+        # Error message by sampler ID, for samplers whose transfer was aborted by a failure elsewhere.
         self._interrupted: dict[str, str] = {}
         # For each sampler ID whose connection has failed, the monotonic time at which to stop waiting for a reply.
         self._hurried: dict[str, float] = {}

@@ -174,7 +174,7 @@ class Outcome(StrEnum):
 
 
 class EndState(StrEnum):
-    """What finally happened to a prompt's completions: they were trained on, or dropped for the given reason."""
+    """The final outcome of a prompt's completions: they were trained on, or dropped for the given reason."""
 
     TRAINED = "trained"
     NO_LABEL = "dropped:no_label"
@@ -318,7 +318,7 @@ class GroupRequest:
     attempt: int = 0
     """How many times this request has already been tried on a sampler that then failed."""
     indices: tuple[int, ...] | None = None
-    """Which of the prompt's completions to generate, if they are split across samplers. None generates all.
+    """The indices of the completions to generate, if a prompt is split across samplers. None generates all.
 
     The result holds only these completions, and they keep their original indices.
     """
@@ -363,7 +363,7 @@ class Completion:
     finish_reason: FinishReason
     """Why generation ended. "abort" means that the vote was already decided; such completions are not trained on."""
     spans: tuple[VersionSpan, ...]
-    """Which version of the policy weights sampled each range of tokens. The first range starts at token 0."""
+    """The version of the policy weights that sampled each range of tokens. The first range starts at token 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -567,7 +567,7 @@ class Resolution:
     """The index of the winning answer among the prompt's distinct answers, or -1 if there is no pseudo-label."""
     pseudo_label: str | None
     provenance: str
-    """Where the label came from: "majority" for the policy's own vote, or the name of a source such as a teacher."""
+    """The label's source: "majority" for the policy's own vote, or the name of another source such as a teacher."""
     agreement: float
     """Fraction of the votes that the winning answer received, or 0 if there is no winner.
 

@@ -334,7 +334,7 @@ class SamplerPool:
                 self.mark_stale(sampler)
 
     def abandon(self) -> None:
-        """Discard all queued and running requests. The samplers are told to abort, but this call does not wait."""
+        """Discard all queued and running requests. Ask the samplers to abort, without waiting for them."""
         self._abandoning = [sampler.actor.abandon.remote() for sampler in self.samplers if sampler.info is not None]
         for sampler in self.samplers:
             sampler.take_all()

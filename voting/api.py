@@ -276,7 +276,7 @@ class VotedGroup:
 
     @property
     def clusters(self) -> tuple[int, ...]:
-        """For each completion, a number that it shares with all completions that gave an equivalent answer.
+        """One number per completion. Completions with equivalent answers have the same number.
 
         The number is -1 for a completion that casts no vote.
         """

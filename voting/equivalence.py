@@ -57,7 +57,7 @@ class Relation:
     For example, "12 cm" and "12 m" differ even though both equal "12".
     """
     results: Mapping[str, str] = field(default_factory=dict)
-    """For answers that are executed, such as SQL queries, a summary of each answer's result.
+    """A summary of the result of each answer that was executed, such as an SQL query.
 
     The summary is stored as the completion's answer, so that answers from different steps can be compared as text.
     """

@@ -42,7 +42,7 @@ class ScoringRequest(TypedDict):
     token_ids: list[list[int]] | None
     """The tokens of each completion, or None if only the texts are known."""
     labels: Sequence[str | None]
-    """For each completion, the answer to compare it with, or None if the function uses no label."""
+    """The answer to compare each completion with, or None if the function uses no label."""
     data_source: str
     columns: dict[str, Any]
     options: dict[str, Any]

@@ -258,7 +258,7 @@ def name_callables(terms: Sequence[Any]) -> tuple[list[Any], dict[str, Function]
     for term in terms:
         fields = dict(term) if isinstance(term, (Mapping, RewardFunction)) else {"function": term}
         if callable(function := fields.get("function")):
-            inner = getattr(function, "func", function)  # A `functools.partial` has no name of its own.
+            inner = getattr(function, "func", function)  # A `functools.partial` has no `__name__`.
             name = base = _OBJECT + getattr(inner, "__name__", type(inner).__name__).strip("<>")
             while name in callables:
                 name = f"{base}_{len(callables) + 1}" if name == base else f"{name}_"

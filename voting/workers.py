@@ -257,7 +257,7 @@ class WorkerPool:
         self._loop: asyncio.AbstractEventLoop | None = None
         # Each semaphore admits one batch of jobs per worker of its lane.
         self._turns: dict[Lane, asyncio.Semaphore] = {}
-        # Calls whose jobs have crashed a worker take turns, so that they cannot crash all workers of a lane at once.
+        # Calls whose jobs have crashed a worker run one at a time, so that they cannot crash all workers together.
         self._suspects: dict[Lane, asyncio.Semaphore] = {}
         self._num_restarts = self._num_stops = 0
         self.num_settled = 0

@@ -157,7 +157,7 @@ class Buffer:
     def release(self, keys: Sequence[GroupKey]) -> None:
         """Remove the given prompts from the buffer, so that new prompts can start generating.
 
-        Call this at once for a dropped prompt. For a prompt that was trained on, call it after the samplers have
+        Call this immediately for a dropped prompt. For a prompt that was trained on, call it after the samplers have
         received the new weights.
         """
         self.groups.forget(keys)

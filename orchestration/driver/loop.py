@@ -101,8 +101,8 @@ class TrainingLoop:
         self.can_checkpoint = True
         """Whether a checkpoint can safely be saved now.
 
-        It is False from the start of a weight update until the step counter has advanced. In between, the weights are
-        one step ahead of the loop's state.
+        It is False from the start of a weight update until the step counter has advanced. In between, the weights
+        already include a step that the loop's state has not counted.
         """
         # Empty unless the policy was evaluated at the current step.
         self._eval_metrics: Mapping[str, float] = {}

@@ -50,7 +50,7 @@ _LOG = logging.getLogger(__name__)
 POLL_SECONDS = 0.5
 """The seconds between checks for a stop signal while the driver waits for completions."""
 SHARED_POLL_SECONDS = 0.05
-"""The shorter poll interval, used when the driver waits on several sampler pools or on a disk write at once."""
+"""The shorter poll interval, used when the driver waits on several sampler pools or also on a disk write."""
 STALL_SECONDS = 60.0
 """If no prompt finishes generating for this many seconds, the driver logs what each sampler is doing."""
 

@@ -33,7 +33,7 @@ NO_RESOURCES = 4
 """The exit code of `quorum train` when the cluster lacks resources, such as GPUs.
 
 If the run had enough resources earlier, training is restarted, because the cluster may replace a lost node. Otherwise
-the job fails at once.
+the job fails immediately.
 """
 KEPT_FAILING = 5
 """The supervisor's exit code if SIGKILL ended the driver and no retries are left."""

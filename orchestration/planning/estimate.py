@@ -249,7 +249,7 @@ class Step:
 
     @property
     def limited_by(self) -> str:
-        """Which takes longer per step: "samplers" (generation) or "learner" (training)."""
+        """The slower side of a step: "samplers" (generation) or "learner" (training)."""
         return "samplers" if self.rollout_seconds >= self.learn_seconds else "learner"
 
 

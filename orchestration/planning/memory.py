@@ -402,7 +402,7 @@ def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:
 
 
 def max_checkpoints_on_disk(config: RunConfig) -> int:
-    """Return the largest number of checkpoints that can be on disk at once.
+    """Return the largest number of checkpoints that can be on disk at the same time.
 
     This is one more than the run keeps, because a new checkpoint is written before an old one is deleted.
     """

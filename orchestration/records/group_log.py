@@ -39,7 +39,7 @@ from .group_table import (
 )
 
 MAX_GROUPS_PER_RECORD = 16
-"""The maximum number of rollout groups (one prompt's completions each) that are written to the log at once.
+"""The maximum number of rollout groups (one prompt's completions each) that are written to the log together.
 
 Writing several together saves fsync calls and Arrow conversions. A higher limit would gain little.
 """

@@ -61,7 +61,7 @@ def top(
 def _watch(path: Path, show: Callable[[RenderableType], None], *, once: bool = False) -> bool:
     """Keep redrawing the status of the run at `path` until the run ends or stops responding.
 
-    `show` displays one frame. With `once`, only one frame is drawn. Returns False if the run had already ended.
+    `show` displays one frame. With `once`, only one frame is shown. Returns False if the run had already ended.
     """
     from quorum.orchestration.cluster.scaling import connected
 
