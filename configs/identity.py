@@ -63,27 +63,23 @@ _OPERATIONAL = (
 )
 """Settings and sections that may change on resume. Any setting that is not listed here must stay the same."""
 
-# These settings were added after the first releases. Hashes omit them while they are empty, so that the hashes of older
-# runs do not change.
-_OMITTED_WHEN_UNSET = (
-    "voting.columns",
-    "voting.rewards",
-    "voting.verifier",
-    "rollout.top_k",
-    "rollout.min_p",
-    "evaluation.top_k",
-    "evaluation.min_p",
-    "evaluation.max_completion_tokens",
-)
-
-# These data source settings were also added later. Hashes omit them while they have these default values.
-_ADDED_SOURCE_SETTINGS = {
-    "system_prompt": None,
-    "prompt_suffix": None,
-    "continue_final_message": False,
-    "columns.tools": None,
+# These settings were added after the first releases. Hashes omit them while they have these default values, so that
+# the hashes of older runs do not change. "SOURCE" stands for any entry of data.train or evaluation.data.
+_ADDED_DEFAULTS: dict[str, Any] = {
+    "voting.columns": [],
+    "voting.rewards": [],
+    "voting.verifier": None,
+    "rollout.top_k": 0,
+    "rollout.min_p": 0,
+    "evaluation.top_k": 0,
+    "evaluation.min_p": 0,
+    "evaluation.max_completion_tokens": None,
+    "SOURCE.system_prompt": None,
+    "SOURCE.prompt_suffix": None,
+    "SOURCE.continue_final_message": False,
+    "SOURCE.columns.tools": None,
 }
-_SOURCE_SETTING = re.compile(r"(?:data\.train|evaluation\.data)\.\d+\.(.+)")
+_SOURCE = re.compile(r"^(?:data\.train|evaluation\.data)\.\d+")
 
 # These settings may change on resume, but they affect the reported metrics, so `result_hash` covers them.
 _MEASURED = ("run.num_steps", "evaluation", "guard")
@@ -109,10 +105,7 @@ For example, `/old/qwen` may become `/new/qwen`, but not `/old/llama`.
 
 def config_identity(config: RunConfig) -> dict[str, Any]:
     """Return the settings that must stay the same when a run is resumed, as JSON values keyed by dotted name."""
-    fields = flattened(config.model_dump(mode="json"))
-    kept = {name: value for name, value in fields if not _is_under(name, _OPERATIONAL)}
-    kept = {name: value for name, value in kept.items() if value or name not in _OMITTED_WHEN_UNSET}
-    kept = {name: value for name, value in kept.items() if not _is_added_default(name, value)}
+    kept = {name: value for name, value in _hashed_fields(config).items() if not _is_under(name, _OPERATIONAL)}
     if not config.learner.kl.coefficient:  # the estimator has no effect without a KL penalty
         del kept["learner.kl.estimator"]
     return {name: _last_part(value) if value and is_path_setting(name) else value for name, value in kept.items()}
@@ -177,17 +170,17 @@ def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
 
 def result_fields(config: RunConfig) -> dict[str, Any]:
     """Return the settings that affect a run's results, as JSON values keyed by dotted name."""
-    fields = dict(flattened(config.model_dump(mode="json")))
+    fields = _hashed_fields(config)
     measured = {name: value for name, value in fields.items() if _is_under(name, _MEASURED)}
-    measured = {name: value for name, value in measured.items() if value or name not in _OMITTED_WHEN_UNSET}
-    measured = {name: value for name, value in measured.items() if not _is_added_default(name, value)}
     paths = {name: _last_part(value, 2) for name, value in fields.items() if value and is_path_setting(name)}
     return config_identity(config) | measured | paths
 
 
-def _is_added_default(name: str, value: Any) -> bool:
-    found = _SOURCE_SETTING.fullmatch(name)
-    return found is not None and (found[1], value) in _ADDED_SOURCE_SETTINGS.items()
+def _hashed_fields(config: RunConfig) -> dict[str, Any]:
+    fields = flattened(config.model_dump(mode="json"))
+    return {
+        name: value for name, value in fields if (_SOURCE.sub("SOURCE", name), value) not in _ADDED_DEFAULTS.items()
+    }
 
 
 def _hash(fields: dict[str, Any]) -> str:
