@@ -177,7 +177,8 @@ def result_fields(config: RunConfig) -> dict[str, Any]:
 
 
 def _hashed_fields(config: RunConfig) -> dict[str, Any]:
-    fields = flattened(config.model_dump(mode="json"))
+    # The greedy pass adds a measurement but changes no result, so runs with and without it are interchangeable.
+    fields = flattened(config.model_dump(mode="json", exclude={"evaluation": {"greedy"}}))
     return {
         name: value for name, value in fields if (_SOURCE.sub("SOURCE", name), value) not in _ADDED_DEFAULTS.items()
     }

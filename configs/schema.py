@@ -271,6 +271,11 @@ class EvaluationSection(Section):
     """Repeat each evaluation at this temperature to compute `eval/consistency_share`, the fraction of prompts with the
     same majority answer at both temperatures. None evaluates once.
     """
+    greedy: Literal["first_and_last", "always", "never"] = "first_and_last"
+    """Which evaluations also generate one greedy completion per prompt, for `eval/greedy_accuracy` and the summary.
+    If the collapse guard may stop the run, any evaluation can be the last, so `first_and_last` acts like `always`. With
+    `temperature: 0`, the evaluation is already greedy and this setting has no effect.
+    """
 
 
 class CheckpointSection(Section):

@@ -159,6 +159,7 @@ class Role(StrEnum):
     PROBE = "probe"
     LABEL = "label"
     HEALTH = "health"
+    GREEDY = "greedy"
 
 
 class Outcome(StrEnum):

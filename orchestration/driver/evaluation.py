@@ -16,9 +16,10 @@ from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 
 from ..guard.class_distribution import class_metrics
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
+from ..records.group_state import Group
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.run_dir import record_evaluation_settings
-from .evaluation_passes import EvaluationPasses, evaluation_passes, main_sampling
+from .evaluation_passes import EvaluationPasses, evaluation_passes, greedy_sampling, main_sampling, needs_greedy_pass
 from .rollout_manager import RolloutManager
 
 # These sampling settings are always part of an evaluation's settings hash, even at their defaults.
@@ -66,12 +67,12 @@ class Evaluator:
 
     @property
     def roles(self) -> tuple[Role, ...]:
-        """The kinds of sampling pass that each evaluation runs over its prompts.
+        """The kinds of sampling pass that an evaluation can run over its prompts.
 
-        The main pass measures accuracy. Optional passes sample at a second temperature, or collect more answers for
-        estimating accuracy without labels.
+        The main pass measures accuracy. Optional passes sample at a second temperature, collect more answers for
+        estimating accuracy without labels, or decode greedily.
         """
-        return tuple(self._passes.sampling)
+        return (*self._passes.sampling, Role.GREEDY)
 
     def is_due(self, step: int, *, is_suspect: bool = False) -> bool:
         """Return whether an evaluation is due once `step` steps are complete.
@@ -90,6 +91,8 @@ class Evaluator:
         version: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
         show_progress: Callable[[int], None] = lambda done: None,
+        *,
+        with_greedy: bool = False,
     ) -> dict[str, float]:
         """Evaluate the policy, save its completions and return the metrics that need no ground truth.
 
@@ -98,8 +101,13 @@ class Evaluator:
             version: the version number of the weights that the samplers must use.
             recovered: completions that were saved before a restart and need not be generated again.
             show_progress: called with the number of finished prompts.
+            with_greedy: whether to add a greedy pass if `evaluation.greedy` asks for one at this step. An evaluator
+                that compares evaluations (`is_compared`) always does so.
         """
-        drawn = {role: self._draw(role, step, version, recovered, show_progress) for role in self.roles}
+        passes = dict(self._passes.sampling)
+        if (with_greedy or self._book is not None) and needs_greedy_pass(self._config, step):
+            passes[Role.GREEDY] = greedy_sampling(self._config)
+        drawn = self._draw(passes, step, version, recovered, show_progress)
         tallies, health_role = drawn[Role.EVAL], self._passes.health_role
         values = probe_metrics(*self._with_prompt_ids(tallies), Answered(), {})
         if self._book is None:
@@ -124,24 +132,28 @@ class Evaluator:
 
     def _draw(
         self,
-        role: Role,
+        passes: Mapping[Role, SamplingSettings],
         step: int,
         version: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None,
         show_progress: Callable[[int], None],
-    ) -> dict[int, Tally]:
-        """Sample and save completions for every evaluation prompt. Return the vote counts by prompt index.
+    ) -> dict[Role, dict[int, Tally]]:
+        """Sample and save completions for every evaluation prompt. Return the vote counts by pass and prompt index.
 
-        `role` selects the sampling settings. The other arguments are those of `run`.
+        `passes` holds the sampling settings of each pass. The other arguments are those of `run`.
         """
-        requests = [
-            self._rollout.request(GroupKey(self._branch, role, index), prompt, self._passes.sampling[role], version)
-            for index, prompt in enumerate(self._prompts)
-        ]
-        groups = self._rollout.run(requests, step, recovered, show_progress)
-        self._log.close_step(step, self._branch, role, groups)
-        self._log.flush()
-        return {group.key.group_id: group.collected_tally for group in groups}
+        drawn: dict[Role, list[Group]] = {}
+        for role, sampling in passes.items():
+            requests = [
+                self._rollout.request(GroupKey(self._branch, role, index), prompt, sampling, version)
+                for index, prompt in enumerate(self._prompts)
+            ]
+            drawn[role] = self._rollout.run(requests, step, recovered, show_progress)
+        # The main pass is saved last. Once its file exists, readers can rely on the files of the other passes.
+        for role, groups in reversed(drawn.items()):
+            self._log.close_step(step, self._branch, role, groups)
+            self._log.flush()
+        return {role: {one.key.group_id: one.collected_tally for one in groups} for role, groups in drawn.items()}
 
 
 def _recorded(sampling: SamplingSettings) -> dict[str, Any]:

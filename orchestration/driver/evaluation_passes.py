@@ -6,6 +6,8 @@ One pass serves `eval/health`, which estimates accuracy without labels. The esti
 run's first evaluation also produced that answer. It therefore needs several different answers per prompt, which greedy
 decoding does not give. If evaluation is greedy and a setting depends on the estimate, a sampling pass is added. If no
 setting depends on it, the estimate is omitted.
+
+Some evaluations also have a greedy pass. It shows whether training beats what the base model achieves without sampling.
 """
 
 from __future__ import annotations
@@ -69,8 +71,23 @@ def main_sampling(config: RunConfig) -> SamplingSettings:
     return evaluation_sampling(config.evaluation, config.evaluation_completion_tokens, config.rollout.stop)
 
 
+def greedy_sampling(config: RunConfig) -> SamplingSettings:
+    """Return the sampling settings for one greedy completion of an evaluation prompt."""
+    section = config.evaluation.model_copy(update={"temperature": 0.0})
+    return evaluation_sampling(section, config.evaluation_completion_tokens, config.rollout.stop)
+
+
+def needs_greedy_pass(config: RunConfig, step: int) -> bool:
+    """Return whether the evaluation after `step` training steps must generate greedy completions in an extra pass."""
+    section = config.evaluation
+    if section.temperature == 0 or section.greedy == "never":
+        return False
+    may_be_last = step == config.run.num_steps or "stop" in (*config.guard.on_alarm, *config.guard.on_warning)
+    return section.greedy == "always" or step == 0 or may_be_last
+
+
 def evaluation_passes(config: RunConfig) -> EvaluationPasses:
-    """Return the sampling settings for each of the passes that an evaluation makes over its prompts."""
+    """Return the sampling settings for each of the passes that every evaluation makes over its prompts."""
     passes = {Role.EVAL: main_sampling(config)}
     limit, second = config.evaluation_completion_tokens, config.evaluation.second_temperature
     if second is not None:

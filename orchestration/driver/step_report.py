@@ -39,7 +39,10 @@ from .votes import StepVote
 
 _LOG = logging.getLogger(__name__)
 
-EVAL_SHOWN = ("health", "average_accuracy", "majority_accuracy", "abstain_share", "completion_tokens_mean")
+EVAL_SHOWN = (
+    *("health", "average_accuracy", "majority_accuracy", "greedy_accuracy"),
+    *("abstain_share", "completion_tokens_mean"),
+)
 """The `eval/` metrics that appear in the log line of an evaluation."""
 
 

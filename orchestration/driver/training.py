@@ -288,9 +288,10 @@ def open_attempts(
     of each startup phase is added to `times`.
     """
     times, plan = times or StartTimes(), checked.plan
+    counts = {"sampler": plan.num_samplers, "learner rank": plan.num_ranks, "voting worker": plan.num_replicas}
     display.phase(
         "start",
-        f"Ray, {plan.num_samplers} samplers, {plan.num_ranks} learner ranks, {plan.num_replicas} voting workers "
+        f"Ray, {', '.join(f'{count} {noun}' + 's' * (count != 1) for noun, count in counts.items())} "
         f"(takes a minute or two, longer for a large model; timeout {config.deadlines.start_seconds:.0f} s)",
     )
     for note in budget_note(config, run_dir.path):

@@ -155,6 +155,7 @@ eval/label_flip_share | share | Fraction of prompts whose majority answer change
 eval/consistency_share | share | Fraction of prompts with the same majority answer at both evaluation temperatures
 eval/average_accuracy | share | Accuracy of one sampled answer on held-out prompts (avg@n), averaged over data sources
 eval/majority_accuracy | share | Accuracy of the majority answer on held-out prompts (maj@n); a tie counts as wrong
+eval/greedy_accuracy | share | Accuracy of greedy decoding on held-out prompts, averaged over data sources
 eval/pass_accuracy | share | Fraction of held-out prompts with at least one correct completion (pass@n)
 eval/generation_verification_gap | share | Majority accuracy minus average accuracy on held-out prompts
 eval/abstain_share | share | Fraction of evaluation completions without an answer

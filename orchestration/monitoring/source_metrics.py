@@ -13,7 +13,7 @@ _MAX_NAME_LENGTH = 100
 
 
 def source_metrics(sources: Mapping[str, Mapping[str, Any]]) -> dict[str, float]:
-    """Return avg@n, maj@n and pass@n of each data source, by metric name. With one source, the result is empty.
+    """Return the accuracies of each data source, by metric name. With one source, the result is empty.
 
     `sources` is the field `sources` of a row of `audit/eval.jsonl`. Characters of a source's name that a tracker might
     reject are replaced with underscores.
@@ -28,6 +28,8 @@ def source_metrics(sources: Mapping[str, Mapping[str, Any]]) -> dict[str, float]
             f"{BY_SOURCE}{name}/majority_accuracy": statistics["majority_accuracy"][0],
             f"{BY_SOURCE}{name}/pass_accuracy": statistics["pass_accuracy"][str(statistics["num_completions"])][0],
         }
+        if "greedy_accuracy" in statistics:
+            values[f"{BY_SOURCE}{name}/greedy_accuracy"] = statistics["greedy_accuracy"][0]
     return values
 
 

@@ -48,7 +48,7 @@ ROWS_PER_ROW_GROUP = 32
 
 The value limits the memory that is needed to write a step's file.
 """
-REPEATED = (Role.EVAL, Role.PROBE, Role.HEALTH)
+REPEATED = (Role.EVAL, Role.PROBE, Role.HEALTH, Role.GREEDY)
 """The roles of completions that are generated for evaluation rather than for training.
 
 Their group IDs are prompt indices, so every evaluation repeats the same IDs.

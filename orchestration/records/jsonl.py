@@ -26,6 +26,7 @@ _GROUND_TRUTH_METRICS = (
     "average_accuracy",
     "majority_accuracy",
     "pass_accuracy",
+    "greedy_accuracy",
     "reference_similarity",
     "generation_verification_gap",
     "num_prompts",

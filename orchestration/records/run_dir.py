@@ -440,12 +440,20 @@ def first_comparable_attempt(run_path: Path) -> int:
 
 def incomparable_attempts(run_path: Path) -> frozenset[int]:
     """Return the attempts (starts or restarts) whose evaluation prompts or settings differ from the current ones."""
-    return _attempts_differing_in(run_path, "evaluation") | _attempts_differing_in(run_path, "label_free")
+    return attempts_with_other_sampling(run_path) | _attempts_differing_in(run_path, "label_free")
 
 
 def attempts_with_other_prompts(run_path: Path) -> frozenset[int]:
     """Return the attempts (starts or restarts) whose evaluation prompts differ from the current ones."""
     return _attempts_differing_in(run_path, "prompts")
+
+
+def attempts_with_other_sampling(run_path: Path) -> frozenset[int]:
+    """Return the attempts (starts or restarts) that measured accuracy with other prompts or sampling settings.
+
+    Unlike `incomparable_attempts`, this function ignores the settings that affect only label-free metrics.
+    """
+    return _attempts_differing_in(run_path, "evaluation")
 
 
 def current_evaluation_hash(run_path: Path, metric: str = "eval/health") -> str:

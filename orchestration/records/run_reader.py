@@ -15,9 +15,9 @@ import pyarrow as pa
 from quorum.configs.schema import RunConfig
 from quorum.types import Role
 
-from .group_table import GroupFile, closed_files, row_groups
+from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
-from .run_dir import attempts_with_other_prompts, read_config
+from .run_dir import attempts_with_other_prompts, attempts_with_other_sampling, read_config
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)
@@ -53,6 +53,27 @@ class RunReader:
         `role` selects the kind of completions, such as training or evaluation.
         """
         return closed_files(self.path, role)
+
+    def greedy_file(self, evaluation: GroupFile) -> GroupFile | None:
+        """Return the file with the greedy completions of one evaluation, or None if that evaluation has none.
+
+        `evaluation` is the file of the evaluation's main pass. It is returned itself if that pass was greedy.
+        """
+        stem = file_stem(evaluation.step, evaluation.branch, evaluation.incarnation, Role.GREEDY)
+        if (path := evaluation.path.with_name(f"{stem}.parquet")).is_file():
+            return evaluation._replace(role=Role.GREEDY, path=path)
+        # The stored configuration does not describe an attempt whose settings were changed on a later resume.
+        is_described = evaluation.incarnation not in attempts_with_other_sampling(self.path)
+        return evaluation if is_described and self.config.evaluation.temperature == 0 else None
+
+    def greedy_files(self) -> dict[int, GroupFile]:
+        """Return the files with greedy completions of the current evaluation prompts, by step in ascending order.
+
+        Step 0 holds the base model's completions. Evaluations without greedy completions are omitted.
+        """
+        others = attempts_with_other_prompts(self.path)
+        current = (file for file in self.files(Role.EVAL).values() if file.incarnation not in others)
+        return {file.step: file for file in map(self.greedy_file, current) if file is not None}
 
     def groups(
         self, columns: Sequence[str] = (), role: Role = Role.TRAIN, steps: range | None = None

@@ -40,7 +40,20 @@ def test_greedy_run_samples_for_health_scores_each_set_and_trains_as_without_eva
     rows = list(filter(is_evaluation, read_rows(tmp_path / "a/run/metrics.jsonl")))
     assert [row["eval/health_completions"] for row in rows] == [8, 8]
     for row in rows:
+        assert row["eval/greedy_accuracy"] == row["eval/average_accuracy"]
         assert row["eval/by_source/long_test/average_accuracy"] == 0
         assert row["eval/by_source/short_test/average_accuracy"] == 2 * row["eval/average_accuracy"]
     run(tmp_path / "b", "evaluation.data=[]", "checkpoint.keep_best=0", "guard.on_alarm=[]")
     assert read_ledger(tmp_path / "a/run") == read_ledger(tmp_path / "b/run") != []
+
+
+def test_greedy_pass_is_scored_and_changes_nothing_else(tmp_path: Path) -> None:
+    sampled = ["evaluation.temperature=1", "evaluation.completions_per_prompt=4", "evaluation.every_steps=1"]
+    sampled += ["guard.on_alarm=[]", "report.audit=true"]
+    requests = run(tmp_path / "a", *sampled)
+    assert requests - run(tmp_path / "b", *sampled, "evaluation.greedy=never") == {(Role.GREEDY, 1, 0, 32)}
+    assert read_ledger(tmp_path / "a/run") == read_ledger(tmp_path / "b/run") != []
+    rows, without = (list(filter(is_evaluation, read_rows(tmp_path / name / "run/metrics.jsonl"))) for name in "ab")
+    assert [row.get("eval/by_source/long_test/greedy_accuracy") for row in rows] == [0, None, 0]
+    for row, other in zip(rows, without, strict=True):
+        assert all(row[name] == value for name, value in other.items() if name.startswith("eval/"))

@@ -112,7 +112,7 @@ def close_step(
     for index, given in answers.items():
         group, tally = group_on(config, index, given, role), make_tally(index, given)
         groups.append(group)
-        if role is Role.EVAL:
+        if role in (Role.EVAL, Role.GREEDY):
             records.append(StepRecord(group.key, tally))
             continue
         vote = decide(tally)

@@ -244,6 +244,35 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
     }
 
 
+def add_greedy_scores(
+    result: dict[str, Any], prompts: Sequence[dict[str, Any]], greedy: Sequence[PromptScore], seed: int = 0
+) -> None:
+    """Add the accuracy of an evaluation's greedy completions to the evaluation's other results, in place.
+
+    Args:
+        result: the evaluation's row for `audit/eval.jsonl`, as `summarize` returned it.
+        prompts: the evaluation's rows for `audit/prompts.jsonl`.
+        greedy: the grading results of the greedy completions, one per prompt.
+        seed: the bootstrap seed.
+    """
+    tables = {
+        name: np.array([[score.accuracy] for score in source])
+        for name, source in by_source(greedy).items()
+        if name in result.get("sources", ())
+    }
+    if not tables:
+        return
+    for name, table in tables.items():
+        result["sources"][name]["greedy_accuracy"] = bootstrap([table], seed)[0]
+    result["macro"]["greedy_accuracy"] = bootstrap([*tables.values()], seed)[0]
+    result["eval/greedy_accuracy"] = result["macro"]["greedy_accuracy"].value
+    result |= source_metrics(result["sources"])
+    by_group = {score.group_id: score for score in greedy}
+    for row in prompts:
+        if (score := by_group.get(row["group_id"])) is not None:
+            row |= {"greedy_answer": score.majority_answer, "greedy_correct": score.correct[0]}
+
+
 def figures_by_source(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return an evaluation's accuracy statistics, keyed by the name of the data source.
 

@@ -35,8 +35,9 @@ from quorum.types import Role
 from ...records.group_table import ClosedFiles, GroupFile, closed_files
 from ...records.jsonl import append_rows, read_rows, stream_rows
 from ...records.run_dir import read_config
+from ...records.run_reader import RunReader
 from .audit import FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
-from .audit_scores import PromptHistory, label_metrics, read_scored, summarize, threshold_row
+from .audit_scores import PromptHistory, add_greedy_scores, label_metrics, read_scored, summarize, threshold_row
 from .grader import Grader
 
 FILE_NAME = "pass_rates.parquet"
@@ -71,7 +72,7 @@ class Auditor:
             for row in read_rows(self._folder / name)
         }
         self._history = PromptHistory(stream_rows(self._folder / PROMPTS_FILE))
-        self._files = ClosedFiles(run_dir)
+        self._files, self._reader = ClosedFiles(run_dir), RunReader(run_dir)
         # A heap of unscored files. The flag is False for evaluations, so that they are scored first.
         self._waiting: list[tuple[bool, GroupFile]] = []
         # The modification time of `groups/` at the last scan, in nanoseconds.
@@ -111,6 +112,9 @@ class Auditor:
         scores = read_scored(file.path, self._references[file.role], self._grader)
         prompts = self._history.add(place, file.role, scores)
         result = summarize(scores, self._config.run.seed) if file.role is Role.EVAL else label_metrics(scores)
+        if file.role is Role.EVAL and (greedy := self._reader.greedy_file(file)) is not None:
+            graded = scores if greedy == file else read_scored(greedy.path, self._references[file.role], self._grader)
+            add_greedy_scores(result, prompts, graded, self._config.run.seed)
         unusable = filter(self._references[file.role].accepted, self._grader.unusable_prompts)
         if file.role is Role.EVAL and (count := len(list(unusable))):
             result["num_unusable_references"] = count

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from quorum.configs.identity import result_fields
+from quorum.configs.identity import result_fields, result_hash
 from quorum.configs.load import load_config
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.data.columns import Row, data_source_name
@@ -201,6 +201,41 @@ def test_nearly_greedy_baseline_of_an_old_run_is_replaced(tmp_path: Path) -> Non
     config = configured(tmp_path, "evaluation.temperature=0.1", *KEEP_BEST)
     evaluate(config, 10, Policy(60), 1)
     assert evaluate(config, 20, Policy(100), 1)["eval/health"] == 1.0
+
+
+# ---- The greedy pass
+
+
+@pytest.mark.parametrize(
+    ("overrides", "steps"),
+    [
+        ((), [0, 20]),
+        (("evaluation.greedy=always",), [0, 10, 20]),
+        (("guard.on_alarm=[stop]",), [0, 10, 20]),
+        (("evaluation.greedy=never", "guard.on_alarm=[stop]"), []),
+        (("evaluation.greedy=always", GREEDY), []),
+    ],
+)
+def test_greedy_pass_is_generated_last_and_saved_first(tmp_path: Path, overrides, steps: list[int]) -> None:
+    policy, log = mock.Mock(wraps=Policy(60)), mock.Mock()
+    evaluator = Evaluator(configured(tmp_path, "run.num_steps=20", *overrides), policy, log, PROMPTS[:1], 0, 0, True)
+    for step in (0, 10, 20):
+        evaluator.run(step, 0)
+    roles = [[Role.EVAL, Role.GREEDY] if step in steps else [Role.EVAL] for step in (0, 10, 20)]
+    requests = [call.args for call in policy.request.call_args_list]
+    assert [key.role for key, *_ in requests] == [role for passes in roles for role in passes]
+    assert [call.args[2] for call in log.close_step.call_args_list] == [role for one in roles for role in one[::-1]]
+    assert all((how.num_completions, how.temperature) == (1, 0) for key, _, how, _ in requests if key.role == "greedy")
+
+
+def test_greedy_pass_changes_neither_metrics_nor_hashes(tmp_path: Path) -> None:
+    found = []
+    for value in ("never", "first_and_last", "always"):
+        (path := tmp_path / value).mkdir()
+        config = configured(path, f"evaluation.greedy={value}")
+        found.append((evaluate(config, 0, Policy(60)), current_evaluation_hash(path), result_hash(config)))
+        assert "evaluation.greedy" not in result_fields(config)
+    assert found[0] == found[1] == found[2]
 
 
 # ---- evaluation.max_completion_tokens

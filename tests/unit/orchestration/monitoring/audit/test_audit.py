@@ -18,7 +18,7 @@ from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.audit.auditor import run as run_audit
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
 from quorum.orchestration.monitoring.metrics import METRICS, read_metrics
-from quorum.orchestration.records.jsonl import read_rows
+from quorum.orchestration.records.jsonl import needs_reference, read_rows
 from quorum.types import Role
 from tests.unit.run_builder import audit, close_step, make_run, prompt_id
 
@@ -68,6 +68,20 @@ def test_restarted_audit_scores_only_new_files_and_marks_correctness_changes(run
     audit(run, config)
     assert [row["step"] for row in read_rows(run / "audit/eval.jsonl")] == [0, 2, 4, 2]
     assert read_metrics(run)["eval/average_accuracy"].to_pylist() == [1.0, 1.0, 1.0]
+
+
+def test_greedy_completions_are_scored_with_the_evaluation_of_the_same_attempt(run: Path) -> None:
+    config = make_run(run, ("7", "8", None))
+    for step, incarnation in ((0, 0), (2, 1)):
+        close_step(run, config, step, {0: ["7"], 1: [None], 2: ["9"]}, Role.GREEDY)
+        close_step(run, config, step, {0: ["7", "1"], 1: ["1", "1"], 2: ["9", "9"]}, Role.EVAL, incarnation)
+    audit(run, config)
+    first, repeated = read_rows(run / "audit/eval.jsonl")
+    assert (first["eval/greedy_accuracy"], first["eval/average_accuracy"]) == (0.5, 0.25)
+    assert first["sources"]["sums"]["greedy_accuracy"] == [0.5, 0, 1] and "eval/greedy_accuracy" not in repeated
+    greedy = [(row.get("greedy_answer"), row.get("greedy_correct")) for row in read_rows(run / "audit/prompts.jsonl")]
+    assert greedy == [("7", True), (None, False), (None, None), (None, None)]
+    assert needs_reference("eval/greedy_accuracy"), "the collapse guard must not see it"
 
 
 @pytest.fixture
