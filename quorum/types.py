@@ -187,6 +187,8 @@ class EndState(StrEnum):
     TOO_LONG = "dropped:too_long"
     NOT_FINITE = "dropped:not_finite"
     VOTE_ONLY = "dropped:vote_only"
+    UNANIMOUS = "dropped:unanimous"
+    SKIPPED = "dropped:skipped"
     QUARANTINED = "quarantined"
 
 
@@ -657,6 +659,8 @@ class ScoreReceipt:
 
     The value is None if no extra rewards are configured, and empty if the vote gave no rewards.
     """
+    loss_weight: float = 1.0
+    """Factor on this prompt's whole loss, which makes up for the prompts that adaptive sampling left out."""
 
     @property
     def reward_sum(self) -> float:
