@@ -1,7 +1,7 @@
 """Write three small tasks with known answers: `python -m quorum.data.prepare.tasks [runs/tasks]`.
 
-The tasks are JSON extraction (`records/`), classification (`sentiment/`) and text-to-SQL (`queries/`). Each directory has
-a `train.jsonl` without answers and a `test.jsonl` with answers. No test prompt occurs in training. The prompts are
+The tasks are JSON extraction (`records/`), classification (`sentiment/`) and text-to-SQL (`queries/`). Each directory
+has a `train.jsonl` without answers and a `test.jsonl` with answers. No test prompt occurs in training. The prompts are
 filled-in templates, so their answers are correct by construction.
 """
 

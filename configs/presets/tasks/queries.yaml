@@ -1,7 +1,7 @@
 # SmolLM2-360M-Instruct writes SQL queries for one table. Queries agree if they return the same rows on two databases.
 # Create the prompts and databases once with:
 #   python -m quorum.data.prepare.tasks runs/tasks
-run: {dir: runs/queries, num_steps: 8}
+run: {dir: runs/queries, num_steps: 6}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data: {train: [{path: runs/tasks/queries/train.jsonl}], max_prompt_tokens: 128}
 rollout: {prompts_per_step: 8, completions_per_prompt: 8, max_completion_tokens: 32}

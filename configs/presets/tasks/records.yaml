@@ -1,6 +1,6 @@
 # SmolLM2-360M-Instruct extracts a person's name, age and city from a sentence as JSON. Create the prompts once with:
 #   python -m quorum.data.prepare.tasks runs/tasks
-run: {dir: runs/records, num_steps: 8}
+run: {dir: runs/records, num_steps: 6}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data: {train: [{path: runs/tasks/records/train.jsonl}], max_prompt_tokens: 128}
 rollout: {prompts_per_step: 8, completions_per_prompt: 8, max_completion_tokens: 36}
