@@ -1,3 +1,5 @@
+# This experiment has no published results. The experiment `methods` compares the same methods at a lower cost.
+#
 # Tests whether a pretrained model improves by self-training, when it collapses, and which method lasts longest. The
 # model is SmolLM2-135M-Instruct on times tables, where one sample in five and most majority votes are correct. Every
 # arm samples the same number of completions. A fifth of the operand pairs are held out, in both orders. Create the
