@@ -115,6 +115,23 @@ class OverlongSection(Section):
     """Amount subtracted from the reward of a completion that reaches the length limit, if `penalty_tokens` is set."""
 
 
+class SkipSection(Section):
+    """Skipping of learner computations that add nothing to the gradient."""
+
+    enabled: bool = True
+    """Whether to skip completions that have no gradient, and to run the model only once on identical completions of a
+    prompt. The gradient stays the same up to rounding. Runs started by release d9da07a or earlier default to false.
+    """
+    sample_share: Annotated[float, Field(gt=0, le=1)] = 0.125
+    """Fraction of the skipped completions that the model still runs on, to estimate metrics such as entropy and KL for
+    the whole batch. With 1, these metrics are exact.
+    """
+    waive_regularizers: bool = False
+    """Whether to skip a prompt whose completions all have zero advantage even if a KL penalty or an entropy bonus
+    applies to it. The prompt then gets neither term, which changes the gradient.
+    """
+
+
 class CriticSection(Section):
     """The critic (value model) for `ppo`. It is a language model with a value head, in a separate ZeRO engine."""
 
@@ -229,6 +246,8 @@ class LearnerSection(Section):
     """KL-Cov and Clip-Cov, which counter entropy collapse."""
     overlong: OverlongSection = OverlongSection()
     """Handling of completions that reach the length limit."""
+    skip: SkipSection = SkipSection()
+    """Skipping of completions that have no gradient or are identical to another."""
     critic: CriticSection = CriticSection()
     """The value model for `ppo`."""
     learning_rate: NonNegativeFloat = 1e-6
@@ -353,6 +372,11 @@ class LearnerSection(Section):
             yield (
                 "learner.kl.estimator=k1 in the loss has an expected gradient of 0, so it has no effect; use k2 or "
                 "k3, or learner.kl.place=reward"
+            )
+        if self.skip.waive_regularizers and not self.skip.enabled:
+            yield (
+                "learner.skip.waive_regularizers=true has no effect with learner.skip.enabled=false. Enable skipping, "
+                "or set learner.skip.waive_regularizers=false."
             )
         if self.kl.target is not None and self.kl.coefficient == 0:
             yield "learner.kl.target scales learner.kl.coefficient, which is 0 and would stay 0; set it above 0"

@@ -1,4 +1,4 @@
-"""Lets a run from an earlier release keep that release's answer extraction and prompt rendering.
+"""Lets a run from an earlier release keep that release's answer extraction, prompt rendering and batching.
 
 Old implementations have the suffix `_1`. For example, `boxed_1` is the old version of the answer extractor `boxed`.
 """
@@ -21,8 +21,10 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
 - Version 3 changed prompt rendering.
 - Version 4 stopped asking for an answer format in prompts that already ask for one.
 - Version 5 stopped merging evaluation sets whose files have the same name. It also repairs more LaTeX commands
-  that were typed with a single backslash in a JSON file.
+  that were typed with a single backslash in a JSON file, and turns `learner.skip` on by default.
 """
+SKIPPING_VERSION = 5
+"""Runs with an older `EXTRACTION_VERSION` keep `learner.skip` off, so that they replay and resume bit for bit."""
 LATEX_REPAIR_VERSION = 5
 """Runs with at least this `EXTRACTION_VERSION` read `\\neq` in a JSON file as LaTeX, not as a newline and "eq"."""
 DISTINCT_SOURCES_VERSION = 5
@@ -46,8 +48,10 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
 
     `readers` is the `EXTRACTION_VERSION` stored in the run's run.json. Components that have changed since that version
     get the suffix `_1`, so `boxed` becomes `boxed_1`. An extractor or equivalence check that the user sets in
-    `overrides` keeps its name.
+    `overrides` keeps its name. An older run also keeps `learner.skip` off, unless the user sets it.
     """
+    if readers < SKIPPING_VERSION and not config.learner.skip.model_fields_set:
+        config = changed(config, {"learner.skip.enabled": False})
     named = [text.partition("=")[0].strip() for text in overrides]
     kept = {field for field in ("voting.extractor", "voting.equivalence") if any(n.startswith(field) for n in named)}
     return _renamed(config, readers, lambda name, known: f"{name}_1" if name in known else name, kept)

@@ -6,6 +6,9 @@ the driver never loads tokens.
 If prompts make up a large fraction of the tokens, the plan keeps a group's completions together. A micro-batch then
 runs the model on their common prompt only once.
 
+The plan avoids two kinds of wasted work (`learner.skip`). Identical completions of a prompt share one sequence.
+Completions without a gradient are left out, except for a small sample that represents them in the metrics.
+
 Every rank receives the lengths and rewards of all completions in the step, and computes advantages and loss weights
 from them. The loss therefore does not depend on how completions are split across ranks and micro-batches.
 
@@ -16,6 +19,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import math
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -49,6 +53,8 @@ REPEATED_WEIGHT = 4
 The model runs only once on a prompt that several completions in the micro-batch share. The first completion is charged
 the full prompt. The others get the discount, because they need only a copy of its keys and values.
 """
+MIN_SAMPLE = 4
+"""The smallest number of draws from an update's skipped completions, to limit noise in a small batch's metrics."""
 
 RowKey = tuple[int, int]
 """Identifies a completion as (index of its prompt in the step's batch, index among that prompt's completions)."""
@@ -65,6 +71,8 @@ class Row(NamedTuple):
     prompt_tokens: int
     is_shared: bool = False
     """Whether the model runs on the prompt only once for all of that prompt's completions in the micro-batch."""
+    copies: tuple[int, ...] = ()
+    """The indices of the prompt's other completions that have the same tokens and reuse this sequence's outputs."""
 
     @property
     def key(self) -> RowKey:
@@ -80,6 +88,11 @@ MicroBatch = tuple[Row, ...]
 
 A micro-batch may be empty. All ranks must run equally many passes, so a rank with too little work gets empty ones.
 """
+
+
+def with_copies(rows: Iterable[Row]) -> list[Row]:
+    """Return one row per completion, by following each of `rows` with a row for each of its identical completions."""
+    return [row._replace(completion=index, copies=()) for row in rows for index in (row.completion, *row.copies)]
 
 
 def micro_batch_tokens(section: LearnerSection, device: str) -> int:
@@ -238,6 +251,19 @@ class StepTable:
 
     A vote rule may set it to penalize a prompt whose answers disagree.
     """
+    originals: NDArray[np.int64]
+    """[prompts, completions] the index of the prompt's first completion that has the same tokens as this one."""
+    loss_weights: NDArray[np.float64]
+    """[prompts, completions] a factor on all loss terms of each completion.
+
+    It starts as the group's `ScoreReceipt.loss_weight`. `plan_step` sets it to 0 for skipped completions.
+    """
+    metric_weights: NDArray[np.float64]
+    """[prompts, completions] how many times each completion's tokens count in metrics such as the mean entropy.
+
+    It starts as the group's `ScoreReceipt.loss_weight`. `plan_step` scales it to a mean of 1 in each update,
+    and then raises it for the sample that represents the skipped completions.
+    """
 
     @classmethod
     def of(cls, receipts: Sequence[ScoreReceipt], overlong: OverlongSection, limit: int) -> StepTable:
@@ -247,6 +273,7 @@ class StepTable:
         approach or reach that limit.
         """
         shape = (len(receipts), max((len(receipt.trained) for receipt in receipts), default=0))
+        loss_weights = np.outer([receipt.loss_weight for receipt in receipts], np.ones(shape[1]))
         table = cls(
             group_ids=tuple(receipt.group_id for receipt in receipts),
             prompt_tokens=tuple(receipt.prompt_tokens for receipt in receipts),
@@ -256,12 +283,16 @@ class StepTable:
             has_kl=np.array([receipt.kl_mask for receipt in receipts], dtype=np.bool_),
             weights=np.array([receipt.weight for receipt in receipts], dtype=np.float64),
             penalties=np.array([receipt.penalty for receipt in receipts], dtype=np.float64),
+            originals=np.tile(np.arange(shape[1]), (shape[0], 1)),
+            loss_weights=loss_weights,
+            metric_weights=loss_weights.copy(),
         )
         for position, receipt in enumerate(receipts):
             own = slice(0, len(receipt.trained))
             tokens = np.asarray(receipt.completion_tokens, dtype=np.int64)
             is_left_out = np.asarray(receipt.truncated) & overlong.mask
             table.num_tokens[position, own] = tokens
+            table.originals[position, : len(receipt.originals)] = receipt.originals
             table.is_trained[position, own] = np.asarray(receipt.trained) & (tokens > 0) & ~is_left_out
             table.rewards[position, own] = np.asarray(receipt.rewards) - overlong_penalty(tokens, overlong, limit)
         return table
@@ -286,20 +317,30 @@ class StepTable:
         found = [entry.target.estimate(*group, options) for group in zip(rewards, self.is_trained, strict=True)]
         return np.array(found, dtype=np.float64)
 
-    def groups_with_gradient(self, section: LearnerSection) -> NDArray[np.bool_]:
-        """Return, for each prompt, whether its completions need a backward pass.
+    def has_gradient(self, section: LearnerSection) -> NDArray[np.bool_]:
+        """Return whether each completion may contribute to the gradient, as an array of shape [prompts, completions].
 
-        Under most algorithms they need none if their rewards are all equal, because the advantages are then zero.
+        A completion contributes nothing if its advantage is zero and no KL penalty or entropy bonus applies to it.
+        Without `learner.skip.enabled`, all completions of a prompt get the same value.
         """
-        algorithm: Algorithm = ALGORITHMS[section.algorithm.name].target
-        # A plug-in loss may have a gradient at zero advantage, and a plug-in estimator may run only on the ranks.
-        functions = algorithm.estimate, LOSSES[section.loss.name].target
-        is_builtin = all(function.__module__.startswith(f"{__package__}.algorithms.") for function in functions)
-        has_more = section.entropy_coefficient or section.covariance.mode != "off" or not is_builtin
-        if has_more or algorithm.level != "completion" or algorithm.is_standardized:
-            return np.ones(len(self.group_ids), dtype=np.bool_)
-        has_advantages = self.advantages(section, self.rewards).any(axis=1)
-        return has_advantages | (self.penalties != 0) | (self.has_kl & (section.kl.coefficient > 0))
+        if not _can_predict_gradient(section):
+            return np.ones_like(self.is_trained)
+        advantages, penalties = self.advantages(section, self.rewards), self.penalties[:, None]
+        is_regularized = self.has_kl[:, None] & (section.kl.coefficient > 0) | bool(section.entropy_coefficient)
+        if not section.skip.enabled:
+            by_group = advantages.any(axis=1, keepdims=True) | (penalties != 0) | is_regularized
+            return np.broadcast_to(by_group, self.is_trained.shape)
+        has_advantage = self.is_trained & (self.weights[:, None] * (advantages - penalties) != 0)
+        if section.skip.waive_regularizers:
+            is_regularized &= has_advantage.any(axis=1, keepdims=True)
+        return has_advantage | is_regularized
+
+    def merge_copies(self, rows: Iterable[Row]) -> list[Row]:
+        """Merge the rows of a prompt's identical completions into the first of them, which lists the rest as copies."""
+        same: dict[RowKey, list[Row]] = {}
+        for row in rows:
+            same.setdefault((row.group, int(self.originals[row.key])), []).append(row)
+        return [first._replace(copies=tuple(row.completion for row in rest)) for first, *rest in same.values()]
 
     def rows(self, positions: Iterable[int]) -> list[Row]:
         """Return a `Row` for each completion to train on. `positions` selects the prompts by their batch index."""
@@ -309,6 +350,19 @@ class StepTable:
             for completion, num_tokens in enumerate(self.num_tokens[group].tolist())
             if self.is_trained[group, completion]
         ]
+
+
+def _can_predict_gradient(section: LearnerSection) -> bool:
+    """Return whether the rewards alone show which completions have a policy loss of zero and affect no others.
+
+    Token-level and standardized advantages, Clip-Cov and KL-Cov depend on all tokens of the batch. A plug-in loss may
+    have a gradient at zero advantage, and a plug-in estimator may be available only on the ranks.
+    """
+    algorithm: Algorithm = ALGORITHMS[section.algorithm.name].target
+    functions = algorithm.estimate, LOSSES[section.loss.name].target
+    is_builtin = all(function.__module__.startswith(f"{__package__}.algorithms.") for function in functions)
+    is_per_group = algorithm.level == "completion" and not algorithm.is_standardized
+    return is_builtin and is_per_group and section.covariance.mode == "off"
 
 
 def overlong_penalty(num_tokens: NDArray[np.int64], section: OverlongSection, limit: int) -> NDArray[np.float64]:
@@ -346,13 +400,15 @@ class UpdateShare:
     """Number of trained completion tokens in the update, across all ranks."""
     num_completions: int
     """Number of trained completions in the update, across all ranks."""
+    num_computed_tokens: int
+    """How many of the `num_tokens` tokens the model runs on. The others are skipped or belong to copies."""
     num_without_gradient: int = 0
     """How many micro-batches at the start of `micro_batches` skip the backward pass and only provide metrics."""
 
     @property
     def rows(self) -> list[Row]:
-        """All sequences in this rank's micro-batches, in order."""
-        return [row for micro_batch in self.micro_batches for row in micro_batch]
+        """One row for each completion in this rank's micro-batches, including the copies of identical completions."""
+        return with_copies(row for micro_batch in self.micro_batches for row in micro_batch)
 
 
 def token_weights(table: StepTable, section: LearnerSection, limit: int, share: UpdateShare) -> NDArray[np.float64]:
@@ -451,23 +507,29 @@ def plan_step(
     trained = table.trained_groups()
     if not trained:
         return []
-    # ZeRO-3 prefetches parameters only if all passes make the same module calls, so every pass gets a gradient.
-    needs_gradient = table.groups_with_gradient(section) | (section.stage == 3)
+    has_gradient = table.has_gradient(section)
     together, max_tokens = section.sequence_parallel_size, micro_batch_tokens(section, device)
     updates: list[list[UpdateShare]] = [[] for _ in range(section.num_ranks)]
-    for part in np.array_split(trained, section.updates_per_step // section.epochs_per_step):
+    for index, part in enumerate(np.array_split(trained, section.updates_per_step // section.epochs_per_step)):
         if not len(part):
             continue
         positions = tuple(part.tolist())
         rows = table.rows(positions)
+        num_tokens = sum(row.completion_tokens for row in rows)
+        # Metrics are later divided by the plain token count. This scaling turns them into weighted means.
+        table.metric_weights[part] *= num_tokens / sum(table.metric_weights[r.key] * r.completion_tokens for r in rows)
+        measured, learned = ([row for row in rows if has_gradient[row.key] == wanted] for wanted in (False, True))
+        if section.skip.enabled:
+            table.loss_weights[part] *= has_gradient[part]
+            rng = np.random.default_rng([config.run.seed, batch.step, index, 1])  # Clip-Cov uses the seed without 1.
+            measured = _sample_for_metrics(table, table.merge_copies(measured), section, rng)
+            learned = table.merge_copies(learned)
+        if section.stage == 3:
+            # ZeRO-3 prefetches parameters only if all passes make the same module calls, so every pass gets a gradient.
+            measured, learned = [], sorted(measured + learned)
         without_gradient, with_gradient = (
-            plan_rows(
-                [row for row in rows if needs_gradient[row.group] == wanted],
-                section.num_ranks // together,
-                max_tokens,
-                may_share=may_share and together == 1,
-            )
-            for wanted in (False, True)
+            plan_rows(some, section.num_ranks // together, max_tokens, may_share=may_share and together == 1)
+            for some in (measured, learned)
         )
         # Each update needs at least one backward pass, so add a dummy if no micro-batch has a gradient.
         plan = [one + (other or ((),)) for one, other in zip(without_gradient, with_gradient, strict=True)]
@@ -475,13 +537,36 @@ def plan_step(
         row_tokens = [max(map(computed_tokens, parts)) for parts in zip(*plan, strict=True)]
         if section.stage == 3:
             row_tokens = [max(row_tokens)] * len(row_tokens)
-        num_tokens = sum(row.completion_tokens for row in rows)
+        num_computed = sum(row.completion_tokens for row in measured + learned)
+        counts = num_tokens, len(rows), num_computed, len(without_gradient[0])
         for rank, shares in enumerate(updates):
-            own = plan[rank // together]
-            shares.append(
-                UpdateShare(own, tuple(row_tokens), positions, num_tokens, len(rows), len(without_gradient[0]))
-            )
+            shares.append(UpdateShare(plan[rank // together], tuple(row_tokens), positions, *counts))
     return [RankBatchPlan(batch.step, table, tuple(shares), section.epochs_per_step) for shares in updates]
+
+
+def _sample_for_metrics(
+    table: StepTable, skipped: list[Row], section: LearnerSection, rng: np.random.Generator
+) -> list[Row]:
+    """Return a random sample of the `skipped` sequences, and raise its metric weights in `table` to represent them all.
+
+    The sample is systematic: the skipped tokens are laid end to end, and the draws are equally spaced from a random
+    offset. A weighted sum over the sample is therefore unbiased, and its weighted token count equals the true count.
+    """
+    count = max(MIN_SAMPLE, math.ceil(section.skip.sample_share * len(skipped)))
+    # An adaptive KL coefficient depends on the measured KL, so an estimate would change later gradients.
+    needs_exact_kl = section.kl.target is not None and not section.skip.waive_regularizers
+    if count >= len(skipped) or needs_exact_kl:
+        return skipped
+    sizes = [table.metric_weights[row.key] * row.completion_tokens * (1 + len(row.copies)) for row in skipped]
+    ends = np.cumsum(sizes)
+    spacing = ends[-1] / count
+    drawn = np.searchsorted(ends[:-1], spacing * (rng.random() + np.arange(count)), side="right")
+    sample = []
+    for index, num_draws in zip(*np.unique(drawn, return_counts=True), strict=True):
+        row = skipped[index]
+        table.metric_weights[row.group, [row.completion, *row.copies]] *= num_draws * spacing / sizes[index]
+        sample.append(row)
+    return sample
 
 
 MAX_COALESCED_BYTES = 1 << 28

@@ -81,6 +81,8 @@ class MicroBatchTokens(LossInputs):
     """[N] log-probabilities that the sampler reported during generation."""
     weights: Tensor
     """[N] weight of each token in the loss."""
+    metric_weights: Tensor
+    """[N] how many times each token counts in the statistics. A token that represents skipped ones counts more."""
     has_kl: Tensor
     """[N] float mask that is 1 where the KL penalty applies."""
     reference: Tensor | None = None
@@ -148,8 +150,9 @@ class Objective:
             losses = losses - section.entropy_coefficient * tokens.entropies
         sums["entropy"] = tokens.entropies.detach()
         sums["gap"] = (tokens.logprobs.detach() - tokens.rollout_logprobs).abs()
-        sums["unknown"] = ~tokens.rollout_logprobs.isfinite()
-        return losses * tokens.weights, {name: values.double().sum() for name, values in sums.items()}
+        sums = {name: (values.double() * tokens.metric_weights).sum() for name, values in sums.items()}
+        sums["unknown"] = (~tokens.rollout_logprobs.isfinite()).double().sum()
+        return losses * tokens.weights, sums
 
 
 def select_covariance_tokens(

@@ -21,7 +21,7 @@ from transformers.masking_utils import eager_mask
 from quorum.types import RolloutGroup
 
 from .attention import KINDS, PACKED, ULYSSES, Packing, local_slice, packed_attention, sequence_parallel_attention
-from .batching import MicroBatch, RowKey
+from .batching import MicroBatch, Row, RowKey, with_copies
 
 # ---- Running a Hugging Face model on a packed row, for any attention implementation.
 #
@@ -213,7 +213,11 @@ TokenArrays = dict[RowKey, NDArray[np.float32]]
 
 @dataclass(frozen=True, slots=True)
 class Collated:
-    """The input arrays of one packed micro-batch, with T tokens, S sequences and N completion tokens."""
+    """The input arrays of one packed micro-batch, with T tokens, S sequences and N completion tokens.
+
+    Identical completions of a prompt share one sequence, so N counts their tokens once. The methods `per_completion`,
+    `split` and `joined` cover every copy.
+    """
 
     micro_batch: MicroBatch
     row_tokens: int
@@ -235,23 +239,40 @@ class Collated:
     targets: NDArray[np.int64]
     """[N] token IDs of the completions."""
     rows: NDArray[np.int64]
-    """[N] for each completion token, the index of its completion in the micro-batch."""
+    """[N] for each completion token, the index of its sequence in `micro_batch`."""
     continues: tuple[int, ...] = ()
     """For each sequence in `input_ids`, the index of the sequence that holds its prompt, or -1 if it needs none.
 
     For example, [prompt, completion, completion] gives (-1, 0, 0). The tuple is empty if no prompt is shared.
     """
 
-    def split(self, values: NDArray[np.float32]) -> TokenArrays:
-        """Split per-token values [N] into one array per completion."""
+    @property
+    def completions(self) -> list[Row]:
+        """One row for each completion in the micro-batch, including the copies of identical completions."""
+        return with_copies(self.micro_batch)
+
+    def per_completion(self, values: Tensor) -> Tensor:
+        """Repeat the model's per-token outputs [N] for each copy of a completion, in the order of `completions`.
+
+        The backward pass sums the gradients of the copies, so each copy can have a different loss.
+        """
+        if not any(row.copies for row in self.micro_batch):
+            return values
+        indices = _join(list(self.split(np.arange(len(self.targets))).values()), np.int64)
+        return values[torch.from_numpy(indices).to(values.device)]
+
+    def split(self, values: NDArray[Any]) -> TokenArrays:
+        """Split per-token values [N] into one array per completion. Identical completions get the same values."""
         ends = itertools.accumulate(row.completion_tokens for row in self.micro_batch)
         return {
-            row.key: values[end - row.completion_tokens : end] for row, end in zip(self.micro_batch, ends, strict=True)
+            (row.group, index): values[end - row.completion_tokens : end]
+            for row, end in zip(self.micro_batch, ends, strict=True)
+            for index in (row.completion, *row.copies)
         }
 
     def joined(self, arrays: TokenArrays) -> NDArray[np.float32]:
         """Concatenate the per-token values of this micro-batch's completions, taken from `arrays`, into one array."""
-        return _join([arrays[row.key] for row in self.micro_batch], np.float32)
+        return _join([arrays[row.key] for row in self.completions], np.float32)
 
 
 def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tokens: int = 0) -> Collated:

@@ -186,6 +186,8 @@ class LearnerRanks:
         ]
         self._version += bool(sums.num_updates)
         seconds = time.monotonic() - start
+        num_computed = sum(share.num_computed_tokens for share in planned[0].updates)
+        num_planned = sum(share.num_tokens for share in planned[0].updates)
         return UpdateStats(
             step=batch.step,
             version=self._version,
@@ -204,6 +206,7 @@ class LearnerRanks:
                 "learn/num_micro_batches": float(sum(len(share.micro_batches) for share in planned[0].updates)),
                 "learn/tokens_per_second": sums.num_tokens / seconds,
                 "learn/num_skipped_updates": float(sums.num_skipped),
+                "learn/skipped_token_share": 1 - num_computed / num_planned,
                 **self._optional_metrics(sums),
             },
         )

@@ -81,7 +81,7 @@ def step_advantages(
     if algorithm.level == "completion":
         sums = np.zeros((2, *table.rewards.shape))
         for key in kl:
-            sums[:, *key] = kl[key].sum(), shown[key].sum()
+            sums[:, *key] = kl[key].sum(), shown[key].sum() * table.metric_weights[key]
         if "reference" in passes:
             sums = _sum_across_ranks(sums, device)
         rewards = table.rewards - kl_weight * sums[0] * table.has_kl[:, None]
@@ -99,7 +99,8 @@ def step_advantages(
             tokens[key] = algorithm.estimate(rewards, values, options)
             if values is not None:
                 returns[key] = (tokens[key] + values).astype(np.float32)
-        kl_sum = float(_sum_across_ranks(np.array([sum(float(part.sum()) for part in shown.values())]), device)[0])
+        own_sum = sum(float(part.sum() * table.metric_weights[key]) for key, part in shown.items())
+        kl_sum = float(_sum_across_ranks(np.array([own_sum]), device)[0])
     if algorithm.is_standardized:
         tokens = _standardized(tokens, table, device)
     if table.is_weighted:
@@ -266,6 +267,7 @@ class Updater:
         """
         table = step.orders.table
         weights = token_weights(table, self.section, self.config.rollout.max_completion_tokens, share)
+        weights = weights * table.loss_weights
         local = LocalSums(len(table.group_ids), self.device)
         with self.engine.accumulation():
             for index, (micro_batch, row_tokens) in enumerate(zip(share.micro_batches, share.row_tokens, strict=True)):
@@ -317,26 +319,30 @@ class Updater:
         self, step: _Step, batch: Collated, weights: NDArray[np.float64], local: LocalSums, *, is_last: bool
     ) -> None:
         section, models, table = self.section, self.models, step.orders.table
-        logprobs, entropies = models.policy(batch, want_entropy_gradient=bool(section.entropy_coefficient))
+        outputs = models.policy(batch, want_entropy_gradient=bool(section.entropy_coefficient))
+        logprobs, entropies = map(batch.per_completion, outputs)
         reference = None
         if models.reference is not None and not section.kl.is_in_reward:
-            reference = models.reference(batch)[0]
+            reference = batch.per_completion(models.reference(batch)[0])
         if not batch.micro_batch:
             self.engine.backward(logprobs.sum() * 0.0, is_last=is_last)
             return
         rollout, old = self._joined(step, batch, "rollout"), logprobs.detach()
         if section.old_source != "current":
             old = self._joined(step, batch, "policy") if section.old_source == "recompute" else rollout
-        groups, completions = np.array([row.key for row in batch.micro_batch])[batch.rows].T
+        rows = batch.completions
+        row_of_token = np.repeat(np.arange(len(rows)), [row.completion_tokens for row in rows])
+        groups, completions = np.array([row.key for row in rows])[row_of_token].T
         tokens = MicroBatchTokens(
             logprobs=logprobs,
             old_logprobs=old,
             advantages=self._joined(step, batch, "advantages"),
-            rows=self._on_device(batch.rows),
-            num_rows=len(batch.micro_batch),
+            rows=self._on_device(row_of_token),
+            num_rows=len(rows),
             entropies=entropies,
             rollout_logprobs=rollout,
             weights=self._on_device(weights[groups, completions].astype(np.float32)),
+            metric_weights=self._on_device(table.metric_weights[groups, completions]),
             has_kl=self._on_device(table.has_kl[groups].astype(np.float32)),
             reference=reference,
             is_held=self._joined(step, batch, "held").bool() if "held" in step.arrays else None,
@@ -351,7 +357,7 @@ class Updater:
     ) -> None:
         if self.models.critic is None or self.models.critic_engine is None:
             return
-        values = self.models.critic(batch)[0]
+        values = batch.per_completion(self.models.critic(batch)[0])
         old, returns = (self._joined(step, batch, name) for name in ("values", "returns"))
         losses, is_clipped = value_losses(values, old, returns, self.section.critic.clip)
         self.models.critic_engine.backward(losses.sum() / num_tokens, is_last=is_last)

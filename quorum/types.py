@@ -661,6 +661,8 @@ class ScoreReceipt:
     """
     loss_weight: float = 1.0
     """Factor on this prompt's whole loss, which makes up for the prompts that adaptive sampling left out."""
+    originals: tuple[int, ...] = ()
+    """[k] For each completion, the index of the first one with the same tokens. If empty, all count as distinct."""
 
     @property
     def reward_sum(self) -> float:

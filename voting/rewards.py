@@ -147,6 +147,8 @@ def apply_verifier(tally: Tally) -> Tally:
 
 def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
     """Summarize one prompt's completions for the training loop: rewards, masks and token counts, but no tokens."""
+    first: dict[bytes, int] = {}
+    originals = [first.setdefault(one.token_ids.tobytes(), i) for i, one in enumerate(scored.group.completions)]
     return ScoreReceipt(
         group_id=scored.group.group_id,
         prompt_tokens=len(scored.group.prompt_token_ids),
@@ -160,6 +162,7 @@ def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
         weight=scored.weight,
         penalty=scored.penalty,
         vote_rewards=scored.vote_rewards,
+        originals=tuple(originals),
     )
 
 

@@ -464,12 +464,16 @@ def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed:
 def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float:
     """Count the tokens of an update, for computing the model FLOPs utilization (MFU).
 
-    The prompt's tokens are counted once per completion. If a prompt's completions produce no gradient, they need no
-    backward pass, so each of their tokens counts as one third of a token, or one half with LoRA.
+    The prompt's tokens are counted once per completion. With `learner.skip`, identical completions count once, and
+    completions without a gradient do not count. Otherwise, a completion without a gradient needs only a forward pass,
+    so each of its tokens counts as one third of a token, or one half with LoRA.
     """
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
-    shares = np.where(table.groups_with_gradient(config.learner), 1.0, FORWARD_FLOPS / training_flops(config))
-    return float(sum(shares[row.group] * row.num_tokens for row in table.rows(table.trained_groups())))
+    rows, has_gradient = table.rows(table.trained_groups()), table.has_gradient(config.learner)
+    if config.learner.skip.enabled:
+        rows = table.merge_copies(row for row in rows if has_gradient[row.key])
+    shares = np.where(has_gradient, 1.0, FORWARD_FLOPS / training_flops(config))
+    return float(sum(shares[row.key] * row.num_tokens for row in rows))
 
 
 # ---- The records of a finished step on disk

@@ -102,6 +102,7 @@ learn/held_share | share | Fraction of trained tokens selected by Clip-Cov or KL
 learn/value_loss | value | Value loss per trained token; logged only if the algorithm has a critic
 learn/value_clipped_share | share | Fraction of trained tokens whose value prediction left its clip range
 learn/num_tokens | tokens | Number of completion tokens trained on
+learn/skipped_token_share | share | Fraction of trained tokens that needed no computation (learner.skip)
 learn/num_updates | count | Number of optimizer updates in the step; 0 if the batch was empty
 learn/num_skipped_updates | count | Number of updates skipped because the loss or the gradient was not finite
 learn/num_micro_batches | count | Number of forward and backward passes per rank

@@ -148,7 +148,7 @@ def test_groups_are_split_evenly_and_in_order_across_updates():
 
 def shares_of(rewards, **learner):
     """Plan one update with one group per reward pair. Return the sets of groups [without, with] a backward pass."""
-    scored = [make_scored(make_group([[5] * 3] * 2, group_id=i), pair) for i, pair in enumerate(rewards)]
+    scored = [make_scored(make_group([[5] * 3, [6] * 3], group_id=i), pair) for i, pair in enumerate(rewards)]
     groups, receipts = tuple(one.group for one in scored), tuple(map(make_receipt, scored))
     config = make_config(NO_MODEL, num_ranks=1, **learner)
     [orders] = plan_step(TrainingBatch(step=0, branch=0, groups=groups, receipts=receipts), config)
@@ -172,10 +172,11 @@ def test_groups_with_equal_rewards_skip_the_backward_pass():
         {"kl": {"coefficient": 0.1}},
         {"entropy_coefficient": 0.1},
         {"zero_stage": 3, "offload": "all"},
+        {"zero_stage": 3, "offload": "all", "skip": {"enabled": False}},
     ],
 )
 def test_groups_that_may_have_a_gradient_get_a_backward_pass(learner):
-    assert shares_of([[1, 0], [1, 1]], **learner) == [set(), {0, 1}]
+    assert shares_of([[1, 2], [1, 1]], **learner) == [set(), {0, 1}]
 
 
 def test_empty_updates_are_not_planned():

@@ -6,10 +6,12 @@ import json
 from pathlib import Path
 
 import pytest
+import yaml
 
 from quorum.configs import trust
 from quorum.data.prompts import PromptSet
 from quorum.errors import ConfigError
+from quorum.offline.replay import replay_config
 from quorum.orchestration.driver.preflight import Preflight
 from quorum.orchestration.driver.resume import config_of_run, resume_notes
 from quorum.orchestration.records.run_dir import RunDir, read_config
@@ -34,6 +36,10 @@ def start(folder: Path, readers: int, *overrides: str) -> tuple[Path, Path]:
     info = json.loads((run / "run.json").read_text()) | {"readers": readers}
     del info["overrides"]
     (run / "run.json").write_text(json.dumps(info))
+    if readers < 5:
+        saved = yaml.safe_load((run / "config.yaml").read_text())
+        del saved["learner"]["skip"]
+        (run / "config.yaml").write_text(yaml.safe_dump(saved))
     return file, run
 
 
@@ -51,6 +57,18 @@ def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, re
         assert resumed == read_config(run) and resumed.checkpoint.keep_best == 2 and changes(run, file) == []
         RunDir.resume(run, resumed).close()
     assert changes(run, file, "checkpoint.keep_best=1") == ["checkpoint.keep_best from 2 to 1."]
+
+
+@pytest.mark.parametrize("readers", [1, 4, 5])
+def test_only_runs_of_earlier_releases_replay_and_resume_without_skipping(tmp_path: Path, readers: int) -> None:
+    file, run = start(tmp_path, readers)
+    for _ in range(2):  # The first resume rewrites config.yaml.
+        configs = [replay_config(run, [])[0], config_of_run(None, [], run)[0], config_of_run(file, [], run)[0]]
+        assert [config.learner.skip.enabled for config in configs] == [readers == 5] * 3
+        assert config_of_run(None, ["learner.skip.enabled=true"], run)[0].learner.skip.enabled
+        RunDir.resume(run, configs[1]).close()
+    with pytest.raises(ConfigError, match=r"different values for learner\.skip\.waive_regularizers"):
+        config_of_run(None, ["learner.skip.enabled=true", "learner.skip.waive_regularizers=true"], run)
 
 
 def test_file_that_contradicts_the_saved_settings_is_reported_or_refused(tmp_path: Path) -> None:

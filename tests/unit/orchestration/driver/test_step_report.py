@@ -36,7 +36,7 @@ def load(actors: Any, values: dict[str, float], peak: float | None = None) -> di
 
     Each group has one truncated completion, which is masked.
     """
-    config = run_config(learner={"overlong": {"mask": True}})
+    config = run_config(learner={"overlong": {"mask": True}, "skip": {"enabled": False}})
     completions = [make_completion(i, [7] * n, finish_reason=end) for i, (n, end) in enumerate(LENGTHS)]
     groups = [make_group(completions, prompt=make_prompt(0, (1, 2, 3, 4, 5))) for _ in range(2)]
     receipts = [make_receipt(make_scored(group, rewards)) for group, rewards in zip(groups, REWARDS, strict=True)]
@@ -73,13 +73,19 @@ def test_peak_is_summed_over_the_ranks_gpus_and_needs_all_of_them_known() -> Non
 
 
 def test_lora_costs_four_flop_per_parameter_and_two_without_a_gradient() -> None:
-    config = run_config(model={"path": "data/demo/base"}, learner={"lora": {"rank": 8}})
+    config = run_config(model={"path": "data/demo/base"}, learner={"lora": {"rank": 8}, "skip": {"enabled": False}})
     completions = [make_completion(index, [7] * 10) for index in range(3)]
     groups = [make_group(completions, prompt=make_prompt(0, (1, 2, 3, 4, 5))) for _ in range(2)]
     receipts = [make_receipt(make_scored(group, rewards)) for group, rewards in zip(groups, REWARDS, strict=True)]
     seconds, parameters = peak_seconds_per_token(config, ["H100"]), count_parameters(config.model)
     assert seconds is not None and parameters is not None
     assert seconds * trained_tokens(config, receipts) * 989e12 == pytest.approx((4 + 2) * parameters * 45)
+
+
+def test_skipped_and_repeated_completions_do_not_count_as_work() -> None:
+    group = make_group([[7] * 10, [8] * 20, [8] * 20], prompt=make_prompt(0, (1, 2, 3, 4, 5)))
+    receipts = [make_receipt(make_scored(group, rewards)) for rewards in REWARDS]
+    assert trained_tokens(CONFIG, receipts) == (5 + 10) + (5 + 20)
 
 
 @pytest.mark.parametrize(
