@@ -273,7 +273,8 @@ class StepTable:
         approach or reach that limit.
         """
         shape = (len(receipts), max((len(receipt.trained) for receipt in receipts), default=0))
-        loss_weights = np.outer([receipt.loss_weight for receipt in receipts], np.ones(shape[1]))
+        by_group = np.array([receipt.loss_weight for receipt in receipts], dtype=np.float64)
+        loss_weights = by_group[:, None].repeat(shape[1], axis=1)
         table = cls(
             group_ids=tuple(receipt.group_id for receipt in receipts),
             prompt_tokens=tuple(receipt.prompt_tokens for receipt in receipts),
