@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from quorum.orchestration.guard.greedy_runs import COMPLETIONS, HEALTH, began_with_greedy_baseline
 from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, alarm_limits, alarms, format_value
-from quorum.orchestration.records.jsonl import current_rows, read_last_rows, supersession
+from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, supersession
 from quorum.orchestration.records.run_dir import is_locked, read_config, read_info
 from quorum.orchestration.records.run_reader import METRICS_FILE
 
@@ -106,7 +107,7 @@ def is_live(path: Path) -> bool:
 def last_values(path: Path) -> tuple[int | None, dict[str, float]]:
     """Return (latest step, its metrics) for the run at `path`, or (None, {}) if no step has finished.
 
-    The metrics also include the most recent estimate of accuracy (`eval/health`), which may be from an earlier step.
+    The metrics also include the estimated accuracy (`eval/health`) of the latest evaluation, if it has a valid one.
     """
     read = read_last_rows(path / METRICS_FILE, TAIL_BYTES)
     rows = [row for row in read if isinstance(row.get("time/step_seconds"), float)]
@@ -117,8 +118,10 @@ def last_values(path: Path) -> tuple[int | None, dict[str, float]]:
     steps = current_rows(row for row in rows if supersession(row) == newest)
     step = max(steps)
     values = {name: value for row in steps[step] for name, value in row.items() if name in METRICS}
-    health = [row["eval/health"] for row in read if "eval/health" in row and row["branch"] == newest[0]]
-    values |= {"eval/health": health[-1]} if health else {}
+    evaluations = [row for row in read if (is_evaluation(row) or HEALTH in row) and row["branch"] == newest[0]]
+    latest = evaluations[-1] if evaluations else {}
+    is_invalid = HEALTH in latest and COMPLETIONS not in latest and began_with_greedy_baseline(path)
+    values[HEALTH] = None if is_invalid else latest.get(HEALTH)
     return step, {name: value for name, value in values.items() if value is not None}
 
 

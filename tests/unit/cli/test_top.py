@@ -77,3 +77,23 @@ def test_malformed_metric_lines_are_skipped(run: Path) -> None:
     (run / "metrics.jsonl").write_text('{"step": 4, "ti\n[1]\n' + whole)
     step, values = top_view.last_values(run)
     assert step == 6 and values["vote/agreement_mean"] == 0.75
+
+
+SAMPLED = {"eval/health": 0.7, "eval/health_noise": 0.01, "eval/health_completions": 8.0}
+OLD_GREEDY = {"eval/health": 1.0, "eval/health_noise": 0.0}
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "shown"),
+    [
+        (SAMPLED, SAMPLED | {"eval/health": 0.8}, 0.8),
+        (SAMPLED, {}, None),  # The run was resumed with greedy evaluation, which gives no estimate.
+        (OLD_GREEDY, OLD_GREEDY | {"eval/health": 0.6}, None),
+        (OLD_GREEDY, SAMPLED, 0.7),
+    ],
+)
+def test_estimated_accuracy_is_shown_only_if_the_latest_evaluation_has_a_valid_one(run: Path, first, last, shown):
+    writer = MetricsWriter(run)
+    for step, values in ((0, first), (6, last)):
+        writer.log(step, 0, 0, {"eval/agreement_mean": 1.0, **values})
+    assert top_view.last_values(run)[1].get("eval/health") == shown
