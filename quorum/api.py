@@ -10,12 +10,11 @@ from pathlib import Path
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.actors import OpenActors, open_run_actors
 from quorum.orchestration.driver.training import run_training
-from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.start_times import StartTimes
 
+from .analysis.report.comparison import read_evaluation
 from .analysis.report.report import write_report
 from .analysis.report.run_view import RunView
-from .types import Role
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,24 +34,32 @@ class RunResult:
     def figures(self) -> dict[str, float]:
         """Return the summary metrics that `quorum train` prints as JSON in its last line of output.
 
-        The metrics are the duration in seconds and two accuracies: single-sample (avg@n) and majority-vote (maj@n).
-        Each accuracy has an initial value, a final value and a gain.
+        `seconds` is the duration. The other names end in `_before` for the first evaluation, `_after` for the last
+        evaluation, or `_gain` for the difference:
 
-        The final values are omitted if the last evaluation has not been scored against ground truth. The gains are
-        omitted if fewer than two evaluations used the current evaluation prompts.
+        - `accuracy` is the accuracy of one sampled answer (avg@n), and `majority` that of the majority answer (maj@n).
+        - `greedy` is the accuracy of greedy decoding. It is omitted for an evaluation without greedy completions.
+        - `answered` is the fraction of completions that have an answer.
+
+        All of them cover only the evaluation prompts that have ground truth. The final values are omitted if the last
+        evaluation has not been scored. Gains are given for `accuracy` and `majority`, and only if at least two
+        evaluations used the current evaluation prompts.
         """
-        scored = RunView(self.path).evaluations
-        found = {"seconds": self.seconds}
-        is_compared = len(scored) > 1
-        if is_compared or (scored and scored[0]["step"] == 0):
-            found["accuracy_before"] = scored[0]["eval/average_accuracy"]
-            found["majority_before"] = scored[0]["eval/majority_accuracy"]
-        if scored and scored[-1]["step"] == max(closed_files(self.path, Role.EVAL), default=None):
-            found["accuracy_after"] = scored[-1]["eval/average_accuracy"]
-            found["majority_after"] = scored[-1]["eval/majority_accuracy"]
-            if is_compared:
-                found["accuracy_gain"] = found["accuracy_after"] - found["accuracy_before"]
-                found["majority_gain"] = found["majority_after"] - found["majority_before"]
+        view = RunView(self.path)
+        scored, ends, found = view.evaluations, {}, {"seconds": self.seconds}
+        if len(scored) > 1 or (scored and scored[0]["step"] == 0):
+            ends["before"] = scored[0]
+        if scored and scored[-1]["step"] == max(view.evaluation_files, default=None):
+            ends["after"] = scored[-1]
+        for when, row in ends.items():
+            evaluation = read_evaluation(view, row["step"])
+            values = {"accuracy": row["eval/average_accuracy"], "majority": row["eval/majority_accuracy"]}
+            values["greedy"] = row.get("eval/greedy_accuracy", evaluation.mean("greedy"))
+            values["answered"] = evaluation.mean("answered")
+            found |= {f"{name}_{when}": value for name, value in values.items() if value is not None}
+        if len(scored) > 1 and "after" in ends:
+            for name in ("accuracy", "majority"):
+                found[f"{name}_gain"] = found[f"{name}_after"] - found[f"{name}_before"]
         return found
 
 

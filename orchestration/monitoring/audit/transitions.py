@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from quorum.errors import DataError
-from quorum.types import Role
+import numpy as np
 
+from quorum.errors import DataError
+from quorum.types import Outcome, Role
+
+from ...records.group_table import read_file
 from ...records.run_dir import attempts_with_other_prompts
 from ...records.run_reader import RunReader
 
@@ -19,6 +24,7 @@ Rows = Mapping[int, Mapping[str, Mapping[str, Any]]]
 
 Rows that a restart or rollback made obsolete are omitted.
 """
+_NUM_RESAMPLES = 2000
 
 
 class PromptChange(NamedTuple):
@@ -52,6 +58,12 @@ class Transitions:
     wrong_to_wrong: tuple[PromptChange, ...]
     num_unpaired: int = 0
     """The number of prompts that were scored at only one of the two compared steps, and so cannot be classified."""
+    expected_by_chance: float | None = None
+    """How many prompts are expected to turn right between two evaluations of the earlier model with different seeds.
+
+    The same number is expected to turn wrong. The value is estimated from the earlier step's completions. It is 0 for
+    greedy decoding, and None if those completions are missing or a prompt was sampled only once.
+    """
 
     @property
     def num_prompts(self) -> int:
@@ -80,7 +92,16 @@ class Transitions:
             lines.append(f"{title}  " + "  ".join(f"{len(part):>{width},}" for part in parts))
         if self.num_unpaired:
             lines.append(f"Prompts scored at only one of the two points: {self.num_unpaired:,}")
-        return lines
+        return [*lines, *self.noise_lines()]
+
+    def noise_lines(self) -> list[str]:
+        """Return a sentence on how many prompts would turn right or wrong without training, if that is known."""
+        if self.expected_by_chance is None:
+            return ["The number of changes that sampling noise alone would cause is unknown."]
+        count = f"{self.expected_by_chance:,.1f}".removesuffix(".0")
+        if count == "0":
+            return ["An unchanged model, evaluated twice, is expected to show no such changes."]
+        return [f"An unchanged model, sampled twice, would turn about {count} right and {count} wrong by chance."]
 
 
 def prompt_rows(run_dir: str | Path, role: Role) -> Rows:
@@ -157,4 +178,57 @@ def transitions(
         tuple(change for change in changes if (change.was_correct, change.is_correct) == kind)
         for kind in product((True, False), repeat=2)
     )
-    return Transitions(first, last, role, rr, rw, wr, ww, num_unpaired=len(old.keys() ^ new.keys()))
+    chance = _expected_by_chance(RunReader(run_dir), role, (old[change.prompt_id] for change in changes))
+    return Transitions(first, last, role, rr, rw, wr, ww, len(old.keys() ^ new.keys()), chance)
+
+
+def _expected_by_chance(reader: RunReader, role: Role, scores: Iterable[Mapping[str, Any]]) -> float | None:
+    """Estimate how many majority answers would turn right if the same model answered the same prompts again.
+
+    `scores` holds one row of `audit/prompts.jsonl` for each prompt. Return None if there is no estimate.
+    """
+    by_step: dict[int, list[Mapping[str, Any]]] = defaultdict(list)
+    for score in scores:
+        by_step[score["step"]].append(score)
+    files, total = reader.files(role), 0.0
+    for step, scored in by_step.items():
+        if (file := files.get(step)) is None:
+            return None
+        if role is Role.EVAL and reader.greedy_file(file) == file:
+            continue
+        groups = {row["group_id"]: row for row in read_file(file.path, ("group_id", "sizes", "outcomes")).to_pylist()}
+        for score in scored:
+            group = groups.get(score["group_id"], {})
+            count = sum(outcome != Outcome.STOPPED for outcome in group.get("outcomes") or ())
+            if count < 2:
+                return None
+            sizes = tuple(sorted(filter(None, group["sizes"]), reverse=True))
+            total += chance_of_turning_right(sizes, count, round(score["average_accuracy"] * count))
+    return total
+
+
+@lru_cache(maxsize=4096)
+def chance_of_turning_right(sizes: tuple[int, ...], num_completions: int, num_correct: int) -> float:
+    """Estimate the probability that a prompt's majority answer is wrong in one evaluation and right in the next.
+
+    The model is assumed not to change. If its majority answer is right with probability p, the result is p (1 - p).
+    The probability p is estimated by resampling the n completions of one evaluation. Resamples vary less than new
+    samples would, so the result is multiplied by n / (n - 1). The estimate is still too low if only a few of the
+    completions have an answer.
+
+    Args:
+        sizes: the number of completions that gave each distinct answer, in descending order.
+        num_completions: the number n of completions, including those without an answer. It must be at least 2.
+        num_correct: the number of correct completions.
+    """
+    is_correct = []
+    for size in sizes:  # Answers with equal counts are interchangeable, so the counts identify the correct ones.
+        is_correct.append(size == num_correct or (size < num_correct and num_correct not in sizes[len(is_correct) :]))
+        num_correct -= size * is_correct[-1]
+    if not any(is_correct):
+        return 0.0
+    fractions = np.array([*sizes, num_completions - sum(sizes)]) / num_completions
+    votes = np.random.default_rng(0).multinomial(num_completions, fractions, _NUM_RESAMPLES)[:, :-1]
+    is_top = votes == np.maximum(votes.max(axis=1, keepdims=True), 1)
+    p = np.mean((is_top.sum(axis=1) == 1) & is_top[:, is_correct].any(axis=1))
+    return float(p * (1 - p)) * num_completions / (num_completions - 1)

@@ -39,6 +39,7 @@ from .report_page import (
 )
 from .run_view import Between, RunView, SampleGroup, SamplePrompt
 from .summary import clock, ending, list_outputs, sentences, story
+from .verdict import TABLE_HEAD, TITLE, WORSE, verdict
 
 __all__ = ["story", "write_report"]
 
@@ -117,11 +118,18 @@ def render(view: RunView, between: Between = None) -> str:
     """Return the complete report as an HTML document."""
     sources = ", ".join(source.path for source in view.config.data.train)
     config = f"<pre>{escape(dump_config(view.config))}</pre>"
+    changed, found = _changed_sections(view, between), verdict(view, between)
     body = [
         f"<h1>{escape(view.path.name)}</h1>",
         f'<p class="sub">{escape(view.config.model.path)} on {escape(sources)} &middot; {escape(ending(view))}</p>',
-        _render_summary(view),
-        _tiles(view),
+        _paragraph(sentences(view)),
+        section(
+            TITLE,
+            _paragraph(found.sentences)
+            + _tiles(view)
+            + table(TABLE_HEAD, found.rows, {1, 2, 3}, css="verdict")
+            + _paragraph(found.notes, "note"),
+        ),
         section("Curves", _plots(view)),
         section(
             "Evaluation", _evaluation_table(view), "Accuracy in percent, with 95% bootstrap intervals over prompts."
@@ -131,7 +139,7 @@ def render(view: RunView, between: Between = None) -> str:
             "".join(map(_render_sample, view.samples())),
             "Ordered from the largest gain to the largest loss.",
         ),
-        *_changed_sections(view, between),
+        *changed,
         _threshold_section(view),
         _extraction_section(view),
         section("Model input", _first_prompt(view)),
@@ -142,12 +150,13 @@ def render(view: RunView, between: Between = None) -> str:
     return page(f"Quorum: {view.path.name}", "\n".join(part for part in body if part))
 
 
-def _render_summary(view: RunView) -> str:
+def _paragraph(texts: Iterable[str], css: str = "lead") -> str:
+    """Render sentences as a paragraph with the CSS class `css`, and highlight the warnings among them."""
     parts = []
-    for sentence in sentences(view):
-        kind = ' class="warning"' if sentence.startswith("Warning") else ""
+    for sentence in texts:
+        kind = ' class="warning"' if sentence.startswith(("Warning", WORSE)) else ""
         parts.append(f"<span{kind}>{escape(sentence)}</span>")
-    return f'<p class="lead">{" ".join(parts)}</p>'
+    return f'<p class="{css}">{" ".join(parts)}</p>' if parts else ""
 
 
 def _tiles(view: RunView) -> str:
@@ -155,8 +164,9 @@ def _tiles(view: RunView) -> str:
     if view.evaluations:
         first, last = view.evaluations[0], view.evaluations[-1]
         n = last["macro"]["num_completions"]
-        for name, title in (("eval/average_accuracy", f"avg@{n}"), ("eval/majority_accuracy", f"maj@{n}")):
-            tiles.append(tile(f"Held-out {title}", share(last[name]), f"from {share(first[name])}"))
+        for kind, title in (("greedy", "greedy accuracy"), ("average", f"avg@{n}"), ("majority", f"maj@{n}")):
+            if (name := f"eval/{kind}_accuracy") in first and name in last:
+                tiles.append(tile(f"Held-out {title}", share(last[name]), f"from {share(first[name])}"))
     elif health := [*view.health.values()]:
         tiles.append(tile("Label-free estimate (eval/health)", share(health[-1]), f"from {share(health[0])}"))
     for name, title in (("vote/agreement_mean", "Agreement"), ("audit/label_accuracy", "Pseudo-label accuracy")):
@@ -205,11 +215,11 @@ def _stacked(title: str, lines: list[Series], note: str, shown: Shown = number) 
 def _evaluation_plot(view: RunView) -> str:
     lines = []
     if view.evaluations:
-        steps = [row["step"] for row in view.evaluations]
         n = view.evaluations[-1]["macro"]["num_completions"]
-        for name, title in (("average_accuracy", f"avg@{n}"), ("majority_accuracy", f"maj@{n}")):
-            values, lows, highs = zip(*(row["macro"][name] for row in view.evaluations), strict=True)
-            lines.append(Series(title, steps, values, lows, highs))
+        for kind, title in (("average", f"avg@{n}"), ("majority", f"maj@{n}"), ("greedy", "greedy")):
+            name = f"{kind}_accuracy"
+            if points := [(row["step"], *row["macro"][name]) for row in view.evaluations if name in row["macro"]]:
+                lines.append(Series(title, *zip(*points, strict=True)))
     lines.append(Series("eval/health", [*view.health], [*view.health.values()]))
     note = (
         "Bands are 95% bootstrap intervals. eval/health estimates avg@n without labels. It is too high if the base "
@@ -338,13 +348,14 @@ def _changed_sections(view: RunView, between: Between) -> list[str]:
     sums = [sum(map(len, parts)) for parts in zip(*found.matrix, strict=True)]
     rows.append(["prompts", *(f"{count:,}" for count in sums), f"{found.num_prompts:,}"])
     matrix = table(["", f"right {new}", f"wrong {new}", "prompts"], rows, {1, 2, 3}, css="matrix")
+    noise = " ".join(found.noise_lines())
     lost, gained = ([row.prompt_id for row in part] for part in (found.right_to_wrong, found.wrong_to_right))
     other_regressions = {
         name: "recovered" if is_right else "wrong at the end"
         for name, is_right in view.other_regressions(found).items()
     }
     return [
-        section("Right and wrong, before and after", matrix, f"Majority answers, evaluated {old} and {new}."),
+        section("Right and wrong, before and after", matrix, f"Majority answers, evaluated {old} and {new}. {noise}"),
         _prompt_list_section(
             view,
             "Prompts that went from right to wrong",

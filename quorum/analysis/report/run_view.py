@@ -15,6 +15,7 @@ from quorum.orchestration.monitoring.audit.audit import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.transitions import Rows, Transitions, prompt_rows, transitions
 from quorum.orchestration.monitoring.metrics import by_cluster, majority_of
 from quorum.orchestration.records.group_table import GroupFile, read_file
+from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import SAMPLE_FILE, attempts_with_other_prompts
 from quorum.orchestration.records.run_reader import RunReader
@@ -96,6 +97,33 @@ class RunView(RunReader):
         """
         return health_of_run(self.path)
 
+    @cached_property
+    def evaluations(self) -> list[Row]:
+        """The ground-truth metrics of each evaluation on the current prompts, in step order.
+
+        Evaluations of weights that a rollback has discarded are omitted.
+        """
+        return [row for row in super().evaluations if not self._is_rolled_back(row["step"], row["branch"])]
+
+    @cached_property
+    def evaluation_files(self) -> dict[int, GroupFile]:
+        """The file of completions of each evaluation on the current prompts, by step in ascending order.
+
+        Evaluations of weights that a rollback has discarded are omitted.
+        """
+        others = attempts_with_other_prompts(self.path)
+        files = (file for file in self.files(Role.EVAL).values() if file.incarnation not in others)
+        return {file.step: file for file in files if not self._is_rolled_back(file.step, file.branch)}
+
+    @cached_property
+    def _rollbacks(self) -> list[tuple[int, int]]:
+        """For each rollback, the number of rollbacks before it and the step that it returned to."""
+        return [(row.branch, row.rollback_to) for row in GuardRecord(self.path).rows if row.rollback_to is not None]
+
+    def _is_rolled_back(self, step: int, branch: int) -> bool:
+        """Return whether the weights after `step` steps and `branch` rollbacks were discarded by a later rollback."""
+        return any(number >= branch and step > target for number, target in self._rollbacks)
+
     def ends(self, name: str) -> tuple[float, float] | None:
         """Return the (start, end) values of the metric `name`, or None if the metric was never logged.
 
@@ -121,7 +149,8 @@ class RunView(RunReader):
         Raises:
             DataError: a step in `between` has no scored evaluation.
         """
-        return transitions(self.path, *(between or ())) if between or len(self.evaluations) > 1 else None
+        steps = between or [row["step"] for row in self.evaluations]
+        return transitions(self.path, steps[0], steps[-1]) if len(steps) > 1 else None
 
     @cached_property
     def histories(self) -> Mapping[str, Sequence[tuple[int, bool, str | None]]]:
@@ -174,8 +203,7 @@ class RunView(RunReader):
         The first and the last evaluation are compared. With fewer than two evaluations, the first and the last training
         step are used. The gain is measured in accuracy if there is ground truth, and in agreement otherwise.
         """
-        count, others = self.config.report.num_sample_prompts, attempts_with_other_prompts(self.path)
-        files = {step: file for step, file in self.files(Role.EVAL).items() if file.incarnation not in others}
+        count, files = self.config.report.num_sample_prompts, self.evaluation_files
         files = files if len(files) > 1 else self.files(Role.TRAIN) or files
         if not files or count == 0:
             return []

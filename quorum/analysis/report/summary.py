@@ -6,19 +6,21 @@ import re
 import textwrap
 from pathlib import Path
 
-from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 
 from ...terminal import shell_quote
 from .report_page import number, share
 from .run_view import Between, RunView, SamplePrompt
+from .verdict import TABLE_HEAD, TITLE, Verdict, verdict
 
 COLLAPSE_SHARE = 0.5
 """The summary warns of a collapse if the same answer wins the vote on more than this fraction of the prompts.
 
 The warning also requires that the fraction is over 1.5 times its value at the start of the run.
 """
+NEARLY_ALL = 0.9
+"""If one answer wins on more than this fraction of the prompts, the summary warns even if the fraction did not grow."""
 LOGPROB_GAP = 0.02
 """The summary warns if the mean difference between sampler and learner log-probabilities exceeds this, in nats."""
 _TURN = re.compile(
@@ -31,11 +33,11 @@ _HEADER = re.compile(r"(?:assistant|model)(?:<\|end_header_id\|>)?(?: ?<\w+>)?")
 
 
 def sentences(view: RunView) -> list[str]:
-    """Return the sentences that summarize what a run did and how well it worked.
+    """Return the sentences that summarize what a run did, its training metrics and any warnings.
 
     The run does not need to have evaluations or ground-truth scores.
     """
-    parts = [_describe_training(view), *_describe_evaluations(view)]
+    parts = [_describe_training(view)]
     if agreement := view.ends("vote/agreement_mean"):
         parts.append(f"Agreement with the majority answer {_describe_change(*agreement)} during training.")
     if similarities := [*view.series("eval/reference_similarity").values()]:
@@ -46,7 +48,12 @@ def sentences(view: RunView) -> list[str]:
             f"Pseudo-label accuracy, measured against ground truth, was {share(labels[0])} in the first steps and "
             f"{share(labels[1])} in the last steps."
         )
-    return [*parts, *_describe_transitions(view), *_describe_warnings(view)]
+    if not view.evaluations and len(health := [*view.health.values()]) > 1:
+        parts.append(
+            f"The label-free estimate (eval/health) {_describe_change(health[0], health[-1])}. It cannot detect errors "
+            "that the base model already makes, so it can rise while the true accuracy falls."
+        )
+    return [*parts, *_describe_warnings(view)]
 
 
 def ending(view: RunView) -> str:
@@ -98,95 +105,35 @@ def _describe_training(view: RunView) -> str:
     )
 
 
-def _describe_change(before: float, after: float, interval: tuple[float, float] | None = None) -> str:
-    """Describe how a fraction changed, as in "rose from 50% to 60% (+10.0 points)".
-
-    `interval` is the confidence interval of `after`. If that interval contains `before`, the change is described as
-    noise.
-    """
-    points = 100 * (after - before)
-    if abs(points) < 0.05:
+def _describe_change(before: float, after: float) -> str:
+    """Describe how a fraction changed, as in "rose from 50% to 60%"."""
+    if share(before) == share(after):
         return f"stayed at {share(after)}"
-    if interval is not None and interval[0] <= before <= interval[1]:
-        return f"went from {share(before)} to {share(after)}, which is within the sampling noise"
-    verb = "rose" if points > 0 else "fell"
-    return f"{verb} from {share(before)} to {share(after)} ({points:+.1f} points)"
-
-
-def _describe_evaluations(view: RunView) -> list[str]:
-    if not view.evaluations:
-        health = [*view.health.values()]
-        estimated = (
-            [
-                f"The label-free estimate (eval/health) {_describe_change(health[0], health[-1])}. "
-                "It cannot detect errors that the base model already makes, so it can rise while the true accuracy "
-                "falls."
-            ]
-            if health
-            else []
-        )
-        return [
-            "Accuracy is unknown because no evaluation was scored against ground truth. Higher agreement alone does "
-            "not show that the model improved.",
-            *estimated,
-        ]
-    first, last = view.evaluations[0], view.evaluations[-1]
-    n, prompts = last["macro"]["num_completions"], last["eval/num_prompts"]
-    left_out = left_out_notes(last.get("num_unusable_references", 0))
-    if first is last:
-        average, majority = share(first["eval/average_accuracy"]), share(first["eval/majority_accuracy"])
-        scores = f"avg@{n} {average}, maj@{n} {majority}"
-        return [
-            f"The model was evaluated once, after {first['step']} steps, on {prompts:,} held-out prompts: {scores}.",
-            *left_out,
-        ]
-    low, high = last["macro"]["average_accuracy"][1:]
-    average, majority = (
-        _describe_change(first[f"eval/{name}"], last[f"eval/{name}"], last["macro"][name][1:])
-        for name in ("average_accuracy", "majority_accuracy")
-    )
-    return [
-        f"On {prompts:,} held-out prompts, the accuracy of one sampled answer (avg@{n}) {average}. "
-        f"The 95% interval of the final value is {share(low)} to {share(high)}.",
-        f"Majority-vote accuracy (maj@{n}) {majority}.",
-        *left_out,
-    ]
-
-
-def _describe_transitions(view: RunView) -> list[str]:
-    found = view.transitions()
-    if found is None:
-        return []
-    gained, lost, back = (
-        len(found.wrong_to_right),
-        len(found.right_to_wrong),
-        sum(view.other_regressions(found).values()),
-    )
-    if not gained and not lost and not back:
-        return []
-    return [
-        f"The majority answer went from wrong to right on {gained:,} {'prompt' if gained == 1 else 'prompts'} and "
-        f"from right to wrong on {lost:,}."
-        + (f" On {back:,} {'prompt' if back == 1 else 'prompts'} it turned wrong and then recovered." if back else "")
-    ]
+    return f"{'rose' if after > before else 'fell'} from {share(before)} to {share(after)}"
 
 
 def _describe_warnings(view: RunView) -> list[str]:
     signs = []
-    alarms = [row for row in GuardRecord(view.path).standing if row.kind == "alarm"]
+    record = GuardRecord(view.path)
+    alarms = [row for row in record.standing if row.kind == "alarm"]
     if alarms:
         signs.append(
             f"Warning: the collapse guard raised {len(alarms)} alarm{'s' * (len(alarms) > 1)}, most recently after "
             f"{alarms[-1].step} steps: {alarms[-1].reason}. Run `quorum guard --pick {shell_quote(view.path)}` to find "
             "the checkpoint with the best estimated accuracy."
         )
+    if (rollback := record.last_rollback) is not None:
+        signs.append(
+            f"The guard rolled the run back from step {rollback.step} to step {rollback.rollback_to}. The comparison "
+            "below ignores the discarded steps."
+        )
     modal = view.ends("vote/modal_answer_share")
     if modal is not None and modal[1] > COLLAPSE_SHARE and modal[1] > 1.5 * modal[0]:
         signs.append(f"Warning: the same answer wins on {share(modal[1])} of the prompts, which is a sign of collapse.")
-    elif modal is not None and not alarms:
+    elif modal is not None and modal[1] > NEARLY_ALL and view.config.rollout.prompts_per_step > 1:
         signs.append(
-            "No collapse to a single answer was detected: the most frequent answer wins on "
-            f"{share(modal[1])} of the prompts."
+            f"Warning: the same answer wins on {share(modal[1])} of the prompts. Unless that answer is "
+            "nearly always right, the model has collapsed."
         )
     gap = view.ends("sync/logprob_gap_mean")
     if gap is not None and gap[1] > LOGPROB_GAP:
@@ -232,9 +179,8 @@ def story(run_dir: str | Path, between: Between = None) -> str:
             evaluation.
     """
     view = RunView(run_dir)
-    lines = ["", "Summary", ""]
-    lines += textwrap.wrap(" ".join(sentences(view)), 100, initial_indent="  ", subsequent_indent="  ")
     found = view.transitions(between)
+    lines = ["", "Summary", "", *_paragraph(sentences(view)), "", TITLE, "", *_verdict_lines(verdict(view, between))]
     if found is not None:
         lines += ["", "Right and wrong, before and after", "", *(f"  {line}" for line in found.lines())]
     if samples := view.samples():
@@ -245,6 +191,23 @@ def story(run_dir: str | Path, between: Between = None) -> str:
         lines += ["", *_sample_lines(sample)]
     lines += ["", "Output files", "", *(f"  {line}" for line in list_outputs(view))]
     return "\n".join(lines)
+
+
+def _paragraph(parts: list[str]) -> list[str]:
+    """Join sentences and wrap them into indented lines. A command in backticks stays on one line, for copying."""
+    text = re.sub("`[^`]*`", lambda command: command[0].replace(" ", "\0"), " ".join(parts))
+    return [
+        "  " + line.replace("\0", " ")
+        for line in textwrap.wrap(text, 98, break_long_words=False, break_on_hyphens=False)
+    ]
+
+
+def _verdict_lines(found: Verdict) -> list[str]:
+    rows = [TABLE_HEAD, *found.rows] if found.rows else []
+    width = max((len(row[0]) for row in rows), default=0)
+    table = [f"  {title:{width}}  {before:>6}  {after:>6}  {change}".rstrip() for title, before, after, change in rows]
+    blocks = (_paragraph(found.sentences), table, _paragraph(found.notes))
+    return [line for block in blocks if block for line in ("", *block)][1:]
 
 
 def _sample_lines(sample: SamplePrompt) -> list[str]:

@@ -123,9 +123,10 @@ def test_long_list_of_prompts_that_turned_wrong_is_collapsed(tmp_path: Path) -> 
 def test_summary_shows_results_output_files_and_three_sample_prompts(finished: Path) -> None:
     text = story(finished)
     flat = " ".join(text.split())
-    assert "(avg@4) went from 50% to 75%, which is within the sampling noise" in flat, "the sample is tiny"
-    assert "(maj@4) stayed at 66.7%" in flat
-    assert "from wrong to right on 1 prompt and from right to wrong on 1." in flat
+    assert "Sampled accuracy went from 50% to 75%, which is within noise" in flat, "the sample is tiny"
+    assert "Majority-vote accuracy (maj@4) 66.7% 66.7% +0.0" in flat
+    assert "An unchanged model, sampled twice, would turn about 0.6 right and 0.6 wrong by chance." in flat
+    assert "collapse" not in flat, "the absence of a collapse would read as a success"
     assert "Agreement with the majority answer rose from" in flat
     assert "Majority answers of 3 prompts, compared after 0 steps and after 4 steps" in flat
     assert "right before 1 1 wrong before 1 0" in flat
@@ -223,6 +224,13 @@ def test_summary_warns_of_collapse_and_logprob_mismatch(tmp_path: Path) -> None:
     text = " ".join(sentences(RunView(run)))
     assert "a sign of collapse" in text and "log-probabilities differ" in text
     assert 'class="warning"' in write_report(run).read_text()
+
+
+def test_summary_warns_if_one_answer_wins_everywhere_from_the_start(tmp_path: Path) -> None:
+    make_run(tmp_path / "run")
+    for step, modal in enumerate([0.85, 1.0]):
+        MetricsWriter(tmp_path / "run").log(step, 0, 0, {"vote/modal_answer_share": modal})
+    assert "Warning: the same answer wins on 100% of the prompts" in " ".join(sentences(RunView(tmp_path / "run")))
 
 
 def test_directory_that_is_not_a_run_raises_data_error(tmp_path: Path) -> None:

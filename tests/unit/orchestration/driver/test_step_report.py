@@ -1,14 +1,12 @@
-"""Tests of the utilization metrics of a step and of the final figures of a run."""
+"""Tests of the utilization metrics of a step."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from quorum import api
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.driver.step_report import (
     count_devices,
@@ -108,26 +106,3 @@ def test_throughput_per_device_uses_the_whole_step_and_all_devices() -> None:
 def test_tokens_per_second_are_summed_by_sampler() -> None:
     receipts: Any = [SimpleNamespace(sampler_id=name, num_tokens=n) for name, n in (("a", 10), ("b", 4), ("a", 20))]
     assert tokens_per_second(receipts, 2.0) == {"a": 15.0, "b": 2.0}
-
-
-def evaluation(step: int, accuracy: float) -> dict[str, float]:
-    return {"step": step, "eval/average_accuracy": accuracy, "eval/majority_accuracy": accuracy}
-
-
-@pytest.mark.parametrize(
-    ("scored", "said"),
-    [
-        ([], {}),
-        ([evaluation(0, 0.25)], {"before": 0.25}),
-        ([evaluation(8, 0.75)], {"after": 0.75}),  # A resume changed the prompts, so no baseline exists.
-        ([evaluation(0, 0.25), evaluation(8, 0.75)], {"before": 0.25, "after": 0.75, "gain": 0.5}),
-        ([evaluation(0, 0.25), evaluation(4, 0.5)], {"before": 0.25}),  # The last evaluation was not scored.
-    ],
-)
-def test_gain_is_reported_only_with_two_comparable_evaluations(scored, said, monkeypatch) -> None:
-    monkeypatch.setattr(api, "RunView", lambda path: SimpleNamespace(evaluations=scored))
-    monkeypatch.setattr(api, "closed_files", lambda path, role: {0: "", 8: ""})
-    result = api.RunResult(Path("r"), 8, Path("m"), Path("r.html"), 1.0, 0)
-    accuracy = {f"accuracy_{name}": value for name, value in said.items()}
-    majority = {f"majority_{name}": value for name, value in said.items()}
-    assert result.figures() == {"seconds": 1.0, **accuracy, **majority}

@@ -1,0 +1,242 @@
+"""Answers the question "Did training help?" for the text summary and the report."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
+from quorum.orchestration.records.run_dir import attempts_with_other_sampling
+
+from ...terminal import shell_quote
+from .comparison import Change, Comparison, Evaluation, Measure, compare
+from .report_page import share
+from .run_view import Between, RunView
+
+TITLE = "Did training help?"
+WORSE = "The model got worse."
+TABLE_HEAD = ("", "before", "after", "change in points [95% interval]")
+MAX_SOURCES_SHOWN = 6
+"""The table has a row for each evaluation set if there are at most this many sets."""
+MIN_UNANSWERED = 0.01
+"""The table gives details on missing answers if at least this fraction of the completions has no answer."""
+MANY_CUT_OFF = 0.1
+"""A note about the length limit is added if the limit cut off at least this fraction of the completions."""
+
+
+class Verdict(NamedTuple):
+    """The sentences and figures that say whether training helped."""
+
+    sentences: list[str]
+    """The conclusion, which comes first."""
+    rows: list[tuple[str, str, str, str]]
+    """The rows of a table with the columns of TABLE_HEAD."""
+    notes: list[str]
+    """Sentences that follow the table: its limits, and the command to run next."""
+
+
+def verdict(view: RunView, between: Between = None) -> Verdict:
+    """Judge whether training helped, from the evaluations at the steps in `between` or else the first and the last."""
+    found = compare(view, between)
+    is_trained = view.config.run.mode == "train" and view.steps_done > 0
+    rows, notes = ([], []) if found is None else (_table_rows(found), _comparison_notes(view, found))
+    if not view.evaluations:
+        said = ["Accuracy is unknown because no evaluation was scored against ground truth."]
+        if is_trained:
+            said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
+            prompts = "" if view.config.evaluation.data else " --prompts FILE"
+            advice = f"To find out whether training helped, run `quorum review {shell_quote(view.path)}{prompts}`."
+            notes += [advice, "FILE must hold prompts that were not trained on."] if prompts else [advice]
+        return Verdict(said + ([] if found is None else _describe_changed_answers(found)), rows, notes)
+    if found is None or (average := found.change("average")) is None:
+        said = [_describe_single_evaluation(view)]
+    else:
+        said = [*_describe_accuracy(found, average), *_describe_answering(found), *_describe_worse_sources(found)]
+        notes += _missing_greedy_notes(view, found)
+    notes += left_out_notes(view.evaluations[-1].get("num_unusable_references", 0))
+    if is_trained:
+        notes.append(
+            "To see what training achieves without the vote, with format-only or random rewards, run "
+            f"`quorum controls {shell_quote(view.path / 'config.yaml')}`."
+        )
+    return Verdict(said, rows, notes)
+
+
+def _model_name(evaluation: Evaluation) -> str:
+    return f"the model after {evaluation.step} steps" if evaluation.step else "the base model"
+
+
+def _moved(change: Change) -> str:
+    """Describe a change, as in "rose from 50% to 60%"."""
+    before, after = share(change.before), share(change.after)
+    if before == after:
+        return f"stayed at {after}"
+    verb = {1: "rose", -1: "fell", 0: "went"}[change.direction]
+    return f"{verb} from {before} to {after}" + ("" if change.direction else ", which is within noise")
+
+
+def _describe_accuracy(found: Comparison, average: Change) -> list[str]:
+    """Say whether the model got better or worse. `average` is the change in the accuracy of one sampled answer."""
+    greedy = found.change("greedy")
+    changes = {} if greedy is None else {"Greedy": greedy}
+    if greedy is None or not (found.first.is_greedy and found.last.is_greedy):
+        changes["Sampled"] = average
+    facts = [f"{name} accuracy {_moved(change)}." for name, change in changes.items()]
+    directions = {change.direction for change in changes.values()}
+    over_greedy = found.change("average", baseline="greedy")
+    if greedy is not None and greedy.direction > 0:
+        return ["The result is mixed." if -1 in directions else "The model improved.", *facts]
+    if -1 in directions:
+        return [WORSE, *facts]
+    if 1 not in directions:
+        return ["There is no clear change in accuracy.", *facts]
+    if over_greedy is not None and over_greedy.direction <= 0:
+        baseline = f"{_model_name(found.first)} already reached {share(over_greedy.before)} with greedy decoding"
+        return [f"Sampling at best caught up with greedy decoding: {baseline}.", *facts]
+    return ["The model improved when sampling, but a gain with greedy decoding has not been shown.", *facts]
+
+
+def _describe_answering(found: Comparison) -> list[str]:
+    """Say whether the model answers more often, and whether its answers are right more often, if either changed."""
+    measures: tuple[Measure, ...] = ("answered", "greedy_answered")
+    answering = next((one.direction for one in map(found.change, measures) if one and one.direction), 0)
+    right = change.direction if (change := found.change("right_if_answered")) else 0
+    if not answering and not right:
+        return []
+    words = {1: "more", -1: "less"}
+    return [
+        f"The model answers {words[answering]} often."
+        if answering
+        else "There is no clear change in how often the model answers.",
+        f"When it answers, it is right {words[right]} often."
+        if right
+        else "There is no clear change in how often its answers are right.",
+    ]
+
+
+def _changes_by_source(found: Comparison) -> dict[str, Change]:
+    """Return the change in accuracy on each evaluation set, if there are several. Prefer greedy to sampled accuracy."""
+    names = sorted(set(found.last.sources.values()))
+    measure: Measure = "greedy" if found.change("greedy") else "average"
+    return {name: change for name in names if len(names) > 1 and (change := found.change(measure, name))}
+
+
+def _describe_worse_sources(found: Comparison) -> list[str]:
+    worse = [name for name, change in _changes_by_source(found).items() if change.direction < 0]
+    more = f" and {len(worse) - MAX_SOURCES_SHOWN} more" if len(worse) > MAX_SOURCES_SHOWN else ""
+    names = ", ".join(worse[:MAX_SOURCES_SHOWN]) + more
+    return [f"Warning: accuracy fell on the evaluation set{'s' * (len(worse) > 1)} {names}."] if worse else []
+
+
+def _describe_changed_answers(found: Comparison) -> list[str]:
+    greedy = found.answer_pairs("greedy")
+    pairs = greedy or found.answer_pairs("majority")
+    if not pairs:
+        return []
+    changed = f"changed on {sum(old != new for old, new in pairs):,} of {len(pairs):,} held-out prompts"
+    if not greedy:
+        return [f"The majority answer {changed}.", "That count includes sampling noise, for lack of greedy answers."]
+    gained = sum(old is None and new is not None for old, new in pairs)
+    return [f"The greedy answer {changed}" + (f", including {gained:,} that had no answer before." if gained else ".")]
+
+
+def _describe_single_evaluation(view: RunView) -> str:
+    row = view.evaluations[-1]
+    n = row["macro"]["num_completions"]
+    names = {"greedy": "greedy", "average": f"avg@{n}", "majority": f"maj@{n}"}
+    values = {title: row.get(f"eval/{name}_accuracy") for name, title in names.items()}
+    scores = ", ".join(f"{title} {share(value)}" for title, value in values.items() if value is not None)
+    return (
+        f"There is nothing to compare, because only the evaluation after {row['step']} steps was scored. The "
+        f"accuracies on its {row['eval/num_prompts']:,} held-out prompts were: {scores}."
+    )
+
+
+def _comparison_notes(view: RunView, found: Comparison) -> list[str]:
+    """Say which models and prompts were compared, and what may distort the comparison."""
+    first, last = found.first, found.last
+    count = len(first.sources.keys() & last.sources.keys())
+    notes = [f"The table compares {_model_name(first)} with {_model_name(last)} on {count:,} held-out prompts."]
+    if last.num_unscored:
+        notes.append(f"It omits {last.num_unscored:,} more without usable ground truth.")
+    if len(set(last.sources.values())) > 1:
+        notes.append("All evaluation sets have equal weight.")
+    if last.step < view.steps_done:
+        notes.append(f"It does not cover the later training, up to {view.steps_done} steps.")
+    file = view.evaluation_files.get(first.step)
+    if file is not None and file.incarnation in attempts_with_other_sampling(view.path):
+        notes.append("Warning: the evaluation settings changed when the run was resumed, which can explain a change.")
+    for evaluation in (first, last):
+        cut_off = max(evaluation.mean("cut_off") or 0.0, evaluation.mean("greedy_cut_off") or 0.0)
+        if cut_off >= MANY_CUT_OFF:
+            return [
+                *notes,
+                f"The length limit cut off up to {share(cut_off)} of the completions of {_model_name(evaluation)}, "
+                "which can hide right answers. For a fair comparison, raise evaluation.max_completion_tokens.",
+            ]
+    return notes
+
+
+def _missing_greedy_notes(view: RunView, found: Comparison) -> list[str]:
+    missing = [_model_name(one) for one in (found.first, found.last) if not one.values["greedy"]]
+    if not missing:
+        return []
+    return [
+        f"The run has no greedy accuracy for {' or '.join(missing)}. To measure it, run "
+        f"`quorum eval MODEL DATA --preset {shell_quote(view.path / 'config.yaml')} --temperature 0`."
+    ]
+
+
+def _table_rows(found: Comparison) -> list[tuple[str, str, str, str]]:
+    first, last, n = found.first, found.last, found.last.num_completions or "n"
+    greedy, is_sampled = found.change("greedy"), not (first.is_greedy and last.is_greedy)
+    by_source = _changes_by_source(found)
+    sources = [(f"  on {name}", change) for name, change in by_source.items() if len(by_source) <= MAX_SOURCES_SHOWN]
+    changes = [("Greedy accuracy", greedy), *(sources if greedy else [])]
+    if is_sampled:
+        changes += [(f"Sampled accuracy (avg@{n})", found.change("average")), *([] if greedy else sources)]
+        changes += [(f"Majority-vote accuracy (maj@{n})", found.change("majority"))]
+    rows = [_row(title, change) for title, change in changes if change]
+    if is_sampled and (answered := found.change("greedy_answered")) and _has_unanswered(answered):
+        rows += [_row("Greedy completions with an answer", answered), *_unanswered_rows(found, is_greedy=True)]
+    if answered := found.change("answered"):
+        rows.append(_row(f"{'Sampled' if is_sampled else 'Greedy'} completions with an answer", answered))
+        if _has_unanswered(answered):
+            rows += [*_unanswered_rows(found, is_greedy=False), *_accuracy_of_answers_rows(found, answered)]
+    return rows
+
+
+def _has_unanswered(answered: Change) -> bool:
+    return min(answered.before, answered.after) <= 1 - MIN_UNANSWERED
+
+
+def _unanswered_rows(found: Comparison, *, is_greedy: bool) -> list[tuple[str, str, str, str]]:
+    """Split the completions without an answer into those that were cut off and those that ended by themselves."""
+    answered = found.change("greedy_answered" if is_greedy else "answered")
+    cut_off = found.change("greedy_cut_off" if is_greedy else "cut_off")
+    assert answered and cut_off
+    parts = {
+        "  cut off by the length limit": (cut_off.before, cut_off.after),
+        "  finished without an answer": (1 - answered.before - cut_off.before, 1 - answered.after - cut_off.after),
+    }
+    rows = [(title, share(abs(before)), share(abs(after)), "") for title, (before, after) in parts.items()]
+    return [row for row in rows if row[1:3] != ("0%", "0%")]
+
+
+def _accuracy_of_answers_rows(found: Comparison, answered: Change) -> list[tuple[str, str, str, str]]:
+    """Give the accuracy among the completions that have an answer.
+
+    A model that starts to answer harder prompts can lower this accuracy without getting worse on any prompt. A second
+    row therefore uses only the prompts that have an answer in both evaluations, and only that row has an interval.
+    """
+    average, same = found.change("average"), found.change("right_if_answered")
+    if average is None:
+        return []
+    pairs = ((average.before, answered.before), (average.after, answered.after))
+    before, after = (share(right / given) if given else "-" for right, given in pairs)
+    rows = [("Accuracy among completions with an answer", before, after, "")]
+    return [*rows, _row(f"  on the {same.num_prompts:,} prompts answered both times", same)] if same else rows
+
+
+def _row(title: str, change: Change) -> tuple[str, str, str, str]:
+    points, low, high = (round(100 * x, 1) + 0.0 for x in (change.after - change.before, change.low, change.high))
+    return title, share(change.before), share(change.after), f"{points:+.1f} [{low:+.1f}, {high:+.1f}]"
