@@ -57,8 +57,10 @@ def evaluate(
     """Evaluate a model's accuracy on prompts with ground-truth answers.
 
     Reports mean accuracy (avg@n), majority-vote accuracy (maj@n) and unbiased pass@k with 95% bootstrap intervals, for
-    each data source and on average. Completions come from the same samplers as in training, with fixed seeds, and are
-    saved as Parquet files next to the scores. The last line of output is RESULT followed by the scores as JSON.
+    each data source and on average. Also compares the majority with greedy decoding and with one sample, and warns
+    about prompts on which the majority is confidently wrong. Prompts without ground truth are not scored. Completions
+    come from the same samplers as in training, with fixed seeds, and are saved as Parquet files next to the scores. The
+    last line of output is RESULT followed by the scores as JSON.
     """
     temperatures = temperature or []
     if wrong := [value for value in temperatures if not 0 <= value <= 2]:
@@ -76,6 +78,7 @@ def evaluate(
     result = run_evaluation(
         model, data, temperatures=temperatures, num_completions=n, out=out, preset=preset, overrides=overrides or ()
     )
+    figures = {}
     for value, row in result.scores.items():
         print_escaped(f"temperature {value:g}" if value else "greedy")
         print_escaped(score_table(row))
@@ -85,8 +88,11 @@ def evaluate(
                 "truncated, raise evaluation.max_completion_tokens. To use a training run's prompt suffix and length "
                 "limits, pass its config.yaml to --preset."
             )
+        if value in result.checks:
+            print_escaped("\n".join(result.checks[value].lines()))
+        extra = {"majority_check": result.checks[value].figures()} if value in result.checks else {}
+        figures[f"temperature_{value:g}"] = row | extra
     print_escaped(f"Saved the completions and scores to {result.path}")
-    figures = {f"temperature_{value:g}": row for value, row in result.scores.items()}
     print_result_line("eval", figures, seed=result.seed)
 
 
@@ -159,9 +165,10 @@ def probe(
     """Run a short training trial to check whether self-training is likely to work for a model and its prompts.
 
     Reports how strongly the model's answers agree, the estimated gain in accuracy, and whether the policy collapsed.
-    The verdict is "go", or "no go" with reasons and suggested fixes. No labels are needed. If the data has ground-truth
-    answers, the report also shows single-sample and majority-vote accuracy by level of agreement. The last line of
-    output is RESULT followed by a JSON summary.
+    The verdict is "go", or "no go" with reasons and suggested fixes. No labels are needed. If some prompts have
+    ground-truth answers, the report also compares the majority with greedy decoding and with one sample, and warns if
+    the majority is confidently wrong. The verdict is then "no go" unless the majority is more accurate than both. The
+    last line of output is RESULT followed by a JSON summary.
     """
     from ..offline.probe import run_trial
 

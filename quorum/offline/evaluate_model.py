@@ -18,6 +18,7 @@ from typing import Any
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
+from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.data.references import load_references
 from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
 from quorum.orchestration.config_loader import registries
@@ -33,6 +34,7 @@ from quorum.orchestration.records.run_dir import RunDir
 from ..errors import DataError, StageError
 from ..signals import StopSignals
 from ..types import Prompt, Role
+from .majority_check import MajorityCheck, check_majority
 
 _LOG = logging.getLogger(__name__)
 
@@ -119,6 +121,11 @@ class EvaluationResult:
 
     Each value is a row of `audit/eval.jsonl`, whose fields docs/reference/formats.md describes.
     """
+    checks: dict[float, MajorityCheck] = field(default_factory=dict)
+    """For each sampling temperature, how the majority answer compares with one sample and with greedy decoding.
+
+    There is no entry for temperature 0, for a single completion per prompt, or if the answers are free text.
+    """
 
 
 def evaluate(
@@ -133,6 +140,8 @@ def evaluate(
     live: bool | None = None,
 ) -> EvaluationResult:
     """Generate n completions per prompt at each temperature and score them against the ground-truth answers.
+
+    Each prompt also gets one greedy completion for comparison, unless `evaluation.greedy` is `never`.
 
     Args:
         model: a Hugging Face model directory or Hub name.
@@ -154,34 +163,53 @@ def evaluate(
     out = out or Path("runs") / time.strftime("eval-%Y%m%d-%H%M%S")
     config = config_for(model, data, out, preset, overrides, is_evaluated=True)
     section = config.evaluation
-    return measure(
-        config, temperatures or (section.temperature,), num_completions or section.completions_per_prompt, live
-    )
+    count = num_completions or section.completions_per_prompt
+    return measure(config, temperatures or (section.temperature,), count, live)
 
 
 def measure(
-    config: RunConfig, temperatures: Sequence[float], num_completions: int, live: bool | None = None
+    config: RunConfig,
+    temperatures: Sequence[float],
+    num_completions: int,
+    live: bool | None = None,
+    *,
+    max_prompts: int | None = None,
 ) -> EvaluationResult:
-    """Evaluate the model of a complete run configuration on its `evaluation.data`, writing the output to `run.dir`."""
+    """Evaluate the model of a complete run configuration on its `evaluation.data`, writing the output to `run.dir`.
+
+    If `max_prompts` is given, only the first `max_prompts` prompts that have ground truth are evaluated. The other
+    arguments are those of `evaluate`.
+    """
     data = ", ".join(source.path for source in config.evaluation.data)
-    if not len(load_references(config.evaluation.data, config.voting)):
+    references = load_references(config.evaluation.data, config.voting)
+    if not len(references):
         raise DataError(
             f"No row of {data} has a ground-truth answer. Set evaluation.data.0.columns.answer to the column that "
             "holds the answers."
         )
     if (limit := config.evaluation.max_completion_tokens) is not None:  # No context is needed for training.
         config = changed(config, {"rollout.max_completion_tokens": limit})
+    # The audit treats all completions as greedy if the stored temperature is 0.
+    greedy = "never" if config.evaluation.greedy == "never" else "always"
+    config = changed(config, {"evaluation.temperature": max(temperatures), "evaluation.greedy": greedy})
+    has_vote = num_completions > 1 and answer_kind(config.voting) is not AnswerKind.TEXT
     result = EvaluationResult(config.run_path.absolute(), config.run.seed)
     with open_session(config, live) as session, ExitStack() as cleanup:
         audit = AuditProcess.start(session.path)
         cleanup.callback(audit.stop, config.deadlines.stop_seconds)
+        prompts = session.prompts
+        if max_prompts is not None:
+            labeled = [prompt for prompt in prompts if references.accepted(prompt.prompt_id)]
+            prompts = (labeled or prompts)[:max_prompts]  # If none is labeled, scoring reports the mismatch.
         for index, temperature in enumerate(temperatures):
             asked = {"temperature": temperature, "completions_per_prompt": num_completions}
             at = config.model_copy(update={"evaluation": config.evaluation.model_copy(update=asked)})
             session.display.phase("evaluate", f"temperature {temperature:g}")
-            Evaluator(at, session.rollout, session.log, session.prompts, branch=0).run(index, version=0)
-            seconds = config.deadlines.vote_seconds + len(session.prompts) * num_completions / SLOWEST_SCORING
+            Evaluator(at, session.rollout, session.log, prompts, branch=0).run(index, version=0, with_greedy=True)
+            seconds = config.deadlines.vote_seconds + len(prompts) * (num_completions + 1) / SLOWEST_SCORING
             result.scores[temperature] = _wait_for_scores(audit, index, seconds, data)
+            if has_vote and temperature:
+                result.checks[temperature] = check_majority(session.path, index, prompts)
     return result
 
 

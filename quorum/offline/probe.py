@@ -2,28 +2,38 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.data.answer_kinds import AnswerKind, answer_kind
+from quorum.data.references import load_references
+from quorum.data.rows import source_format
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
+from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
 from quorum.orchestration.records.jsonl import is_evaluation
-from quorum.orchestration.records.run_dir import resolve_run
+from quorum.orchestration.records.run_dir import read_config, resolve_run
 
 from ..analysis.report.run_view import RunView
 from ..api import train
-from ..errors import StageError, StoppedByGuard
+from ..errors import DataError, StageError, StoppedByGuard
 from ..types import Role
-from .evaluate_model import config_for
+from .evaluate_model import config_for, measure
+from .majority_check import FEW_PROMPTS, MajorityCheck
+
+_LOG = logging.getLogger(__name__)
 
 # ---- The verdict on whether self-training is likely to work, based on the trial's metrics.
 #
 # No labels are needed, because `eval/health` estimates accuracy without them. If ground truth is
-# available, the verdict also checks that the majority vote is more accurate than a single completion.
+# available, the verdict also checks that the majority vote is more accurate than a single completion and than
+# greedy decoding.
 
 MIN_ANSWERED = 0.5
 """The trial advises against a full run if less than this fraction of completions has an extractable answer."""
@@ -65,6 +75,10 @@ class TrialResult:
     """
     is_free_text: bool = False
     """Whether the answers are free text. If so, the trial is judged by similarity to the ground truth, not accuracy."""
+    majority: MajorityCheck | None = None
+    """The base model's majority answers compared with greedy decoding, or None without ground truth."""
+    greedy: tuple[float, float] | None = None
+    """Greedy accuracy before and after the trial, or None if too few evaluated prompts have ground truth."""
 
     @property
     def gain(self) -> float:
@@ -89,6 +103,17 @@ class TrialResult:
             found.append(
                 f"Majority-vote accuracy ({majority:.1%}) does not exceed single-sample accuracy ({average:.1%}), so "
                 "the vote has nothing to teach. Use easier prompts (quorum data subset) or some ground-truth labels."
+            )
+        elif (check := self.majority) is not None and check.greedy is not None and check.majority <= check.greedy:
+            found.append(
+                f"Majority-vote accuracy ({check.majority:.1%}) does not exceed the accuracy of greedy decoding "
+                f"({check.greedy:.1%}), which needs no training. Raise rollout.completions_per_prompt or use some "
+                "ground-truth labels. To measure whether training helps anyway, run `quorum controls`."
+            )
+        if self.greedy is not None and self.greedy[0] - self.greedy[1] >= MIN_GAIN:
+            found.append(
+                f"Greedy accuracy fell from {self.greedy[0]:.1%} to {self.greedy[1]:.1%} during the trial. Lower "
+                "learner.learning_rate, or raise rollout.prompts_per_step."
             )
         if self.collapse_step is not None:
             found.append(
@@ -127,6 +152,9 @@ class TrialResult:
             "margin": self.margin,
             "average_accuracy": average,
             "majority_accuracy": majority,
+            "greedy_accuracy": None if self.majority is None else self.majority.greedy,
+            "majority_check": None if self.majority is None else self.majority.figures(),
+            "greedy_gain": None if self.greedy is None else self.greedy[1] - self.greedy[0],
             "estimated_gain": self.gain,
             "collapse_step": self.collapse_step,
             "num_steps": self.num_steps,
@@ -141,18 +169,26 @@ class TrialResult:
             f"  agreement                   {self.agreement:6.1%}",
             f"  lead over the next answer   {self.margin:6.1%}",
         ]
-        if self.accuracy is not None:
+        if self.accuracy is not None and self.majority is None:
             lines += [
                 f"  single-sample accuracy      {self.accuracy[0]:6.1%}",
                 f"  majority-vote accuracy      {self.accuracy[1]:6.1%}",
             ]
         lines += _curve_lines(self.thresholds) if self.thresholds else []
+        lines += self.majority.lines() if self.majority is not None else []
         ended = "no alarm" if self.collapse_step is None else f"alarm after {self.collapse_step} steps"
         health = f"Estimated accuracy (eval/health) went from {self.health[0]:.1%} to {self.health[1]:.1%}."
         lines.append(f"{self.num_steps} steps of training: {ended}. {health}")
         if self.similarity is not None:
             lines.append(
                 f"Similarity to the ground truth went from {self.similarity[0]:.1%} to {self.similarity[1]:.1%}."
+            )
+        if self.greedy is not None:
+            lines.append(f"Greedy accuracy went from {self.greedy[0]:.1%} to {self.greedy[1]:.1%} during the trial.")
+        if self.majority is None and not self.is_free_text:
+            lines.append(
+                "The trial cannot tell whether the majority is right or beats greedy decoding. To check both, add "
+                "ground-truth answers for a few dozen prompts."
             )
         return "\n".join([*lines, *(f"no go: {why}" for why in self.objections)] + ["go"] * (not self.objections))
 
@@ -175,6 +211,9 @@ def outlook(run: Path) -> TrialResult:
     scored, curves = view.evaluations, view.threshold_curves(Role.EVAL)
     first = scored[0] if scored and scored[0]["step"] == 0 else None
     similarities = [value for row in scored if (value := row.get("eval/reference_similarity")) is not None]
+    is_free_text = answer_kind(view.config.voting) is AnswerKind.TEXT
+    enough = [row for row in scored if row.get("eval/num_prompts", 0) >= FEW_PROMPTS and not is_free_text]
+    greedy = {row["step"]: row["eval/greedy_accuracy"] for row in enough if "eval/greedy_accuracy" in row}
     return TrialResult(
         answered=1.0 - before["eval/abstain_share"],
         agreement=before["eval/agreement_mean"],
@@ -185,7 +224,8 @@ def outlook(run: Path) -> TrialResult:
         accuracy=None if first is None else (first["eval/average_accuracy"], first["eval/majority_accuracy"]),
         thresholds=curves[0] if first is not None and curves else {},
         similarity=(similarities[0], similarities[-1]) if first is not None and similarities else None,
-        is_free_text=answer_kind(view.config.voting) is AnswerKind.TEXT,
+        is_free_text=is_free_text,
+        greedy=(greedy[0], greedy[max(greedy)]) if 0 in greedy and len(greedy) > 1 else None,
     )
 
 
@@ -229,7 +269,8 @@ def run_trial(
         data: a dataset, as a JSONL or Parquet file, a `datasets` directory or a Hub name. Ground-truth answers are
             optional.
         num_steps: the maximum number of training steps.
-        num_prompts: the number of prompts to evaluate on, taken from the start of `data`.
+        num_prompts: the number of prompts to evaluate on, taken from the start of `data`. The majority is checked on
+            up to this many prompts with ground truth, wherever they are in `data`.
         out: the run directory to create.
         preset: the preset or YAML file that the full run would use.
         overrides: settings to override, each as `section.field=value`.
@@ -251,4 +292,46 @@ def run_trial(
         config = config_for(model, data, out, preset, [*words, *overrides])
     with suppress(StoppedByGuard):  # A collapse is a valid result of the trial.
         train(config, live=live)
-    return outlook(resolve_run(config.run.dir))
+    path = resolve_run(config.run.dir)
+    return with_majority_check(outlook(path), config, path, num_prompts, live)
+
+
+CHECK_FOLDER = "majority-check"
+"""The subdirectory of a trial run that holds the base model's completions for the prompts with ground truth."""
+
+
+def with_majority_check(
+    trial: TrialResult, config: RunConfig, path: Path, num_prompts: int, live: bool | None = None
+) -> TrialResult:
+    """Evaluate the base model's majority answers against ground truth, and add the outcome to a trial's result.
+
+    The trial's own evaluations are not used, for two reasons. They cover only the first prompts, which may have no
+    ground truth. They can also use another temperature or number of completions than the votes in training.
+
+    Args:
+        trial: the result of the finished trial. It is returned unchanged if there is no usable ground truth.
+        config: the trial's configuration.
+        path: the trial's run directory.
+        num_prompts: the maximum number of prompts to evaluate.
+        live: whether to show the live display.
+    """
+    if trial.is_free_text:
+        return trial
+    config = with_defaults_of_run(config, read_config(path))
+    rollout = config.rollout
+    sources = tuple(
+        source if source_format(source) == "reasoning_gym" else changed(source, {"size": None})
+        for source in config.evaluation.data
+    )
+    settings = {f"evaluation.{name}": getattr(rollout, name) for name in ("top_p", "top_k", "min_p")}
+    settings |= {"evaluation.data": sources, "evaluation.max_completion_tokens": None, "evaluation.greedy": "always"}
+    config = changed(config, settings | {"run.dir": str(path / CHECK_FOLDER), "run.copy_to": ""})
+    try:
+        if not len(load_references(sources, config.voting)):
+            return trial
+        result = measure(config, [rollout.temperature], rollout.completions_per_prompt, live, max_prompts=num_prompts)
+    except DataError as error:
+        _LOG.warning(f"The majority answers could not be compared with the ground truth: {error}")
+        return trial
+    check, [curve] = result.checks[rollout.temperature], RunView(result.path).threshold_curves(Role.EVAL)
+    return replace(trial, majority=check, accuracy=(check.sampled, check.majority), thresholds=curve)

@@ -59,7 +59,7 @@ def probe(arm: Path, out: Path, num_steps: int) -> TrialResult:
         )
     elif read_info(out).state not in ("done", "stopped") or read_config(out).run.num_steps != num_steps:
         raise SystemExit(f"{out} holds a different or unfinished probe. Move it, or choose another --out.")
-    return dataclasses.replace(outlook(out), accuracy=None)
+    return dataclasses.replace(outlook(out), accuracy=None, greedy=None)
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -166,6 +166,7 @@ def test_probe_generates_only_as_many_prompts_as_it_needs(
     seen: list[RunConfig] = []
     monkeypatch.setattr(prospects, "train", lambda config, live: seen.append(config))
     monkeypatch.setattr(prospects, "outlook", lambda path: None)
+    monkeypatch.setattr(prospects, "with_majority_check", lambda *_: None)
     monkeypatch.setattr(prospects, "resolve_run", lambda path: path)
     prospects.run_trial(
         "m",
