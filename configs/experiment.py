@@ -98,6 +98,11 @@ class ManifestSection(Section):
     on_warning: bool = False
     """Whether each run also evaluates when the collapse guard warns. This sets `evaluation.on_warning`."""
 
+    @property
+    def is_greedy(self) -> bool:
+        """Whether all evaluations use greedy decoding, which gives one completion per prompt."""
+        return not any(self.temperatures)
+
 
 class ExperimentConfig(Section):
     """An experiment that compares several training configurations (arms) under the same evaluation."""

@@ -90,9 +90,11 @@ class RunCurves:
     def ending(self, step: int, row: Mapping[str, Any]) -> RunCurves:
         """Return a copy of these curves with a final evaluation added. `row` holds its scores at `step`."""
         measured = {name: float(value) for name, value in row.items() if name in METRICS and value is not None}
-        series = {name: {**self.series.get(name, {}), step: value} for name, value in measured.items()}
+        # Unless `row` has a greedy accuracy, the last one in these curves would be mistaken for the final model's.
+        kept = {name: values for name, values in self.series.items() if name != GREEDY or name in measured}
+        series = {name: {**kept.get(name, {}), step: value} for name, value in measured.items()}
         evaluations = {**self.evaluations, step: row}
-        return replace(self, series={**self.series, **series}, evaluations=evaluations, last_scores={}, best_scores={})
+        return replace(self, series={**kept, **series}, evaluations=evaluations, last_scores={}, best_scores={})
 
     def first_and_last(self, metric: str) -> tuple[float, float] | None:
         """Return a metric's first and last values, or None if it has fewer than two."""
@@ -163,6 +165,7 @@ Runs = Mapping[str, Sequence[RunCurves]]
 # ---- Summary metrics
 
 ACCURACY = "eval/average_accuracy"
+GREEDY = "eval/greedy_accuracy"
 
 
 def _registered(name: str) -> str:

@@ -28,7 +28,7 @@ from ..analysis.report.report_page import HEIGHT, WIDTH, Series, card, line_char
 from ..errors import ConfigError, DataError
 from ..storage import replacing, write_atomic
 from ..types import Role
-from .figures import ACCURACY, Band, RunCurves, Runs, arm_curve, band, decide, gains, read_run
+from .figures import ACCURACY, GREEDY, Band, RunCurves, Runs, arm_curve, band, decide, gains, read_run
 from .runner import ArmRun, Cell, cells_of, matrix_rows, measured_row
 from .stored_runs import Stored, curves_table
 
@@ -109,6 +109,7 @@ PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("Pseudo-reward", "vote/reward_mean", share),
     ("True accuracy, held out (avg@n)", ACCURACY, share),
     ("Majority accuracy, held out (maj@n)", "eval/majority_accuracy", share),
+    ("Greedy accuracy, held out", GREEDY, share),
     ("True accuracy of the training groups", "audit/average_accuracy", share),
     ("Label accuracy", "audit/label_accuracy", share),
     ("Reward accuracy", "audit/reward_accuracy", share),
@@ -117,6 +118,8 @@ PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("Distinct answers per prompt", "vote/distinct_answers_per_prompt", number),
     ("Distinct answers across prompts", "vote/distinct_answers", number),
 )
+GREEDY_PLOTS = (GREEDY, "vote/reward_mean", "audit/label_accuracy")
+"""The metrics that are plotted if an experiment evaluates only with greedy decoding."""
 ARM_CURVES = {"true accuracy": ACCURACY, "estimated accuracy": "eval/health", "agreement": "eval/agreement_mean"}
 """The held-out metrics that are plotted for each configuration of an experiment, as {legend label: metric}."""
 COLUMNS = {
@@ -147,6 +150,12 @@ BANDS = (
     "- Distinct answers: the mean number of different answers per prompt.\n\n"
     "The +- values and the bands in the metric plots are 95% t-intervals over seeds. An arm with one seed has "
     "neither."
+)
+GREEDY_NOTE = (
+    "Each row is one training run. The table gives the accuracy of greedy decoding on held-out prompts, for the base "
+    "model and for the final model. The change is in percentage points. The parentheses give a 95% bootstrap interval "
+    "over the prompts, where it is known. A row `mean` averages the seeds of one arm (training configuration), and its "
+    "+- value is a 95% t-interval over the seeds."
 )
 ALARMS = (
     "A run collapses when its held-out accuracy falls to 90% of its best value so far, for example from 60% to 54%. "
@@ -204,6 +213,25 @@ class Results:
         """Number of finished runs."""
         return sum(map(len, self.runs.values()))
 
+    @property
+    def is_greedy(self) -> bool:
+        """Whether all evaluations used greedy decoding. The report then omits everything that needs sampled answers."""
+        return self.experiment.evaluation.is_greedy
+
+    @property
+    def shows_alarms(self) -> bool:
+        """Whether the report has collapse tables. With greedy evaluation, they appear only if the guard acted."""
+        has_acted = any(run.interventions for run in chain.from_iterable(self.runs.values()))
+        return has_acted if self.is_greedy else has_alarms(self.runs)
+
+    def source_rows(self) -> Table:
+        """Build the table of accuracy by evaluation set. It has no rows if it would only repeat the greedy table."""
+        head, rows = matrix_rows(self.cells)
+        if not self.is_greedy:
+            return head, rows
+        head = [title.removesuffix(", t=0") for title in head]
+        return head, [[name, *(cell.partition(" / ")[0] for cell in row)] for name, *row in rows if len(row) > 1]
+
     def lines(self) -> list[str]:
         """Return the report's header lines: the command, commit, machine and so on, and the number of finished runs."""
         wanted = len(self.experiment.arms) * self.experiment.seeds
@@ -241,6 +269,24 @@ def arm_rows(runs: Runs) -> Table:
     return head, rows
 
 
+def greedy_rows(runs: Runs, *, with_intervals: bool = False) -> Table:
+    """Build a table of greedy accuracy before and after training, with one row for each run that measured it.
+
+    An arm (training configuration) with several seeds also gets a row of means. Set `with_intervals` to show the final
+    accuracy's interval over prompts. That is valid only if the runs' main evaluation was greedy.
+    """
+    rows = []
+    for arm, held in runs.items():
+        known = [run for run in held if run.first_and_last(GREEDY)]
+        groups = [(str(run.seed), [run]) for run in known] + ([("mean", known)] if len(known) > 1 else [])
+        for seed, group in groups:
+            pairs = [pair for run in group if (pair := run.first_and_last(GREEDY))]
+            before, after = (share(statistics.fmean(values)) for values in zip(*pairs, strict=True))
+            after += _format_prompt_interval([run.last_scores for run in group]) if with_intervals else ""
+            rows.append([arm, seed, before, after, _format_gain(gains(group, GREEDY))])
+    return ["arm", "seed", "base model", "final model", "change in points"], rows
+
+
 def markdown(results: Results) -> str:
     """Render the experiment's report as Markdown."""
     experiment, origin = results.experiment, results.origin
@@ -250,79 +296,94 @@ def markdown(results: Results) -> str:
     parts = [f"# {experiment.title}", ""]
     parts += [f"Background: {experiment.source}", ""] if experiment.source else []
     parts += [f"- {line}" for line in results.lines()]
+    sampling = f"{manifest.completions} completions per prompt at temperature {temperatures}"
     parts += [
-        f"- Evaluation of every arm: {manifest.completions} completions per prompt at temperature {temperatures}\n"
+        f"- Evaluation of every arm: {'greedy decoding' if results.is_greedy else sampling}\n"
         f"- Random seeds of the training runs: {seeds}",
         "",
         f"![{shown}]({origin.name}.svg)",
         "",
-        *_markdown_table(*arm_rows(results.runs)),
-        "",
-        BANDS,
-        "",
     ]
+    if not results.is_greedy:
+        parts += [*_markdown_table(*arm_rows(results.runs)), "", BANDS, ""]
+    head, rows = greedy_rows(results.runs, with_intervals=manifest.temperatures[0] == 0)
+    if rows:
+        parts += ["## Greedy accuracy", "", *_markdown_table(head, rows), "", GREEDY_NOTE, ""]
     if results.figures:
         parts += [
             "## Summary metrics\n\nThe experiment's YAML file defines these metrics in its `figures` section.",
             "",
         ]
         parts += [*_markdown_table(["metric", "value"], _figure_rows(results.figures)), ""]
-    if has_alarms(results.runs):
+    if results.shows_alarms:
         parts += ["## Collapse detection", "", ALARMS, ""]
         parts += [line for made in (run_rows, detector_rows) for line in [*_markdown_table(*made(results.runs)), ""]]
-    head, rows = matrix_rows(results.cells)
+    head, rows = results.source_rows()
     if rows:
-        parts += ["## Accuracy by evaluation set", "", *_markdown_table(head, rows), ""]
-        parts += [
-            "Each cell shows two accuracies in percent, averaged over seeds. The first is the accuracy of one "
-            "sampled answer (avg@n), and the second is that of the majority answer (maj@n). Each column heading "
-            "names an evaluation set and the sampling temperature t. The row `base` is the model before training.",
-            "",
-        ]
+        parts += ["## Accuracy by evaluation set", "", *_markdown_table(head, rows), "", _sources_note(results), ""]
     return "\n".join(parts)
+
+
+def _sources_note(results: Results) -> str:
+    cells = (
+        "Each cell shows greedy accuracy in percent, averaged over seeds."
+        if results.is_greedy
+        else "Each cell shows two accuracies in percent, averaged over seeds. The first is the accuracy of one "
+        "sampled answer (avg@n), and the second is that of the majority answer (maj@n). Each column heading "
+        "names an evaluation set and the sampling temperature t."
+    )
+    return f"{cells} The row `base` is the model before training."
 
 
 def html(results: Results) -> str:
     """Render the experiment's report as an HTML page."""
     experiment = results.experiment
     head, rows = arm_rows(results.runs)
+    greedy = greedy_rows(results.runs, with_intervals=experiment.evaluation.temperatures[0] == 0)
+    by_arm = arm_charts(results) if not results.is_greedy or len(results.runs) > MAX_ARMS else []
     body = [
         f"<h1>{escape(experiment.title)}</h1>",
         f'<p class="sub">{escape(experiment.source)}</p>' if experiment.source else "",
         "".join(f'<p class="note">{escape(line.replace("`", ""))}</p>' for line in results.lines()),
-        section("Arms", table(head, rows, set(range(1, len(head)))), BANDS),
+        "" if results.is_greedy else section("Arms", table(head, rows, set(range(1, len(head)))), BANDS),
+        section("Greedy accuracy", table(*greedy, set(range(1, 5))), GREEDY_NOTE.replace("`", "")),
         section("Summary metrics", table(["metric", "value"], _figure_rows(results.figures), {1})),
-        section("Curves", _cards(charts(results.runs))),
-        section("Curves by arm", _cards(arm_charts(results.runs)), f"{RANGES}."),
+        section("Curves", _cards(charts(results))),
+        section("Curves by arm", _cards(by_arm) if by_arm else "", f"{RANGES}."),
     ]
-    if has_alarms(results.runs):
+    if results.shows_alarms:
         body.append(section("Collapse detection by run", table(*run_rows(results.runs), set(range(1, 7))), ALARMS))
         body.append(section("Collapse detection by detector", table(*detector_rows(results.runs), set(range(1, 5)))))
-    head, rows = matrix_rows(results.cells)
-    body.append(
-        section("Accuracy by evaluation set", table(head, rows, set()), "Each cell shows avg@n / maj@n in percent.")
-    )
+    note = _sources_note(results).replace("`", "")
+    body.append(section("Accuracy by evaluation set", table(*results.source_rows(), set()), note))
     return page(f"Quorum: {experiment.title}", "\n".join(part for part in body if part))
 
 
-def charts(runs: Runs) -> list[tuple[str, str]]:
+def charts(results: Results) -> list[tuple[str, str]]:
     """Plot each metric that has data, with one curve per configuration. Return a list of (title, HTML of the plot)."""
     plots = []
     for title, metric, shown in PLOTS:
-        lines = [_series(arm, arm_curve(held, metric)) for arm, held in list(runs.items())[:MAX_ARMS]]
+        if results.is_greedy and metric not in GREEDY_PLOTS:
+            continue
+        lines = [_series(arm, arm_curve(held, metric)) for arm, held in list(results.runs.items())[:MAX_ARMS]]
         chart = line_chart(lines, shown=shown)
         if chart:
             plots.append((title, chart))
     return plots
 
 
-def arm_charts(runs: Runs) -> list[tuple[str, str]]:
+def arm_charts(results: Results) -> list[tuple[str, str]]:
     """Return one accuracy plot for each evaluated arm (training configuration), all on the same scale.
 
     Each plot is (the arm's name, HTML with legend and SVG).
     """
-    lines = {arm: [_range(name, held, metric) for name, metric in ARM_CURVES.items()] for arm, held in runs.items()}
+    runs, curves = results.runs, _arm_curves(results)
+    lines = {arm: [_range(name, held, metric) for name, metric in curves.items()] for arm, held in runs.items()}
     return [(arm, chart) for arm in runs if (chart := line_chart(lines[arm], shown=share, span=(0.0, 1.0)))]
+
+
+def _arm_curves(results: Results) -> Mapping[str, str]:
+    return {"greedy accuracy": GREEDY} if results.is_greedy else ARM_CURVES
 
 
 def _cards(plots: Iterable[tuple[str, str]]) -> str:
@@ -337,8 +398,8 @@ def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Pat
     """
     name = results.origin.name
     texts = {f"{name}.md": markdown(results)} | ({f"{name}.html": html(results)} if with_page else {})
-    runs = results.runs
-    lines, plots = (list(runs), charts(runs)) if len(runs) <= MAX_ARMS else (list(ARM_CURVES), arm_charts(runs))
+    fits = len(results.runs) <= MAX_ARMS
+    lines, plots = ([*results.runs], charts(results)) if fits else ([*_arm_curves(results)], arm_charts(results))
     texts[f"{name}.svg"] = sheet(results.experiment.title, lines, plots)
     folder.mkdir(parents=True, exist_ok=True)
     for file, text in texts.items():
@@ -530,7 +591,7 @@ def gather(
         if found is None:
             missing.add(run.arm)
         else:
-            held.setdefault(run.arm, []).append(found)
+            held.setdefault(run.arm, []).append(_with_greedy(found, experiment))
     held = {arm: held[arm] for arm in experiment.arms if arm in held}
     done = [*chain.from_iterable(held.values())]
     manifest = experiment.evaluation
@@ -540,6 +601,13 @@ def gather(
     hours = round(sum(run.seconds for run in done) / 3600, 2)
     origin = Provenance(name, command, commits, config_hash(experiment, runs), "; ".join(machines) or machine, hours)
     return Results(experiment, held, decide(experiment.figures, held, missing), cells, origin)
+
+
+def _with_greedy(run: RunCurves, experiment: ExperimentConfig) -> RunCurves:
+    """Copy the accuracy of a run that was evaluated at temperature 0 to `eval/greedy_accuracy`, which old runs lack."""
+    if experiment.evaluation.temperatures[0] or ACCURACY not in run.series:
+        return run
+    return replace(run, series={**run.series, GREEDY: run.series[ACCURACY]})
 
 
 def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Callable[[str], None]) -> RunCurves | None:

@@ -24,6 +24,7 @@ from typing import Any, Literal, NamedTuple
 from quorum.configs.experiment import BASE, DistillSection, ExperimentConfig, ManifestSection
 from quorum.configs.identity import result_differences, result_hash
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.data.model_files import check_model_dir, check_trainable
 from quorum.data.references import load_agreements
 from quorum.data.rows import check_source_exists
@@ -371,7 +372,8 @@ def evaluate_other_temperatures(
         path = root / "measured" / arm / f"seed-{seed}-{manifest}-{result_hash(config)[:8]}{method}{made_by}"
         if not is_measured(path):
             say(f"{arm} seed {seed}: evaluating at temperature {', '.join(shown)}")
-            measure(config_for(config, model, path), others, experiment.evaluation.completions)
+            at = changed(config_for(config, model, path), {"evaluation.greedy": "never"})
+            measure(at, others, experiment.evaluation.completions)
         rows = RunReader(path).rows(EVALUATIONS_FILE)
         for index, temperature in enumerate(others):
             for row in rows.get(index, [])[-1:]:

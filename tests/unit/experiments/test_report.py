@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
 
-from quorum.configs.experiment import ExperimentConfig
+from quorum.configs.experiment import ExperimentConfig, ManifestSection
+from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError, DataError
-from quorum.experiments.figures import RunCurves
+from quorum.experiments.figures import GREEDY, RunCurves, decide
 from quorum.experiments.report import Provenance, Results, markdown, publish, write
 from quorum.experiments.runner import cells_of, matrix_rows
 from quorum.orchestration.guard.replay import Replay, accuracy_loss_step
@@ -127,3 +129,44 @@ def test_same_named_sets_from_different_presets_are_not_averaged() -> None:
     head, rows = matrix_rows(cells_of([run("srt", 0, 0.2, 0.3), run("other", 0, 0.6, 0.7)], 1.0, {"other": "mine"}))
     assert head[1:] == ["sums, t=1", "sums of mine, t=1"]
     assert rows[0] == ["base", "20.0 / 30.0", "60.0 / 70.0"]
+
+
+def with_greedy(made: RunCurves, before: float, after: float) -> RunCurves:
+    return replace(made, series={**made.series, GREEDY: {0: before, 4: after}})
+
+
+def test_greedy_accuracy_is_shown_per_seed_where_known(tmp_path: Path) -> None:
+    srt = [with_greedy(run("srt", 0, 0.2, 0.3), 0.67, 0.35), with_greedy(run("srt", 1, 0.2, 0.5), 0.67, 0.88)]
+    made = results(runs={"srt": srt, "gold": [run("gold", 0, 0.2, 0.6)]})
+    table = markdown(made).partition("## Greedy accuracy")[2].partition("\n## ")[0]
+    assert "| srt | 0 | 67% | 35% | -32.0 |\n| srt | 1 | 67% | 88% | +21.0 |\n| srt | mean | 67% | 61.5% |" in table
+    assert "gold" not in table and "Greedy accuracy" not in markdown(results())
+    publish(made, 3, tmp_path)
+    rows = pq.read_table(tmp_path / "mine.parquet", filters=[("arm", "=", "srt"), ("step", "=", 4)])
+    assert rows[GREEDY].to_pylist() == [0.35, 0.88]
+
+
+def test_summary_metrics_accept_greedy_accuracy() -> None:
+    runs = {arm: [with_greedy(run(arm, 0, 0.2, 0.3), 0.5, last)] for arm, last in (("srt", 1.0), ("gold", 0.75))}
+    wanted = {
+        "won": Plugin(name="gain", options={"arm": "srt", "metric": GREEDY}),
+        "lead": Plugin(name="ahead_of", options={"arm": "srt", "of": "gold", "metric": GREEDY}),
+    }
+    assert decide(wanted, runs) == {"won": 0.5, "lead": 0.25}
+
+
+def test_offline_arm_does_not_inherit_the_greedy_accuracy_of_the_frozen_model() -> None:
+    frozen = with_greedy(run("sft", 0, 0.2, 0.2), 0.5, 0.5)
+    assert frozen.ending(4, {"eval/average_accuracy": 0.6}).first_and_last(GREEDY) is None
+    assert frozen.ending(4, {GREEDY: 0.75}).first_and_last(GREEDY) == (0.5, 0.75)
+
+
+def test_report_of_a_greedy_experiment_omits_what_needs_samples(tmp_path: Path) -> None:
+    experiment = EXPERIMENT.model_copy(update={"evaluation": ManifestSection(completions=1, temperatures=(0,))})
+    falling = with_greedy(run("srt", 0, 0.67, 0.35), 0.67, 0.35)
+    series = {**falling.series, "eval/agreement_mean": {0: 1.0, 4: 1.0}}
+    falling = replace(falling, series=series, guard=watched("srt", {0: 0.67, 4: 0.35}, None).guard)
+    for path in write(results(experiment=experiment, runs={"srt": [falling]}), tmp_path):
+        text = path.read_text().rpartition("</style>")[2]
+        assert "Greedy accuracy" in text
+        assert not re.search("maj@|avg@|estimated accuracy|agreement|ollapse|evaluation set|1 completions", text), path
