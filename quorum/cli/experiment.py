@@ -1,7 +1,8 @@
-"""The `quorum experiment` command, which trains and compares several configurations (arms) over several seeds."""
+"""The commands `quorum experiment` and `quorum controls`, which train and compare configurations over several seeds."""
 
 from __future__ import annotations
 
+import json
 import shlex
 import sys
 from itertools import pairwise
@@ -13,6 +14,7 @@ import typer
 from ..errors import ConfigError, QuorumError
 from ..result_line import print_result_line
 from ..terminal import print_escaped, print_status
+from .common import Overrides
 
 if TYPE_CHECKING:
     from quorum.configs.experiment import ExperimentConfig
@@ -138,6 +140,58 @@ def experiment(
         may_publish = incremental or all(outcome.error is None for outcome in outcomes)
         _finish_and_report(found, loaded, runs, root, is_here=address is None, publish=publish and may_publish)
     _exit_on_failure(outcomes)
+
+
+def controls(
+    config: Annotated[str, typer.Argument(help="Preset name or YAML file of the training run to test.")],
+    overrides: Overrides = None,
+    seeds: Annotated[
+        int, typer.Option("--seeds", min=1, help="Number of seeds, counting up from run.seed. Each takes three runs.")
+    ] = 3,
+    out: Annotated[
+        Path | None, typer.Option("--out", help="Directory for the runs.  [default: run.dir with the suffix -controls]")
+    ] = None,
+    dry_run: _DryRun = False,
+    address: _Address = None,
+    at_once: _AtOnce = 1,
+    working_dir: _WorkingDir = ".",
+) -> None:
+    """Test whether the vote improves a model, by comparing a training run with two controls and with the base model.
+
+    Trains your configuration, a format-only control that rewards any answer, and a control with random rewards. Prints
+    each model's greedy and sampled accuracy, followed by a verdict. The held-out prompts in evaluation.data need
+    ground-truth answers. Finished runs are skipped and interrupted runs resume, so you can repeat the command after
+    Ctrl-C. The last line of output is RESULT followed by the results as JSON.
+    """
+    from quorum.orchestration.config_loader import load_run_config
+
+    from ..experiments.controls import compare, controls_experiment, required_references, reset_settings
+    from ..experiments.runner import arm_runs, run_all
+
+    words = [*([] if out is None else [f"run.dir={json.dumps(str(out))}"]), *(overrides or ())]
+    resolved = load_run_config(config, words)
+    loaded = controls_experiment(config, words, resolved, seeds)
+    references = required_references(resolved)
+    root = out or Path(f"{resolved.run_path}-controls")
+    runs = arm_runs(root.name, loaded, root)
+    if names := reset_settings(resolved):
+        print_status(f"The controls use the defaults of these settings, to exclude the vote: {', '.join(names)}.")
+    if resolved.run.copy_to:
+        print_status("run.copy_to is ignored, because all runs would be uploaded to the same URL.")
+    if dry_run:
+        _print_runs(loaded, runs)
+    _check_needs(loaded, runs, root, is_here=address is None)
+    if dry_run:
+        return
+    if address is not None:
+        outcomes = _on_cluster(root.name, loaded, runs, address, at_once, working_dir)
+    else:
+        outcomes = run_all(runs, print_status)
+    _exit_on_failure(outcomes)  # A verdict from only the runs that succeeded would be biased.
+    comparison = compare(resolved, runs, references)
+    print_escaped(f"Saved the runs to {root}")
+    print_escaped(comparison.text())
+    print_result_line("controls", comparison.figures(), seed=loaded.first_seed, repeats=seeds)
 
 
 def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
