@@ -40,6 +40,7 @@ COMMANDS = {
     "export": ("runs:export", "Write a checkpoint of a run as a Hugging Face directory."),
     "replay": ("replay:replay", "Repeat stored steps and check that the results are identical."),
     "experiment": ("experiment:experiment", "Train and compare several configurations and seeds."),
+    "controls": ("experiment:controls", "Test a run against format-only and random rewards."),
     "distill": ("distill:distill", "Train offline on stored groups: SFT, DPO or ScPO."),
     "report": ("runs:report", "Write a run's HTML report and print its summary."),
     "guard": ("guard:guard", "Run the collapse detectors on saved metrics."),
@@ -82,6 +83,7 @@ Examples:
   quorum inspect runs/my-run                 browse prompts and completions
   quorum trust runs/theirs                   approve the code and downloads of someone else's run
   quorum bench run my.yaml --samplers 1,2,4  measure throughput for each number of samplers
+  quorum controls my.yaml                    test whether a gain comes from the vote
   quorum experiment my-experiment.yaml       train and compare several configurations and seeds
 
 \b
