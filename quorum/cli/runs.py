@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from ..errors import ConfigError, ResourceError, StorageError
+from ..errors import ConfigError, StorageError
 from ..terminal import print_escaped
 from .common import AnyRun, Run
 
@@ -46,26 +46,12 @@ def inspect(
     The server listens only on 127.0.0.1 and runs until you press Ctrl-C. If the run is still training, reload the page
     to see new steps. This command does not need Ray, torch or vLLM.
     """
-    import webbrowser
-
     from quorum.orchestration.jobs.client import run_directory
 
-    from ..analysis.inspect.server import InspectServer
+    from ..analysis.inspect.server import InspectServer, serve
 
     paths = run_directory(run), run_directory(against) if against else None
-    try:
-        server = InspectServer(*paths, port=port)
-    except OSError as error:
-        raise ResourceError(f"Cannot listen on 127.0.0.1:{port} ({error}). Choose another port with --port.") from error
-    print_escaped(f"{server.url} (press Ctrl-C to stop)", flush=True)
-    if browser:
-        webbrowser.open(server.url)
-    try:
-        server.serve_forever()
-    except KeyboardInterrupt:
-        print_escaped("Server stopped.")
-    finally:
-        server.server_close()
+    serve(InspectServer(*paths, port=port), open_browser=browser)
 
 
 def export(

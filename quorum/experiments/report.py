@@ -529,16 +529,24 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
     written.append(folder / f"{results.origin.name}.parquet")
     with replacing(written[-1]) as beside:
         pq.write_table(curves_table(results.runs), beside, compression="zstd")
-    path, origin = folder / SUMMARY, results.origin
+    origin = results.origin
     known = {name: value for name, value in asdict(origin).items() if name != "name"}
     seeds = {"seeds": results.experiment.seeds, "first_seed": results.experiment.first_seed}
     entry = {"figures": dict(results.figures)} | known | seeds
-    others = {name: held for name, held in _read(path).items() if name != origin.name}
-    experiments = {**others, origin.name: entry}
+    return [*written, update_summary(folder, origin.name, entry)]
+
+
+def update_summary(folder: Path, measurement: str, entry: dict[str, Any]) -> Path:
+    """Store `entry` under the name `measurement` in the file `summary.json` in `folder`, and return the file's path.
+
+    The values in `entry["figures"]` are also copied to the file's top level. Other measurements are kept.
+    """
+    path = folder / SUMMARY
+    experiments = {name: held for name, held in _read(path).items() if name != measurement} | {measurement: entry}
     figures = (pair for held in experiments.values() for pair in held.get("figures", {}).items())
     summary = {name: value for name, value in figures if value is not None} | {"experiments": experiments}
     write_atomic(path, json.dumps(summary, indent=2) + "\n")
-    return [*written, path]
+    return path
 
 
 def _read(path: Path) -> dict[str, Any]:

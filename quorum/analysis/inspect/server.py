@@ -1,16 +1,20 @@
-"""The read-only web server of `quorum inspect`. It listens on the loopback interface and accepts only GET requests."""
+"""The local web server of `quorum inspect` and `quorum review`, and the read-only routes of `quorum inspect`."""
 
 from __future__ import annotations
 
 import sys
 import threading
+import webbrowser
+from abc import ABC, abstractmethod
+from collections.abc import Callable
 from html import escape
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from ...errors import ConfigError, DataError
+from ...errors import ConfigError, DataError, ResourceError
+from ...terminal import print_escaped
 from ...types import Role
 from ..report.report_page import style
 from .group_view import group_json
@@ -19,7 +23,7 @@ from .pages import STYLE_URL, compare_page, document, group_page, list_page, pai
 
 _WAIT_SECONDS = 120.0
 """The longest time that a request waits while another page is being rendered."""
-_HEADERS = {
+HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; "
     "frame-ancestors 'none'",
     "X-Content-Type-Options": "nosniff",
@@ -30,15 +34,20 @@ _HEADERS = {
 _BACK = '<p><a href="/">back</a></p>'
 
 
-class InspectServer(ThreadingHTTPServer):
-    """Serves the pages of a run, and optionally of a comparison run, on 127.0.0.1. Port 0 selects a free port."""
+class LocalServer(ThreadingHTTPServer, ABC):
+    """Serves pages on 127.0.0.1. Port 0 selects a free port. Raises ResourceError if the port cannot be used."""
 
     daemon_threads = True
+    headers = HEADERS
 
-    def __init__(self, run: Path, against: Path | None = None, port: int = 0) -> None:
-        self.runs = [RunIndex(path) for path in (run, against) if path is not None]
+    def __init__(self, port: int, handler: type[LocalHandler]) -> None:
         self.render_lock = threading.Lock()
-        super().__init__(("127.0.0.1", port), _Handler)
+        try:
+            super().__init__(("127.0.0.1", port), handler)
+        except OSError as error:
+            raise ResourceError(
+                f"Cannot listen on 127.0.0.1:{port} ({error}). Choose another port with --port."
+            ) from error
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Ignore client disconnects and report all other errors."""
@@ -47,8 +56,33 @@ class InspectServer(ThreadingHTTPServer):
 
     @property
     def url(self) -> str:
-        """The URL of the start page, which lists the groups."""
+        """The URL of the start page."""
         return f"http://127.0.0.1:{self.server_address[1]}/"
+
+    @abstractmethod
+    def answer(self, target: str) -> str | None:
+        """Render the page for a request target (path and query), or return None if the path is unknown."""
+
+
+def serve(server: LocalServer, *, open_browser: bool) -> None:
+    """Print the server's URL, and answer requests until the user presses Ctrl-C or the server shuts itself down."""
+    try:
+        print_escaped(f"{server.url} (press Ctrl-C to stop)", flush=True)
+        if open_browser:
+            webbrowser.open(server.url)
+        server.serve_forever()
+    except KeyboardInterrupt:
+        print_escaped("Server stopped.")
+    finally:
+        server.server_close()
+
+
+class InspectServer(LocalServer):
+    """Serves the pages of a run, and optionally of a comparison run. It accepts only GET requests."""
+
+    def __init__(self, run: Path, against: Path | None = None, port: int = 0) -> None:
+        self.runs = [RunIndex(path) for path in (run, against) if path is not None]
+        super().__init__(port, LocalHandler)
 
     def answer(self, target: str) -> str | None:
         """Render the page for a request target (path and query), or return None if the path is unknown.
@@ -80,36 +114,47 @@ class InspectServer(ThreadingHTTPServer):
         return None
 
 
-class _Handler(BaseHTTPRequestHandler):
-    server: InspectServer
+class LocalHandler(BaseHTTPRequestHandler):
+    """Answers GET requests with the pages of a `LocalServer`."""
+
+    server: LocalServer
     timeout = 30
 
-    def do_GET(self) -> None:
-        if self.headers.get("Host", "").rsplit(":", 1)[0] not in ("127.0.0.1", "localhost", "[::1]"):
-            self._send(403, document("Refused", "<p>This server accepts only requests addressed to localhost.</p>"))
-        elif self.path == STYLE_URL:
-            self._send(200, style(), "text/css")
-        else:
-            code, text = self._page()
-            is_json = code == 200 and urlsplit(self.path).path.endswith(".json")
-            self._send(code, text, "application/json" if is_json else "text/html")
+    @property
+    def is_local(self) -> bool:
+        """Whether the request is addressed to localhost. Other host names indicate a DNS rebinding attack."""
+        return self.headers.get("Host", "").rsplit(":", 1)[0] in ("127.0.0.1", "localhost", "[::1]")
 
-    def _page(self) -> tuple[int, str]:
+    def do_GET(self) -> None:
+        if not self.is_local:
+            self.send(403, document("Refused", "<p>This server accepts only requests addressed to localhost.</p>"))
+        elif self.path == STYLE_URL:
+            self.send(200, style(), "text/css")
+        else:
+            code, text = self.locked(lambda: self.server.answer(self.path))
+            is_json = code == 200 and urlsplit(self.path).path.endswith(".json")
+            self.send(code, text, "application/json" if is_json else "text/html")
+
+    def locked(self, render: Callable[[], str | None]) -> tuple[int, str]:
+        """Call `render` under the server's lock. Return status 200 and its result, or an error status and page."""
         if not self.server.render_lock.acquire(timeout=_WAIT_SECONDS):
             return 503, document("Busy", "<p>The server is still rendering another page. Reload in a moment.</p>")
         try:
-            page = self.server.answer(self.path)
+            page = render()
         except (ConfigError, DataError) as error:
             return 400, document("Invalid request", f'<p class="warning">{escape(str(error))}</p>{_BACK}')
         finally:
             self.server.render_lock.release()
         return (200, page) if page is not None else (404, document("Page not found", _BACK))
 
-    def _send(self, code: int, text: str, kind: str = "text/html") -> None:
+    def send(self, code: int, text: str, kind: str = "text/html", location: str = "") -> None:
+        """Send a response with the HTTP status `code` and the media type `kind`. `location` is a redirect's target."""
         data = text.encode("utf-8", "replace")
         self.send_response(code)
-        for name, value in {**_HEADERS, "Content-Type": f"{kind}; charset=utf-8"}.items():
+        for name, value in {**self.server.headers, "Content-Type": f"{kind}; charset=utf-8"}.items():
             self.send_header(name, value)
+        if location:
+            self.send_header("Location", location)
         self.send_header("Content-Length", str(len(data)))
         self.end_headers()
         self.wfile.write(data)
