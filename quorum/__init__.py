@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 
     from .api import train
     from .offline.evaluate_model import evaluate
+    from .offline.review import review
 
-__all__ = ["evaluate", "load_config", "read_groups", "read_ledger", "read_metrics", "train", "vote"]
+__all__ = ["evaluate", "load_config", "read_groups", "read_ledger", "read_metrics", "review", "train", "vote"]
 __version__ = "0.1.0"
 
 _HOMES = {
@@ -29,6 +30,7 @@ _HOMES = {
     "read_groups": "orchestration.records.group_table:read_groups",
     "read_ledger": "orchestration.records.jsonl:read_ledger",
     "read_metrics": "orchestration.monitoring.metrics:read_metrics",
+    "review": "offline.review:review",
     "train": "api:train",
     "vote": "voting.api:vote",
 }

@@ -34,6 +34,7 @@ COMMANDS = {
     "scale": ("scale:scale", "Change the number of samplers of a live run."),
     "top": ("top:top", "Watch a run live: samplers, learner, last metrics, alarms."),
     "eval": ("models:evaluate", "Evaluate a model: avg@n, maj@n, pass@k with 95% intervals."),
+    "review": ("review:review", "Judge about 50 answers to find out whether training helped."),
     "data": ("data:app", "Prepare data sets, find overlap with test sets, make subsets."),
     "label": ("models:label", "Make a table of pseudo-labels with any model."),
     "vote": ("vote:vote", "Compare vote rules on stored rollouts."),
@@ -69,6 +70,7 @@ Examples:
   quorum scale runs/my-run --samplers 8      change the number of samplers of a live run
   quorum top runs/my-run                     watch the samplers and the learner live
   quorum eval runs/my-run/model test.jsonl   evaluate the trained model
+  quorum review runs/my-run                  judge changed answers to see whether training helped
   quorum probe MODEL prompts.jsonl           estimate the gain and the risk of collapse
   quorum data prepare dapo aime24            write prompts and ground truth to separate files
   quorum label MODEL prompts.jsonl --n 32    write a table of pseudo-labels to train on

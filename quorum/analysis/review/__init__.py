@@ -1,0 +1,1 @@
+"""Compares a run's checkpoints with its base model, from a few judged answers (`quorum review`)."""

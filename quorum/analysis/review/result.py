@@ -1,0 +1,187 @@
+"""Selects the prompts to judge, and turns their judgements into a verdict on each checkpoint."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from itertools import islice, takewhile
+from typing import Any, Literal
+
+from .interval import estimate_change
+from .items import BASE, Item
+from .judgements import Judgements
+
+CONFIDENCE = 0.95
+DEFAULT_COUNT = 50
+"""The default number of prompts to judge."""
+TABLE_HEAD = ("model", "verdict", "change (points)", "95% interval", "changed answers", "judged", "gained", "lost")
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """How the greedy answers of the model at one training step compare with those of the base model."""
+
+    step: int
+    verdict: Literal["better", "worse", "undecided"]
+    change: float
+    """The estimated accuracy of this model minus that of the base model. A value of 0.1 means 10 percentage points."""
+    low: float
+    """The lower bound of the confidence interval of `change`."""
+    high: float
+    """The upper bound of the confidence interval of `change`."""
+    num_changed: int
+    """The number of held-out prompts on which this model and the base model give different answers."""
+    num_judged: int
+    """The number of changed prompts that were used for the estimate and have a yes or no for both answers."""
+    num_unknown: int
+    """The number of changed prompts that were skipped or only partly judged. They widen the interval."""
+    num_gained: int
+    """The number of judged prompts that only this model answers correctly."""
+    num_lost: int
+    """The number of judged prompts that only the base model answers correctly."""
+    num_newly_answered: int
+    """The part of `num_gained` for which the base model's completion contains no answer at all."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReviewResult:
+    """The comparison of each reviewed checkpoint with the base model."""
+
+    num_prompts: int
+    """The number of held-out prompts."""
+    num_selected: int
+    """The number of prompts that were selected for judging."""
+    num_pending: int
+    """The number of selected prompts that still have an answer to judge."""
+    comparisons: tuple[Comparison, ...]
+    """One comparison per checkpoint, in step order. The intervals hold together with 95% confidence."""
+    judges: dict[str, int]
+    """The number of answers that each judge decided. A judge is "person", "references" or the name of a grader."""
+
+    @property
+    def final(self) -> Comparison:
+        """The comparison for the latest checkpoint in the review."""
+        return self.comparisons[-1]
+
+    @property
+    def recommended_step(self) -> int:
+        """The step with the largest gain among those shown to be better, or 0 (the base model) if there is none."""
+        better = [(one.change, one.step) for one in self.comparisons if one.verdict == "better"]
+        return max(better, default=(0.0, BASE))[1]
+
+    def headline(self) -> str:
+        """State the verdict on the latest checkpoint in one sentence."""
+        final = self.final
+        change = f"greedy accuracy changed by {100 * final.change:+.1f} points (95% interval {_interval_text(final)})"
+        if final.verdict == "undecided" and not final.num_judged:
+            why = "no changed answer has been judged" if final.num_changed else "no held-out answer changed"
+            return f"It is undecided whether the model at step {final.step} is better than the base model: {why}."
+        if final.verdict == "undecided":
+            return f"It is undecided whether the model at step {final.step} is better than the base model: {change}."
+        return f"The model at step {final.step} is {final.verdict} than the base model: {change}."
+
+    def table_rows(self) -> list[tuple[str, ...]]:
+        """Return one row of text cells per checkpoint, for the columns in `TABLE_HEAD`."""
+        return [
+            (
+                f"step {one.step}",
+                one.verdict,
+                f"{100 * one.change:+.1f}" if one.num_judged or not one.num_changed else "unknown",
+                _interval_text(one),
+                f"{one.num_changed:,} of {self.num_prompts:,}",
+                *(f"{number:,}" for number in (one.num_judged, one.num_gained, one.num_lost)),
+            )
+            for one in self.comparisons
+        ]
+
+    def notes(self) -> list[str]:
+        """Return sentences that explain the limits of the result and how to narrow its interval."""
+        final, notes = self.final, []
+        if self.num_pending:
+            notes.append(f"Selected prompts that are not fully judged yet: {self.num_pending} of {self.num_selected}.")
+        if unknown := max(one.num_unknown for one in self.comparisons):
+            notes.append(
+                f"Prompts that were skipped or only partly judged: {unknown}. The interval allows for any outcome on "
+                "them, so judging them would narrow it."
+            )
+        if final.num_newly_answered:
+            notes.append(
+                f"At step {final.step}, {final.num_newly_answered} of the {final.num_gained} gained prompts had no "
+                "answer from the base model. Such gains may come only from learning the answer format or length limit."
+            )
+        if final.verdict == "undecided" and not self.num_pending:
+            has_more = final.num_judged + final.num_unknown < final.num_changed
+            fix = "judge more prompts with --count" if has_more else "give more held-out prompts with --prompts"
+            notes.append(f"To narrow the interval, {fix}.")
+        if len(self.comparisons) > 1:
+            notes.append(f"The {len(self.comparisons)} intervals are widened so that they hold together at 95%.")
+        if self.judges:
+            notes.append("Answers judged: " + ", ".join(f"{n:,} by {name}" for name, n in self.judges.items()) + ".")
+        return notes
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the result as JSON values. The top-level verdict and change describe the latest checkpoint."""
+        final = {name: getattr(self.final, name) for name in ("step", "verdict", "change", "low", "high")}
+        return final | {"recommended_step": self.recommended_step} | asdict(self)
+
+
+def _interval_text(one: Comparison) -> str:
+    return f"{100 * one.low:+.1f} to {100 * one.high:+.1f}"
+
+
+def select(items: Sequence[Item], count: int) -> list[Item]:
+    """Return the first `count` prompts on which any two models disagree. `items` must be in random order."""
+    return list(islice((item for item in items if item.is_disputed), count))
+
+
+def compare(items: Sequence[Item], judgements: Judgements, count: int = DEFAULT_COUNT) -> ReviewResult:
+    """Compare each checkpoint with the base model, using the judgements made so far.
+
+    Args:
+        items: all held-out prompts with the models' answers, in random order.
+        judgements: which answers are correct.
+        count: the number of prompts that the judge was asked to judge.
+    """
+    selected, steps = select(items, count), sorted(set(items[0].chosen) - {BASE})
+    confidence = 1 - (1 - CONFIDENCE) / len(steps)  # This is the Bonferroni correction.
+    found = (judgements.find(item, index) for item in items if item.is_disputed for index in range(len(item.answers)))
+    return ReviewResult(
+        num_prompts=len(items),
+        num_selected=len(selected),
+        num_pending=sum(not judgements.has_all(item) for item in selected),
+        comparisons=tuple(_compare_step(items, selected, judgements, step, confidence) for step in steps),
+        judges=dict(Counter(one.judge for one in found if one and one.is_correct is not None)),
+    )
+
+
+def _compare_step(
+    items: Sequence[Item], selected: Sequence[Item], judgements: Judgements, step: int, confidence: float
+) -> Comparison:
+    changed, num_selected = [item for item in items if item.differs(step)], sum(one.differs(step) for one in selected)
+    # The sample is always a prefix of the random order, because a judge who picks prompts would bias the estimate.
+    # The prefix includes further prompts that an earlier review judged. It ends at the last prompt that was judged.
+    further = takewhile(lambda item: judgements.has_all(item, (BASE, step)), changed[num_selected:])
+    sample = [*changed[:num_selected], *further]
+    while sample and not judgements.has_all(sample[-1], (BASE, step)):
+        sample.pop()
+    outcomes = [
+        (judgements.is_correct(item, item.chosen[BASE]), judgements.is_correct(item, item.chosen[step]))
+        for item in sample
+    ]
+    change = estimate_change(len(items), len(changed), outcomes, confidence)
+    gained = [item for item, outcome in zip(sample, outcomes, strict=True) if outcome == (False, True)]
+    num_unknown = sum(None in outcome for outcome in outcomes)
+    return Comparison(
+        step=step,
+        verdict="better" if change.low > 0 else "worse" if change.high < 0 else "undecided",
+        change=change.value,
+        low=change.low,
+        high=change.high,
+        num_changed=len(changed),
+        num_judged=len(sample) - num_unknown,
+        num_unknown=num_unknown,
+        num_gained=len(gained),
+        num_lost=outcomes.count((True, False)),
+        num_newly_answered=sum(item.chosen[BASE] is None for item in gained),
+    )

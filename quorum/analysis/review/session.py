@@ -1,0 +1,103 @@
+"""Defines `Review`, which holds the prompts of one review and collects judgements from any kind of judge."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from quorum.configs.schema import RunConfig
+from quorum.voting.reward_calls import Function
+
+from ...terminal import shell_quote
+from . import judges, sheet
+from .items import BASE, Item
+from .judgements import Judgements
+from .result import ReviewResult, compare, select
+
+FOLDER = "review"
+"""The folder inside a run directory that holds the judgements and the cached answers."""
+
+
+class Review:
+    """Compares a run's checkpoints with its base model. Create it with `quorum.review`, judge, and call `compare`.
+
+    Every judgement is stored in the run directory at once, and later reviews of the run reuse it.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        config: RunConfig,
+        items: Sequence[Item],
+        count: int,
+        weights: Mapping[int, Path | None],
+        notes: Sequence[str] = (),
+    ) -> None:
+        """Select the prompts to judge, and load the run's stored judgements.
+
+        Args:
+            path: the run's directory.
+            config: the run's configuration, with the held-out prompts as `evaluation.data`.
+            items: all held-out prompts with the models' answers, in random order.
+            count: the number of prompts to judge.
+            weights: the model directory or checkpoint of each reviewed training step, or None if it no longer exists.
+            notes: warnings for the user about the prompts.
+        """
+        self.path, self.config, self.items, self.notes = path, config, items, tuple(notes)
+        self._count, self._weights = count, weights
+        self.selected = select(items, count)
+        self.judgements = Judgements(path / FOLDER / "judgements.jsonl")
+
+    @property
+    def pending(self) -> list[Item]:
+        """The selected prompts that still have an answer to judge."""
+        return [item for item in self.selected if not self.judgements.has_all(item)]
+
+    def judge_with_references(self) -> None:
+        """Judge the selected prompts against their ground-truth answers. Raise DataError if they have none."""
+        self.judgements.add(judges.reference_marks(self.selected, self.config), "references")
+
+    def judge_with_grader(self, grader: str | Function) -> None:
+        """Judge the selected prompts with a function that has the signature of a reward function of TRL or verl.
+
+        `grader` is the function, or its name as "module:function". A score of at least 0.5 means correct, and None
+        leaves an answer unjudged. Each call judges all selected prompts again, in case the function has changed.
+        """
+        judges.run_grader(grader, self.selected, self.config, self.judgements.add)
+
+    def write_sheet(self, path: str | Path) -> int:
+        """Write the selected prompts that lack a yes or no for some answer to a new CSV file. Return their number.
+
+        If there are no such prompts, no file is written.
+        """
+        is_correct = self.judgements.is_correct
+        items = [item for item in self.selected if any(is_correct(item, one) is None for one in item.chosen.values())]
+        if items:
+            sheet.write_sheet(Path(path), items)
+        return len(items)
+
+    def read_sheet(self, path: str | Path) -> list[str]:
+        """Store the marks of a filled CSV sheet, and return sentences that say how many marks were found.
+
+        Raise DataError, and store nothing, if the sheet is invalid.
+        """
+        marks, notes = sheet.read_sheet(Path(path), self.items)
+        self.judgements.add(marks)
+        return notes
+
+    def compare(self) -> ReviewResult:
+        """Compare each checkpoint with the base model, using the judgements made so far."""
+        return compare(self.items, self.judgements, self._count)
+
+    def recommendation(self, result: ReviewResult) -> str:
+        """Say which model `result` recommends, and where to find its weights."""
+        step, start = result.recommended_step, "Recommended so far" if result.num_pending else "Recommended"
+        if step == BASE:
+            return f"{start}: the base model, {self.config.model.path}. No checkpoint is shown to be better."
+        weights = self._weights[step]
+        if weights is None:
+            return f"{start}: the model at step {step}. Its weights are not in the run directory."
+        if weights.name == "model":
+            return f"{start}: the model at step {step}, which is in {weights}"
+        command = f"quorum export {shell_quote(self.path)} OUT --step {step}"
+        return f"{start}: the checkpoint at step {step}. Export it with `{command}`."

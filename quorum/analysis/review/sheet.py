@@ -1,0 +1,196 @@
+"""Writes the answers to judge as a CSV sheet, and reads the marks back after a spreadsheet program has saved it."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+import unicodedata
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ...errors import ConfigError, DataError
+from ...storage import replacing
+from ...terminal import escape_control_characters
+from ...text_files import read_text
+from ..report.report_page import cut
+from .items import Item, Reply, hash_id, shared_ends
+from .judgements import Mark
+
+ID, CORRECT = "id", "correct"
+INSTRUCTIONS = (
+    f"In the column `{CORRECT}`, write yes or x beside each correct answer. If no answer to a prompt is correct, write "
+    "no beside each of them. Write ? if you cannot tell."
+)
+_MARKS: dict[str, bool | None] = {
+    **dict.fromkeys("x yes y true t 1 correct right ok ✓ ✔ ☑ ✅ ja oui si sí sì sim wahr vrai".split(), True),
+    **dict.fromkeys("verdadero verdadeiro vero waar".split(), True),
+    **dict.fromkeys("no n false f 0 incorrect wrong ✗ ✘ ❌ nein non nee não falsch faux".split(), False),
+    **dict.fromkeys(("falso", "onwaar"), False),  # codespell:ignore falso
+    **dict.fromkeys(("?", "skip", "unsure"), None),
+}
+"""The meaning of each mark. Spreadsheet programs translate TRUE and FALSE into the user's language."""
+_CELL_CHARACTERS = 25_000
+"""Longer texts are cut, because a cell in Excel holds at most 32,767 characters."""
+# A program that expects another separator starts a new cell after a semicolon, tab or line break inside a text.
+_FORMULA_START = re.compile(r'([;\t\n][ "]*)(?=[=+\-@])')
+_SEPARATORS = ",;\t|"
+_WORKBOOK_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+_Place = tuple[str, int]
+"""An item's key and the index of one of its answers."""
+
+
+def write_sheet(path: Path, items: Sequence[Item]) -> None:
+    """Write a CSV file with one row for each distinct answer of `items`, and an empty column for the marks.
+
+    Raises:
+        ConfigError: the file exists.
+        StorageError: the file cannot be written.
+    """
+    if path.exists():
+        raise ConfigError(f"{path} already exists and may hold your marks. Choose another name for the new sheet.")
+    start, end = shared_ends([item.prompt.text for item in items])
+    # The byte order mark makes Excel read the file as UTF-8.
+    with replacing(path) as beside, beside.open("w", encoding="utf-8-sig", newline="") as file:
+        writer = csv.writer(file, quoting=csv.QUOTE_ALL)
+        writer.writerow(("prompt", "answer", CORRECT, ID, "full prompt"))
+        for number, item in enumerate(items, 1):
+            text, label = item.prompt.text, f"Q{number:02}"
+            short, full = _cell(label, text[start : len(text) - end]), _cell(label, " ".join(text.split()))
+            for reply, *_ in item.answers:
+                shown = reply.text if reply.text == reply.canonical else f"{reply.text}\nResult: {reply.canonical}"
+                writer.writerow((short, _cell("Answer", shown), "", _answer_id(item, reply), full))
+
+
+def _cell(label: str, text: str) -> str:
+    """Prefix untrusted text with `label`, so that a spreadsheet does not read it as a formula, a number or a date."""
+    return f"{label}: " + cut(_FORMULA_START.sub(r"\1'", escape_control_characters(text)), _CELL_CHARACTERS)
+
+
+def _answer_id(item: Item, reply: Reply) -> str:
+    return hash_id(item.key, reply.canonical)
+
+
+def read_sheet(path: Path, items: Sequence[Item]) -> tuple[list[Mark], list[str]]:
+    """Read the marks in a filled sheet. Return the judgements, and notes that tell the user how the sheet was read.
+
+    An unmarked answer counts as wrong if another answer to its prompt is marked as correct. Otherwise it stays
+    unjudged. Rows are matched to the answers of `items` by their `id` column, so their order does not matter.
+
+    Raises:
+        DataError: the file is not a sheet of this review, has no marks, or has an unknown or contradictory mark.
+    """
+    by_key = {item.key: item for item in items}
+    places = {
+        _answer_id(item, reply): (item.key, index)
+        for item in items
+        for index, spellings in enumerate(item.answers)
+        for reply in spellings
+    }
+    marked, blank, strangers = _read_marks(path, places)
+    if not marked:
+        raise DataError(
+            f"{path}: no marked row has the ID of an answer in this review. Use the run, --prompts and --step with "
+            f"which the sheet was written, and leave its column `{ID}` unchanged."
+            if strangers
+            else f"{path} has no marks. {INSTRUCTIONS} Then save the file as CSV."
+        )
+    solved = {key for (key, _), is_correct in marked.items() if is_correct}
+    implied = {place: False for place in blank if place[0] in solved}
+    counts = [[*marked.values()].count(value) for value in (True, False, None)]
+    notes = [f"Answers marked in {path}: {counts[0]} correct, {counts[1]} wrong, {counts[2]} cannot tell."]
+    if implied:
+        notes.append(f"Unmarked answers that count as wrong because another answer is correct: {len(implied)}.")
+    if left := len(blank) - len(implied):
+        notes.append(f"Unmarked answers that stay unjudged: {left}. If they are wrong, write no beside them.")
+    if strangers:
+        notes.append(
+            f"Marked rows that were ignored because no answer in this review has their ID: {len(strangers)}, starting "
+            f"with row {strangers[0]}."
+        )
+    return [Mark(by_key[key], index, value) for (key, index), value in (marked | implied).items()], notes
+
+
+def _read_marks(path: Path, places: Mapping[str, _Place]) -> tuple[dict[_Place, bool | None], list[_Place], list[int]]:
+    """Return a sheet's marks by answer, its unmarked answers, and the numbers of its marked rows with an unknown ID.
+
+    `places` maps each valid ID to the answer that it stands for.
+    """
+    marked: dict[_Place, bool | None] = {}
+    listed, strangers, words = [], [], set()
+    for number, name, cell in _rows(path):
+        place, word = places.get(name), re.sub(r"(?<=^[01])[.,]0+$|\ufe0f", "", _plain(cell))
+        listed += [place] if place else []
+        if not word or (name, word) == (ID, CORRECT):
+            continue
+        if place is None:
+            strangers.append(number)
+        elif word not in _MARKS:
+            raise DataError(
+                f"{path}, row {number}: the mark {cut(cell, 40)!r} is not understood. Write yes, no or ? instead, and "
+                "read the sheet again. No mark has been stored."
+            )
+        elif marked.setdefault(place, _MARKS[word]) != _MARKS[word]:
+            raise DataError(
+                f"{path}, row {number}: the answer with the ID {name} has a different mark in an earlier row. Remove "
+                "one of the rows, and read the sheet again. No mark has been stored."
+            )
+        else:
+            words.add(word)
+    if "x" in words and False not in marked.values() and (others := sorted(filter(_MARKS.get, words - {"x"}))):
+        raise DataError(
+            f"{path} uses both x and {others[0]} but never no, so x could mean correct or wrong. Replace each x with "
+            "yes or no, and read the sheet again. No mark has been stored."
+        )
+    return marked, [place for place in dict.fromkeys(listed) if place not in marked], strangers
+
+
+def _plain(cell: str) -> str:
+    """Normalize a header, ID or mark by removing case, spaces and the quoting that spreadsheets add."""
+    return unicodedata.normalize("NFKC", cell).casefold().strip().strip("='\"\ufeff\u200b").strip()
+
+
+def _rows(path: Path) -> Iterator[tuple[int, str, str]]:
+    """Yield the row number, the normalized ID and the mark of each row below the sheet's header."""
+    text = _decode(path)
+    headers = [(*found, separator) for separator in _SEPARATORS if (found := _find_header(text, separator))]
+    if not headers:
+        raise DataError(
+            f"{path} has no header row with the columns `{ID}` and `{CORRECT}`. Give a sheet that --write-sheet wrote, "
+            "and keep its header."
+        )
+    first, names, separator = min(headers)
+    if names.count(ID) > 1 or names.count(CORRECT) > 1:
+        raise DataError(f"{path} has several columns named `{ID}` or `{CORRECT}`. Rename all but one of each.")
+    number, reader = 0, csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)
+    try:
+        for number, row in enumerate(reader, 1):
+            cells = dict(zip(names, row, strict=False))
+            if number > first:
+                yield number, _plain(cells.get(ID, "")), cells.get(CORRECT, "")
+    except csv.Error as error:
+        raise DataError(f"{path}, row {number + 1} is not valid CSV ({error}). Save the file as CSV again.") from error
+
+
+def _find_header(text: str, separator: str) -> tuple[int, list[str]] | None:
+    """Return the number and the normalized cells of the header row, or None if `separator` gives no such row."""
+    with suppress(csv.Error):
+        reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)
+        for number, row in enumerate(reader, 1):
+            if {ID, CORRECT} <= set(names := list(map(_plain, row))):
+                return number, names
+    return None
+
+
+def _decode(path: Path) -> str:
+    try:
+        data = path.read_bytes()
+        if data.startswith(_WORKBOOK_SIGNATURES):
+            raise DataError(f"{path} is a spreadsheet workbook. Save it as CSV, and give that file instead.")
+        with suppress(ValueError):
+            return read_text(path)
+    except OSError as error:
+        raise DataError(f"Cannot read the sheet {path}: {error.strerror}. Check the path.") from error
+    # Only the IDs and marks are used, so the exact code page of the prompts does not matter.
+    return data.decode("cp1252", "replace")

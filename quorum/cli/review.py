@@ -1,0 +1,129 @@
+"""The `quorum review` command, which tells whether training helped from a few judged answers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ..errors import ConfigError
+from ..result_line import print_result_line
+from ..terminal import format_table, print_escaped, print_status
+from .common import AnyRun, Overrides
+
+if TYPE_CHECKING:
+    from ..analysis.review.session import Review
+
+_Prompts = Annotated[
+    str | None, typer.Option(metavar="FILE", help="Held-out prompts.  [default: the run's evaluation set]")
+]
+_Steps = Annotated[
+    list[int] | None,
+    typer.Option(
+        "--step",
+        min=1,
+        help="Compare the model at this training step with the base model. Can be repeated.  [default: all kept "
+        "checkpoints and the final model]",
+    ),
+]
+_IncludeTrained = Annotated[
+    bool, typer.Option("--include-trained", help="Keep prompts that the run trained on, as in test-time training.")
+]
+_Grader = Annotated[
+    str | None,
+    typer.Option(
+        metavar="MODULE:FUNCTION",
+        help="Judge with a function that has the signature of a TRL or verl reward function. A score of at least 0.5 "
+        "means correct.",
+    ),
+]
+_ExportLabels = Annotated[
+    str | None,
+    typer.Option(metavar="FILE", help="Write the answers judged correct as a Parquet label table for training."),
+]
+_Page = Annotated[
+    bool | None,
+    typer.Option(
+        "--page/--no-page",
+        help="Whether to serve the web page for judging.  [default: only if prompts are left to judge, and no sheet, "
+        "grader, ground truth or export is requested]",
+    ),
+]
+
+
+def review(
+    run: AnyRun,
+    overrides: Overrides = None,
+    prompts: _Prompts = None,
+    count: Annotated[int, typer.Option(min=1, help="Number of prompts to judge.")] = 50,
+    steps: _Steps = None,
+    include_trained: _IncludeTrained = False,
+    write_sheet: Annotated[str | None, typer.Option(metavar="CSV", help="Write the answers to judge as CSV.")] = None,
+    read_sheet: Annotated[str | None, typer.Option(metavar="CSV", help="Store the marks of a filled sheet.")] = None,
+    grader: _Grader = None,
+    references: Annotated[bool, typer.Option("--references", help="Judge with the prompts' ground truth.")] = False,
+    export_labels: _ExportLabels = None,
+    page: _Page = None,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1. Use 0 for any free port.")] = 0,
+    browser: Annotated[bool, typer.Option("--browser/--no-browser", help="Open the page in a browser.")] = True,
+) -> None:
+    """Find out whether training helped, by judging about 50 answers on which the base model and checkpoints disagree.
+
+    You mark the correct answers in a local web page or a CSV sheet, without seeing which model gave them. The command
+    then estimates the change in greedy accuracy with a 95% interval, and recommends a checkpoint or the base model.
+    Judgements are stored in the run directory and reused by later reviews. They are never used for training.
+    """
+    from quorum.orchestration.jobs.client import run_directory
+
+    from ..analysis.review.sheet import INSTRUCTIONS
+    from ..offline import review as reviews
+
+    if grader and references:
+        raise ConfigError("--grader and --references would overwrite each other's judgements. Use only one of them.")
+    opened = reviews.review(
+        run_directory(run),
+        prompts=prompts,
+        steps=steps or (),
+        count=count,
+        include_trained=include_trained,
+        overrides=overrides or (),
+    )
+    for note in (*opened.notes, *(opened.read_sheet(read_sheet) if read_sheet else ())):
+        print_status(note)
+    if references:
+        opened.judge_with_references()
+    if grader:
+        opened.judge_with_grader(grader)
+    if write_sheet and (written := opened.write_sheet(write_sheet)):
+        print_status(f"Wrote {written} prompts to {write_sheet}. {INSTRUCTIONS}")
+        print_status("Save the sheet as CSV, and repeat this command with --read-sheet in place of --write-sheet.")
+    elif write_sheet:
+        print_status("No sheet was written, because no selected prompt is left to judge.")
+    has_other_task = any((write_sheet, read_sheet, grader, references, export_labels))
+    if page or (page is None and opened.pending and not has_other_task):
+        _serve_page(opened, port, browser)
+    if export_labels:
+        print_status(
+            f"Wrote {reviews.export_labels(opened, export_labels)} labels to {export_labels}. Warning: if you train on "
+            "them, these prompts are no longer held out. Evaluate and review that run on other prompts."
+        )
+    _print_result(opened)
+
+
+def _serve_page(opened: Review, port: int, browser: bool) -> None:
+    from ..analysis.inspect.server import serve
+    from ..analysis.review.page import ReviewServer
+
+    print_status(f"Prompts left to judge: {len(opened.pending)} of {len(opened.selected)}.")
+    serve(ReviewServer(opened, port), open_browser=browser)
+
+
+def _print_result(opened: Review) -> None:
+    from ..analysis.review.result import TABLE_HEAD
+
+    result = opened.compare()
+    print_escaped(f"{result.headline()}\n{opened.recommendation(result)}\n")
+    print_escaped(format_table([TABLE_HEAD, *result.table_rows()], of_numbers=True) + "\n")
+    for note in result.notes():
+        print_escaped(note)
+    print_result_line("review", result.as_dict())

@@ -1,0 +1,253 @@
+"""Opens a review of a run, and exports its judgements as labels.
+
+A review needs the greedy answers of the base model and of each checkpoint. This module takes them from the run's stored
+evaluations if it can. It generates the missing ones, and caches them in `review/answers/`.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from quorum.configs import trust
+from quorum.configs.load import ONE_VIEW, load_config, source_like
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.data.rows import content_fingerprint
+from quorum.learner.checkpoint import MANIFEST
+from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.records.checkpoint import STATE_FILE, checkpoint_of_step, checkpoint_steps
+from quorum.orchestration.records.group_table import closed_files
+from quorum.orchestration.records.run_dir import resolve_run, with_legacy_components
+from quorum.orchestration.records.run_reader import RunReader
+
+from .. import __version__
+from ..analysis.review.items import BASE, Item, Replies, hash_id, make_items, read_replies
+from ..analysis.review.result import DEFAULT_COUNT
+from ..analysis.review.session import FOLDER, Review
+from ..errors import ConfigError, DataError
+from ..storage import replacing, storage_errors
+from ..terminal import print_status, shell_quote
+from ..types import Role
+
+_GROUND_TRUTH_FIELDS: dict[str, Any] = {"references": True, "columns": {"answer"}}
+"""The settings of a data source that affect only its ground truth, and not the models' answers."""
+
+
+def review(
+    run: str | Path,
+    *,
+    prompts: str | None = None,
+    steps: Sequence[int] = (),
+    count: int = DEFAULT_COUNT,
+    include_trained: bool = False,
+    overrides: Sequence[str] = (),
+    say: Callable[[str], None] = print_status,
+) -> Review:
+    """Collect the greedy answers of a run's base model and checkpoints, and select the prompts to judge.
+
+    Models are started only for answers that neither the run nor an earlier review has stored.
+
+    Args:
+        run: the run's directory, or its name under `runs/`.
+        prompts: a dataset of held-out prompts. By default, the run's `evaluation.data` is used.
+        steps: the training steps of the models to compare with the base model. By default, these are all kept
+            checkpoints and the final model.
+        count: the number of prompts to judge. Only prompts on which the models disagree are selected.
+        include_trained: whether to keep prompts that the run trained on, as is usual in test-time training.
+        overrides: settings to override, each as `section.field=value`.
+        say: receives progress messages.
+
+    Raises:
+        ConfigError, DataError: the run has no trained model or no held-out prompts, or an argument is invalid.
+        ResourceError, StageError: a model could not be started, or generation failed.
+    """
+    if count < 1:
+        raise ConfigError(f"The number of prompts to judge must be at least 1, got {count}.")
+    path = resolve_run(str(run))
+    source = _AnswerSource(path, prompts, overrides, say)
+    weights = source.find_models(steps)
+    items = make_items(source.replies(weights), source.config)
+    if not items:
+        raise DataError(
+            f"The models of {path} have no prompt in common, because they format prompts differently. Check that the "
+            "base model's chat template has not changed since training."
+        )
+    items, notes = _drop_trained(items, source.reader, is_kept=include_trained)
+    if not any(item.answers for item in items):
+        notes.append("No completion contains an answer. Check voting.extractor and the limit on completion tokens.")
+    return Review(path, source.config, items, count, weights, notes)
+
+
+def _drop_trained(items: list[Item], reader: RunReader, *, is_kept: bool) -> tuple[list[Item], list[str]]:
+    """Remove the items whose prompt the run trained on, unless `is_kept` is set. Also return a note for the user."""
+    texts, trained = {item.prompt.text for item in items}, set[str]()
+    for part in reader.groups(["prompt_text"]):
+        trained |= texts.intersection(part["prompt_text"].to_pylist())
+    held_out = [item for item in items if item.prompt.text not in trained]
+    if not trained:
+        return items, []
+    fact = f"The run trained on {len(items) - len(held_out):,} of the {len(items):,} prompts."
+    if is_kept:
+        return items, [f"{fact} The result therefore may not hold for new prompts."]
+    if not held_out:
+        raise DataError(
+            f"{fact} Give held-out prompts with --prompts FILE. To review the training prompts themselves, as in "
+            "test-time training, add --include-trained."
+        )
+    return held_out, [f"{fact} They are left out. To keep them, add --include-trained."]
+
+
+class _AnswerSource:
+    """Finds or generates the greedy answers of a run's models on the held-out prompts."""
+
+    def __init__(self, path: Path, prompts: str | None, overrides: Sequence[str], say: Callable[[str], None]) -> None:
+        self._path, self._say, self.reader = path, say, RunReader(path)
+        stored, file = self.reader.config, path / "config.yaml"
+        data = [f"evaluation.data=[{source_like(file, prompts, is_evaluated=True)}]", ONE_VIEW] if prompts else []
+        self._overrides = [*data, *overrides]
+        self.config = with_legacy_components(path, load_config(file, self._overrides), overrides)
+        if not self.config.evaluation.data:
+            raise ConfigError(f"Run {path} has no evaluation set. Give a file of held-out prompts with --prompts FILE.")
+        for need in trust.missing(trust.needs(stored, path)):
+            if Path(need.subject).is_relative_to(path / FOLDER):
+                raise ConfigError(
+                    f"A review of this run {need.text}. Remove the link, or approve it with `quorum trust "
+                    f"{shell_quote(path)}`."
+                )
+        is_unchanged = _answer_settings(self.config) == _answer_settings(stored)
+        self._stored = self.reader.greedy_files() if is_unchanged else {}
+
+    def find_models(self, steps: Sequence[int]) -> dict[int, Path | None]:
+        """Map each training step to review to its model directory or checkpoint, or to None if neither exists.
+
+        A step without weights can be reviewed if the run stored its greedy answers. Empty `steps` selects all kept
+        checkpoints and the final model.
+        """
+        found: dict[int, Path | None] = dict.fromkeys(self._stored)
+        kept, last = checkpoint_steps(self._path), self.reader.steps_done
+        found |= {step: checkpoint_of_step(self._path, step)[0] for step in kept}
+        # After a resume that has not finished, model/ still holds the weights of an earlier step.
+        if self.reader.info.get("state") == "done" and (self._path / "model").is_dir():
+            found[last] = self._path / "model"
+        found.pop(BASE, None)
+        wanted = sorted(set(steps) or {*kept, last} & set(found))
+        if not found or not wanted:
+            raise DataError(
+                f"Run {self._path} has no checkpoint or final model to review. If it is still training, wait for its "
+                "first checkpoint (see checkpoint.every_steps)."
+            )
+        if missing := [step for step in wanted if step not in found]:
+            raise DataError(
+                f"Run {self._path} has neither weights nor greedy answers for step {missing[0]}. Choose from these "
+                f"steps: {', '.join(map(str, sorted(found)))}. The base model is always included."
+            )
+        return {step: found[step] for step in wanted}
+
+    def replies(self, weights: Mapping[int, Path | None]) -> dict[int, Replies]:
+        """Return the greedy answers of the base model and of the models in `weights`, by training step."""
+        models = {BASE: None, **weights}
+        stored = {step: read_replies(self._stored[step].path) for step in models if step in self._stored}
+        made = {step: self._generated(step, models[step]) for step in models if step not in stored}
+        for step, replies in stored.items():
+            # The prompt file may have been edited since the run evaluated on it.
+            is_outdated = bool(made) and replies.keys() != next(iter(made.values())).keys()
+            if is_outdated and (step == BASE or models[step] is not None):
+                made[step] = self._generated(step, models[step])
+        return stored | made
+
+    @cached_property
+    def _prompts_hash(self) -> str:
+        for source in self.config.evaluation.data:
+            trust.check_name(source.path)
+        settings = _answer_settings(self.config)
+        for described in settings["evaluation"]:  # The same file can be named by a relative or an absolute path.
+            described["path"] = Path(described["path"]).name
+        return hash_id(settings, [content_fingerprint(source)[1] for source in self.config.evaluation.data])
+
+    def _generated(self, step: int, weights: Path | None) -> Replies:
+        """Return one model's greedy answers from the cache, generating them first if needed.
+
+        `weights` is a model directory or a checkpoint, or None for the base model.
+        """
+        name = f"step-{step:06}-{hash_id(self._prompts_hash, self._weights_version(step))}.parquet"
+        cached = self._path / FOLDER / "answers" / name
+        if not cached.is_file():
+            config = with_legacy_components(self._path, load_run_config(self._path / "config.yaml", self._overrides))
+            self._say(f"Generating the greedy answers of the {f'model at step {step}' if step else 'base model'}.")
+            with storage_errors(cached):
+                cached.parent.mkdir(parents=True, exist_ok=True)
+                scratch = tempfile.TemporaryDirectory(prefix=".generating-", dir=cached.parent.parent)
+            with scratch as folder:
+                made = self._generate(config, step, weights, Path(folder))
+                with replacing(cached) as beside:
+                    shutil.copyfile(made, beside)
+        return read_replies(cached)
+
+    def _weights_version(self, step: int) -> str:
+        """Return a text that changes when a restart or rollback replaces the weights of `step`."""
+        if step not in checkpoint_steps(self._path):
+            return f"attempt {self.reader.info.get('incarnation')}" if step else "base"
+        checkpoint, _ = checkpoint_of_step(self._path, step)
+        return (checkpoint / (MANIFEST if (checkpoint / MANIFEST).is_file() else STATE_FILE)).read_text("utf-8")
+
+    def _generate(self, config: RunConfig, step: int, weights: Path | None, folder: Path) -> Path:
+        """Run one model greedily on the held-out prompts inside `folder`, and return the file of its completions."""
+        from quorum.orchestration.driver.evaluation import Evaluator
+        from quorum.orchestration.driver.export_model import export
+
+        from .evaluate_model import open_session
+
+        if weights is not None and weights.name != "model":
+            weights = folder / "model"
+            export(str(self._path), weights, step=step, overrides=self._overrides)
+        settings = {
+            "run.dir": str(folder / "run"),
+            "model.path": str(weights or config.model.path),
+            "rollout.max_completion_tokens": config.evaluation_completion_tokens,
+            "evaluation.temperature": 0.0,
+        }
+        config = changed(config, settings)
+        with open_session(config, live=False) as session:
+            Evaluator(config, session.rollout, session.log, session.prompts, branch=0).run(0, version=0)
+        return closed_files(folder / "run", Role.EVAL)[0].path
+
+
+def _answer_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the settings that determine the prompts, the greedy completions and the answers extracted from them."""
+    sources = [one.model_dump(mode="json", exclude=_GROUND_TRUTH_FIELDS) for one in config.evaluation.data]
+    return {
+        "evaluation": sources,
+        "model": config.model.model_dump(mode="json"),
+        "data": config.data.model_dump(mode="json", exclude={"train"}),
+        "limits": [config.evaluation_completion_tokens, config.rollout.stop],
+        "voting": config.voting.model_dump(mode="json", include={"extractor", "equivalence", "truncated"}),
+    }
+
+
+def export_labels(opened: Review, path: str | Path) -> int:
+    """Write the answers that a review judged correct as a label table for `voting.labels: table`. Return the row count.
+
+    After a run has trained on these labels, their prompts are no longer held out and cannot be used to review that run.
+
+    Raises:
+        ConfigError: the file exists.
+        DataError: no answer has been judged correct.
+    """
+    from .label_model import write_labels
+
+    if Path(path).exists():
+        raise ConfigError(f"{path} already exists. Choose another name for the label table.")
+    rows = []
+    for item in opened.items:
+        correct = [same[0].text for index, same in enumerate(item.answers) if opened.judgements.is_correct(item, index)]
+        names = {"prompt_id": item.prompt.prompt_id, "data_source": item.prompt.data_source}
+        rows += [names | {"label": label, "agreement": 1.0} for label in correct[:1]]
+    if not rows:
+        raise DataError("There are no labels to export, because no answer has been judged correct. Judge some first.")
+    write_labels(Path(path), rows, {"made_of": "review", "quorum": __version__})
+    return len(rows)

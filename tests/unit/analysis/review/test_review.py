@@ -1,0 +1,230 @@
+"""Tests `quorum review` on stored runs: selection, judges, stored judgements, verdicts and the command."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import quorum
+from quorum.analysis.review.judgements import Mark
+from quorum.analysis.review.page import ReviewServer
+from quorum.analysis.review.session import Review
+from quorum.cli.main import run as command
+from quorum.data.references import load_label_table
+from quorum.errors import ConfigError, DataError, VotingError
+from quorum.experiments.report import update_summary
+from quorum.offline import review as reviews
+from quorum.orchestration.records.group_log import GroupLogWriter
+from quorum.orchestration.records.group_table import StepRecord
+from quorum.orchestration.records.run_reader import RunReader
+from quorum.types import Role
+from quorum.voting.api import Voting
+from scripts.benchmarks import review_coverage
+from tests.unit.review_builder import RIGHT, changes, greedy_run, texts
+from tests.unit.run_builder import close_step, group_on
+
+
+def judge(opened: Review, items) -> None:
+    opened.judgements.add(Mark(item, i, text == RIGHT) for item in items for i, text in enumerate(texts(item)))
+
+
+def call(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[dict, str]:
+    """Run `quorum review WORDS`, and return its RESULT line and all of its output."""
+    with pytest.raises(SystemExit) as end:
+        command(["review", *map(str, words)])
+    out, err = capsys.readouterr()
+    assert not end.value.code, err
+    return json.loads(out.splitlines()[-1].removeprefix("RESULT ")), out + err
+
+
+@pytest.mark.parametrize(
+    ("gained", "lost", "verdict", "step"), [(30, 4, "better", 4), (4, 30, "worse", 0), (3, 0, "undecided", 0)]
+)
+def test_command_gives_a_verdict_and_a_recommendation(tmp_path: Path, capsys, gained, lost, verdict, step) -> None:
+    run = greedy_run(tmp_path, changes(gained, lost, same=100 - gained - lost))
+    result, output = call(capsys, run, "--references")
+    assert (result["verdict"], result["recommended_step"], result["change"]) == (verdict, step, (gained - lost) / 100)
+    assert ("Recommended: the base model" in output) == (step == 0)
+    assert call(capsys, run)[0] == result, "a second review reuses the judgements and serves no page"
+
+
+def test_selection_is_random_repeatable_and_blind(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, changes(gained=60, lost=60, same=30))
+    opened = quorum.review(run)
+    assert len(opened.selected) == 50 and all(sorted(texts(item)) == ["3", RIGHT] for item in opened.selected)
+    assert 15 < sum(texts(item)[item.chosen[4]] == RIGHT for item in opened.selected) < 35, "not the file's order"
+    assert 15 < sum(item.chosen[0] == 0 for item in opened.selected) < 35, "the base model has no fixed place"
+    assert quorum.review(run, count=70).selected[:50] == opened.selected
+    (tmp_path / "swapped").mkdir()
+    swapped = quorum.review(greedy_run(tmp_path / "swapped", _swap(changes(60, 60, same=30))))
+    assert [(one.key, texts(one)) for one in swapped.selected] == [(one.key, texts(one)) for one in opened.selected]
+
+
+def _swap(answers):
+    return {0: answers[4], 4: answers[0]}
+
+
+def test_equivalent_answers_agree_and_a_missing_answer_is_wrong(tmp_path: Path) -> None:
+    voting = {"extractor": {"name": "boxed"}, "equivalence": {"name": "exact", "options": {"ignore_case": True}}}
+    answers = {0: ["Paris", None, None, RIGHT], 4: ["PARIS", None, RIGHT, None]}
+    opened = quorum.review(greedy_run(tmp_path, answers, voting=voting))
+    assert [texts(item) for item in opened.selected] == [[RIGHT], [RIGHT]]
+    judge(opened, opened.selected)
+    final = opened.compare().final
+    assert (final.num_changed, final.num_gained, final.num_lost, final.num_newly_answered) == (2, 1, 1, 1)
+
+
+def test_queries_are_compared_by_their_results_and_shown_with_them(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "t.db")) as database:
+        database.executescript("CREATE TABLE t (a, b); INSERT INTO t VALUES (7, 'x;y')")
+    voting = {"extractor": "sql", "equivalence": {"name": "sql", "options": {"databases": [str(tmp_path / "t.db")]}}}
+    run = greedy_run(tmp_path, changes(same=2), voting=voting)
+    (tmp_path / "sums.jsonl").write_text('{"prompt": "Which a?", "answer": "SELECT t.a FROM t"}\n' * 2)
+    config = RunReader(run).config
+    with Voting(config.voting) as voter:
+        for step, selected in {0: ["a", "b"], 4: ["a + 0", "a"]}.items():
+            groups = [group_on(config, index, [RIGHT], Role.EVAL) for index in range(2)]
+            groups = [
+                replace(group, completions=(replace(group.completions[0], text=f"SELECT {column} FROM t"),))
+                for group, column in zip(groups, selected, strict=True)
+            ]
+            records = [StepRecord(one.key, tally) for one, tally in zip(groups, voter.tally(groups), strict=True)]
+            GroupLogWriter(str(run), 1).close_step(step, 0, Role.EVAL, records, *groups)
+    opened = quorum.review(run)
+    with ReviewServer(opened) as server:
+        assert "<code>SELECT b FROM t</code><small>Result: 1 row" in server.answer("/")
+    opened.judge_with_references()
+    assert (opened.compare().final.num_changed, opened.compare().final.num_gained) == (1, 1)
+
+
+def test_later_checkpoints_reuse_judgements_and_widen_the_intervals(tmp_path: Path) -> None:
+    answers = changes(gained=30, same=70)
+    answers[8] = [*answers[4][:20], *["5"] * 10, *answers[4][30:60], *["5"] * 40]
+    run = greedy_run(tmp_path, answers)
+    first = quorum.review(run, steps=[4])
+    judge(first, first.selected)
+    both = quorum.review(run, steps=[4, 8], count=70)
+    assert len(both.pending) == 50 and all("5" in texts(item) for item in both.pending)
+    judge(both, both.pending)
+    result = quorum.review(run, steps=[4, 8]).compare()
+    assert [(one.verdict, one.num_judged) for one in result.comparisons] == [("better", 30), ("worse", 70)]
+    assert result.recommended_step == 4 and result.final.step == 8
+    assert result.comparisons[0].low < first.compare().final.low
+
+
+def test_judging_only_the_gains_does_not_give_a_verdict(tmp_path: Path) -> None:
+    opened = quorum.review(greedy_run(tmp_path, changes(gained=25, lost=25, same=50)))
+    judge(opened, [item for item in opened.selected if texts(item)[item.chosen[4]] == RIGHT])
+    result = opened.compare()
+    assert result.final.verdict == "undecided" and result.final.num_gained == 25 and result.final.num_unknown >= 20
+    assert any("skipped or only partly judged" in note for note in result.notes())
+
+
+def test_stopping_early_gives_a_smaller_sample(tmp_path: Path) -> None:
+    opened = quorum.review(greedy_run(tmp_path, changes(gained=60, same=40)))
+    assert "no changed answer has been judged" in opened.compare().headline()
+    judge(opened, opened.selected[:12])
+    result = opened.compare()
+    assert (result.final.num_judged, result.final.num_unknown, result.num_pending) == (12, 0, 38)
+    assert result.final.verdict == "better" and result.final.change == 0.6
+
+
+def test_judgements_survive_a_torn_write_and_a_person_outranks_a_grader(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, changes(gained=8))
+    opened, file = quorum.review(run), run / "review/judgements.jsonl"
+    judge(opened, opened.selected[:6])
+    kept = file.read_text()
+    judge(opened, opened.selected[:6])
+    assert file.read_text() == kept
+    file.write_text(kept + '{"prompt_key": "bc')
+    quorum.review(run).judge_with_grader(lambda completions: [RIGHT not in text for text in completions])
+    result = quorum.review(run).compare()
+    assert (result.final.num_gained, result.final.num_lost) == (6, 2) and file.read_text().startswith(kept)
+    assert result.judges == {"person": 12, "python:lambda": 4}
+
+
+def test_grader_gets_the_ground_truth_and_its_errors_name_it(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "review_graders.py").write_text(
+        "def grade(solution_str, ground_truth): return solution_str == f'I say {ground_truth}'\n"
+        "def fail(completions): raise KeyError('key')\n"
+        "def other(text): return 1\n"
+    )
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    opened = quorum.review(greedy_run(tmp_path, changes(gained=3, lost=1)))
+    with pytest.raises(VotingError, match="The grader review_graders:fail raised KeyError"):
+        opened.judge_with_grader("review_graders:fail")
+    with pytest.raises(ConfigError, match="--grader: the function review_graders:other has the parameters"):
+        opened.judge_with_grader("review_graders:other")
+    with pytest.raises(ConfigError, match="Expected the grader as module:function"):
+        opened.judge_with_grader("review_graders.py")
+    opened.judge_with_grader(lambda completions: [None] * len(completions))
+    assert len(opened.pending) == 4
+    opened.judge_with_grader("review_graders:grade")
+    assert (opened.compare().final.num_gained, opened.compare().final.num_lost) == (3, 1)
+
+
+def test_prompts_that_were_trained_on_are_left_out(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, changes(gained=3))
+    close_step(run, RunReader(run).config, 0, {1: [RIGHT]}, Role.TRAIN)
+    opened = quorum.review(run)
+    assert sorted(item.prompt.text for item in opened.items) == ["question 0?", "question 2?"]
+    assert "trained on 1 of the 3 prompts" in opened.notes[0]
+    close_step(run, RunReader(run).config, 1, {0: [RIGHT], 2: [RIGHT]}, Role.TRAIN)
+    with pytest.raises(DataError, match="--include-trained"):
+        quorum.review(run)
+    assert len(quorum.review(run, include_trained=True).items) == 3
+
+
+def test_generated_answers_are_cached_until_the_prompts_change(tmp_path: Path, monkeypatch) -> None:
+    run = greedy_run(tmp_path, changes(gained=3), evaluation={})
+    (run / "model").mkdir()
+    files, started = RunReader(run).files(Role.EVAL), []
+
+    def generate(self, config, step, weights, folder):
+        started.append((step, weights, config.evaluation.data[0].path))
+        return shutil.copy(files[step].path, folder)
+
+    monkeypatch.setattr(reviews._AnswerSource, "_generate", generate)
+    with pytest.raises(ConfigError, match="--prompts FILE"):
+        quorum.review(run)
+    prompts = str(tmp_path / "sums.jsonl")
+    assert quorum.review(run, prompts=prompts).selected == quorum.review(run, prompts=prompts).selected != []
+    assert started == [(0, None, prompts), (4, run / "model", prompts)]
+    Path(prompts).write_text('{"prompt": "new"}\n')
+    quorum.review(run, prompts=prompts)
+    assert len(started) == 4 and [path.name for path in (run / "review").iterdir()] == ["answers"]
+    with pytest.raises(DataError, match="for step 2. Choose from these steps: 4"):
+        quorum.review(run, prompts=prompts, steps=[2])
+
+
+def test_review_does_not_write_through_a_link_in_an_unapproved_run(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("QUORUM_TRUSTED", "")
+    run = greedy_run(tmp_path, changes(gained=1))
+    (run / "review").symlink_to(tmp_path)
+    with pytest.raises(ConfigError, match="quorum trust"):
+        quorum.review(run)
+
+
+def test_labels_are_exported_only_on_request_and_with_a_warning(tmp_path: Path, capsys) -> None:
+    run, table = greedy_run(tmp_path, changes(gained=2, lost=1, still_wrong=2)), tmp_path / "labels.parquet"
+    call(capsys, run, "--references")
+    assert [path.name for path in (run / "review").iterdir()] == ["judgements.jsonl"]
+    assert "no longer held out" in call(capsys, run, "--export-labels", table)[1]
+    labels = load_label_table(str(table))
+    assert len(labels) == 3 and {labels.get(item.prompt.prompt_id) for item in quorum.review(run).items} == {"7", None}
+
+
+def test_coverage_script_publishes_figures_that_an_experiment_keeps(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, changes(gained=45, lost=15, still_wrong=10, same=130))
+    review_coverage.main([str(run), "--reviews", "200", "--publish", "--results", str(tmp_path)])
+    summary = json.loads(update_summary(tmp_path, "other", {"figures": {"gain": 1}}).read_text())
+    assert 0.93 <= summary["review_coverage"] < 1 and 0.4 < summary["review_width_ratio"] < 0.7
+    assert summary["experiments"]["review"]["runs"][str(run)]["true_change"] == 0.15
+    assert not (run / "review").exists()
