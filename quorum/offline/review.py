@@ -22,7 +22,7 @@ from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.records.checkpoint import STATE_FILE, checkpoint_of_step, checkpoint_steps
 from quorum.orchestration.records.group_table import closed_files
-from quorum.orchestration.records.run_dir import resolve_run, with_legacy_components
+from quorum.orchestration.records.run_dir import attempts_with_other_sampling, resolve_run, with_legacy_components
 from quorum.orchestration.records.run_reader import RunReader
 
 from .. import __version__
@@ -120,7 +120,9 @@ class _AnswerSource:
                     f"{shell_quote(path)}`."
                 )
         is_unchanged = _answer_settings(self.config) == _answer_settings(stored)
-        self._stored = self.reader.greedy_files() if is_unchanged else {}
+        # A resume may have changed the length limit, which would favor the models that were evaluated after it.
+        outdated, files = attempts_with_other_sampling(path), self.reader.greedy_files() if is_unchanged else {}
+        self._stored = {step: file for step, file in files.items() if file.incarnation not in outdated}
 
     def find_models(self, steps: Sequence[int]) -> dict[int, Path | None]:
         """Map each training step to review to its model directory or checkpoint, or to None if neither exists.

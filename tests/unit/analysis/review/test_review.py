@@ -22,6 +22,7 @@ from quorum.experiments.report import update_summary
 from quorum.offline import review as reviews
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
+from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 from quorum.voting.api import Voting
@@ -202,6 +203,17 @@ def test_generated_answers_are_cached_until_the_prompts_change(tmp_path: Path, m
     assert len(started) == 4 and [path.name for path in (run / "review").iterdir()] == ["answers"]
     with pytest.raises(DataError, match="for step 2. Choose from these steps: 4"):
         quorum.review(run, prompts=prompts, steps=[2])
+
+
+def test_stored_answers_from_before_a_change_of_settings_are_generated_again(tmp_path: Path, monkeypatch) -> None:
+    run, started = greedy_run(tmp_path, changes(gained=1)), []
+    base = close_step(run, RunReader(run).config, 0, {0: [None]}, Role.GREEDY)
+    close_step(run, RunReader(run).config, 4, {0: [RIGHT]}, Role.EVAL, incarnation=1)
+    for incarnation, limit in enumerate((8, 64)):
+        record_evaluation_settings(run, incarnation, [], {"max_completion_tokens": limit})
+    monkeypatch.setattr(reviews._AnswerSource, "_generate", lambda _, config, step, *rest: started.append(step) or base)
+    quorum.review(run)
+    assert started == [0]
 
 
 def test_review_does_not_write_through_a_link_in_an_unapproved_run(tmp_path: Path, monkeypatch) -> None:
