@@ -71,6 +71,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "voting.columns": [],
     "voting.rewards": [],
     "voting.verifier": None,
+    "rollout.adaptive": None,
     "rollout.top_k": 0,
     "rollout.min_p": 0,
     "evaluation.top_k": 0,

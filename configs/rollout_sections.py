@@ -79,6 +79,25 @@ class FleetSection(Section):
     """Device for these samplers. `auto` uses the run's device."""
 
 
+class AdaptiveSection(Section):
+    """Adaptive sampling, which generates fewer completions for prompts whose vote is expected to be unanimous."""
+
+    first_wave: Annotated[int, Field(ge=2)] = 2
+    """Number of completions that are generated first. If they all give the same answer, the prompt gets no further
+    completions and is not trained on. Otherwise it gets all `rollout.completions_per_prompt` completions.
+    """
+    full_share: Annotated[float, Field(gt=0, le=1)] = 0.25
+    """Fraction of the prompts that are randomly chosen to get all their completions in any case. Loss weights of up to
+    1 / `full_share` make up for the stopped and skipped prompts, which keeps the gradient unbiased. A
+    lower fraction saves more tokens but adds noise to the gradient and the metrics.
+    """
+    skip_after: PositiveInt | None = 16
+    """Skip a prompt without generating anything once this many of its completions in earlier steps have agreed in a
+    row. The prompts chosen by `full_share` are still generated, and one differing answer ends the skipping. None never
+    skips a prompt.
+    """
+
+
 class RolloutSection(Section):
     """Generation of completions by the samplers, which are the rollout workers."""
 
@@ -116,6 +135,10 @@ class RolloutSection(Section):
     """Whether to save time by aborting a prompt's unfinished completions once they cannot change the majority answer.
     This requires `voting.train.num_completions`, because the completions that are trained on always finish. Aborted
     completions do not vote, so the reported agreement (the majority's fraction of the votes) is a lower bound.
+    """
+    adaptive: AdaptiveSection | None = None
+    """Adaptive sampling, which saves most completions of prompts whose vote is unanimous and so teaches nothing. None
+    turns it off, and `{}` turns it on with its defaults.
     """
     speculate: Literal["auto", True, False] = False
     """Speculative decoding on CPUs, with earlier completions of the same prompt as drafts. It gives the same

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -77,6 +78,8 @@ class Work:
 
     Each result is a pair of the metadata and the Ray reference to the completions.
     """
+    join: Callable[[Sequence[tuple[RolloutMetadata, Any]]], tuple[Any, Any]] | None = None
+    """Merges the finished parts in place of the pool's own Ray task. See `SamplerPool.submit_rest`."""
     is_given_up: bool = False
     """Whether this request is dropped because it was split across samplers and one part failed permanently."""
 

@@ -13,6 +13,7 @@ A large group can be split across idle samplers, and a Ray task then joins its p
 from __future__ import annotations
 
 import heapq
+import math
 import pickle
 import time
 from bisect import insort
@@ -90,11 +91,15 @@ class Backlog:
 
     def add(self, request: GroupRequest) -> None:
         """Queue a new request, and estimate how many tokens it will take so that the pool can balance its load."""
+        self.put(self.new_work(request))
+
+    def new_work(self, request: GroupRequest, *, is_urgent: bool = False) -> Work:
+        """Create the queue entry for a request. An urgent one precedes the other requests for its policy version."""
         most = request.sampling.max_completion_tokens
         length = min(most, self._lengths.get(request.prompt.prompt_id, self._mean or most))
         expected = len(request.prompt.token_ids) + len(request.drawn) * length
-        place = -expected if self._is_longest_first else 0.0
-        self.put(Work(request, (request.required_version, place, next(self._numbers)), expected))
+        place = -math.inf if is_urgent else -expected if self._is_longest_first else 0.0
+        return Work(request, (request.required_version, place, next(self._numbers)), expected)
 
     def put(self, work: Work) -> None:
         """Queue `work` at the position `work.order`. Use this for retries and for the parts of a split request."""
@@ -206,6 +211,25 @@ class SamplerPool:
         """
         for request in requests:
             self._backlog.add(request)
+        self._dispatch()
+
+    def submit_rest(
+        self,
+        first: FinishedGroup,
+        join: Callable[[Sequence[tuple[RolloutMetadata, Any]]], tuple[Any, Any]],
+    ) -> None:
+        """Queue the completions that the partial group `first` lacks, ahead of other requests.
+
+        `poll` later returns the complete group. `join` receives the metadata and the Ray reference of both parts. It
+        must return Ray references to the merged metadata and the merged completions.
+        """
+        assert first.receipt is not None
+        whole = self._backlog.new_work(replace(first.request, indices=None), is_urgent=True)
+        whole.parts, whole.num_parts_left, whole.join = [(first.receipt, first.group_ref)], 1, join
+        rest = tuple(index for index in whole.request.drawn if index not in first.request.drawn)
+        part = self._backlog.new_work(replace(first.request, indices=rest), is_urgent=True)
+        part.whole = whole
+        self._backlog.put(part)
         self._dispatch()
 
     def poll(self, seconds: float) -> list[FinishedGroup]:
@@ -534,7 +558,7 @@ class SamplerPool:
             self._finished.append(FinishedGroup(whole.request, None))
             return
         self._joining.add(whole)
-        receipt_ref, group_ref = join(whole.parts)
+        receipt_ref, group_ref = (whole.join or join)(whole.parts)
         whole.parts.clear()
 
         def joined(receipt: RolloutMetadata | None, error: BaseException | None) -> None:

@@ -122,15 +122,7 @@ class Phases:
             VotingError: Worker processes died and could not be replaced.
         """
         reader = self._extractor(extractor)
-        steps = tally(
-            group,
-            reader,
-            self.equivalence,
-            truncated=self._section.truncated,
-            jury=jury,
-            jury_alone=self._source.electorate == "jury",
-        )
-        made = await self.run(steps)
+        made = await self.count_answers(group, extractor, jury)
         if self._rule.measure is not None:
             made = await self.run(add_similarities(made, self._rule.measure, self._rule_options))
         return replace(
@@ -140,6 +132,18 @@ class Phases:
             entropies=() if scores is None else scores.entropies,
             self_certainties=() if scores is None else scores.self_certainties,
         )
+
+    async def count_answers(self, group: RolloutGroup, extractor: str | None = None, jury: Jury | None = None) -> Tally:
+        """Extract and cluster the answers of one group as `tally` does, but without vote weights or similarities."""
+        steps = tally(
+            group,
+            self._extractor(extractor),
+            self.equivalence,
+            truncated=self._section.truncated,
+            jury=jury,
+            jury_alone=self._source.electorate == "jury",
+        )
+        return await self.run(steps)
 
     async def decided(
         self, texts: Sequence[tuple[int, str, FinishReason]], num_completions: int, extractor: str | None = None

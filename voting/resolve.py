@@ -16,6 +16,7 @@ import zlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 import numpy as np
 
@@ -35,6 +36,19 @@ from .sources import LABEL_SOURCES, make_source
 from .sql_execution import RESULT
 
 # ---- Inputs besides the answers: the training step and the history of each prompt
+
+
+class Streak(NamedTuple):
+    """How consistently a prompt had been answered at one point in training. Adaptive sampling uses it."""
+
+    group_id: int
+    """The ID of the prompt's latest group of completions at that point."""
+    answer: str | None
+    """The pseudo-label of that group, or None if it had none."""
+    length: int
+    """The total number of completions in the prompt's latest consecutive groups that were unanimous for `answer`."""
+    mean_tokens: float
+    """The mean length of that group's completions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +79,8 @@ class PromptPast:
 
     They are taken the first time that at least half of the prompt's completions have an answer.
     """
+    streaks: tuple[Streak, ...] = ()
+    """The prompt's streak of agreeing completions after each recent vote. Only adaptive sampling fills it."""
 
     def with_visit(self, has_flipped: bool | None, agreement: float) -> PromptPast:
         """Return a copy of this history with one more vote appended. The stored `label` is not updated.

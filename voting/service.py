@@ -53,6 +53,7 @@ class Voter(Phases):
         revealed: tuple[RevealedLabel, ...] = (),
         *jury_groups: RolloutGroup,
         prompt: PromptData | None = None,
+        answers_only: bool = False,
     ) -> Tally:
         """Extract the answers of one group and cluster equivalent ones, together with any votes from outside the group.
 
@@ -67,9 +68,12 @@ class Voter(Phases):
             revealed: Given labels, such as ground-truth answers. Each casts one outside vote.
             jury_groups: Other groups, such as a teacher's. Each of their completions casts one outside vote.
             prompt: The prompt's data columns and chat messages, if the vote needs them.
+            answers_only: Whether to omit vote weights, the verifier and the reward functions.
         """
         jury = Jury(provenance, jury_groups, revealed) if provenance else None
         group = prompt.attach_to(group) if prompt else group
+        if answers_only:
+            return await self.count_answers(group, extractor, jury)
         made = await self.tally(group, extractor, jury, scores)
         return apply_verifier(await self.functions.add_values(group, made))
 
@@ -104,6 +108,7 @@ class VoteFuture:
     answer: Future[Any] = field(default_factory=Future)
     ref: Any = None
     """The Ray reference to the result, or None while the request is queued."""
+    asked_at: float = field(default_factory=time.monotonic)
     sent_at: float = 0.0
     replicas: list[str] = field(default_factory=list)
     """The names of the voting actors that received this request, in order. It is resent only if an actor dies."""
@@ -235,6 +240,7 @@ class VotingService:
         jury_refs: Sequence[Any] = (),
         scores: GroupScores | None = None,
         prompt: PromptData | None = None,
+        answers_only: bool = False,
     ) -> VoteFuture:
         """Queue a request to extract and cluster a group's answers. Pass the returned future to `fetch` for the result.
 
@@ -247,9 +253,11 @@ class VotingService:
             jury_refs: Ray references to other groups whose completions also vote, such as a teacher's.
             scores: The entropy and self-certainty of each completion, if the vote needs them.
             prompt: The prompt's data columns and chat messages, if the vote needs them.
+            answers_only: Whether to omit vote weights, the verifier and the reward functions.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
-        return self._enqueue(VoteFuture(what, "tally_group", arguments, {"prompt": prompt} if prompt else {}))
+        keywords = {name: value for name, value in (("prompt", prompt), ("answers_only", answers_only)) if value}
+        return self._enqueue(VoteFuture(what, "tally_group", arguments, keywords))
 
     def score(self, group_ref: Any, tally: Tally, label: str, prompt: PromptData | None) -> VoteFuture:
         """Queue a request to score a prompt's completions with the reward functions that need the pseudo-label `label`.

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from quorum.errors import StageError
-from quorum.types import GroupKey, TrainingBatch, UpdateStats
+from quorum.types import EndState, GroupKey, TrainingBatch, UpdateStats
 from quorum.voting.resolve import StepContext, add_past_votes, resolve, uses_past_votes
 
 from ..monitoring.trace import Tracer
@@ -25,6 +25,7 @@ from ..records.jsonl import Ledger
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.run_dir import first_comparable_attempt
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
+from .adaptive import note_expectation, set_loss_weights, update_history
 from .buffer import Buffer
 from .evaluation import Evaluator
 from .guard_actions import GuardActions
@@ -96,7 +97,7 @@ class TrainingLoop:
         is_shuffled = config.data.shuffle and checked.source is None  # Stored groups keep their order.
         order = checked.train.order(config.run.seed, is_shuffled, in_pairs=needs_pairs(config))
         self.scheduler = PromptScheduler(
-            config, self.rollout, order, self.weights, branch, buffer, available, run.teacher
+            config, self.rollout, order, self.weights, branch, buffer, available, run.teacher, self.history
         )
         self.can_checkpoint = True
         """Whether a checkpoint can safely be saved now.
@@ -164,21 +165,25 @@ class TrainingLoop:
         if pool is not None:
             pool.take_idle_share()  # Reset the counter, so that time between steps is not included.
         while vote.num_rounds < self.config.voting.batch.max_rounds:
-            missing = self.config.rollout.prompts_per_step - len(vote.kept)
+            missing = self.config.rollout.prompts_per_step - len(vote.counted)
             if not missing:
                 break
             vote.num_rounds += 1
             with self.clock.phase("rollout"):
                 groups = self.scheduler.next_groups(missing, step, partial(self._show_rollout, step, missing))
-            drawn = [group for group in groups if not group.is_quarantined]
+            drawn = [group for group in groups if not (group.is_quarantined or group.is_skipped)]
             with self.clock.phase("vote"):
                 self.run.display.phase("vote", "selecting pseudo-labels and computing rewards")
                 self._select_labels_and_reward(drawn)
+            for group in (group for group in groups if group.is_skipped):
+                note_expectation(self.config, group, self.history, step)
+                vote.skipped.append(group)
             vote.groups += drawn
             vote.quarantined += [group for group in groups if group.is_quarantined]
             vote.teachers += self.scheduler.teacher_groups(groups)
             self._abort_if_answers_unparsed(vote)
-            self.scheduler.buffer.release([group.key for group in groups if group.rewards is None])
+            self.scheduler.buffer.release([group.key for group in groups if not group.fills_batch])
+        set_loss_weights(self.config, vote, step)
         return vote
 
     def _select_labels_and_reward(self, groups: Sequence[Group]) -> None:
@@ -205,13 +210,24 @@ class TrainingLoop:
         kept, decided = [], []
         for group, tally, resolution in zip(groups, tallies, resolutions, strict=True):
             group.tally, group.resolution, group.end_state = tally, resolution, resolution.end_state
-            if resolution.end_state is None:
+            self._set_sampling_weight(group)
+            if group.end_state is None:
                 kept.append(group)
                 decided.append((group.ref, tally, resolution))
         rewards = [receipt for ticket in voting.reward(decided) for receipt in voting.fetch(ticket)]
         for group, receipt in zip(kept, rewards, strict=True):
             group.rewards = receipt
         self.log.flush()  # Tallies must be on disk before the policy is trained on them.
+
+    def _set_sampling_weight(self, group: Group) -> None:
+        """Give a voted group its weight from adaptive sampling. In `train_only` mode, the stored weight is used."""
+        source = self.run.checked.source
+        if source is None:
+            note_expectation(self.config, group, self.history, self.state.step)
+            return
+        group.loss_weight = source.loss_weights[group.key.group_id]
+        if group.is_left_out:
+            group.end_state = EndState.UNANIMOUS
 
     def _abort_if_answers_unparsed(self, vote: StepVote) -> None:
         """Raise `NothingToLearn` if almost no completion of the run's first step has an extractable answer.
@@ -283,7 +299,7 @@ class TrainingLoop:
         """
         step, buffer = self.state.step, self.scheduler.buffer
         self._write_step(vote, has_learner=self.actors.learner is not None, left_out=stats.left_out)
-        buffer.release([group.key for group in vote.kept])
+        buffer.release([group.key for group in vote.counted])
         self._eval_metrics = {}
         self.state = replace(
             self.state,
@@ -294,9 +310,10 @@ class TrainingLoop:
             num_empty_steps=self._num_empty_steps(stats, vote),
             num_updates=self.state.num_updates + stats.num_updates,
         )
+        visits = self.history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions)
+        update_history(self.config, vote, self.history)
         if self.scheduler.is_async:
             self.scheduler.admit(step + 1)
-        visits = self.history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions)
         self.can_checkpoint = True
         return visits
 
@@ -306,7 +323,8 @@ class TrainingLoop:
 
     def _num_empty_steps(self, stats: UpdateStats, vote: StepVote) -> int:
         is_full = vote.kept if self.actors.learner is None else stats.num_updates
-        return 0 if is_full else self.state.num_empty_steps + 1
+        is_saved = vote.counted and not vote.kept  # Adaptive sampling left out the whole batch.
+        return 0 if is_full or is_saved else self.state.num_empty_steps + 1
 
     def _show_rollout(self, step: int, count: int, num_pending: int) -> None:
         self.run.display.phase("rollout", f"step {step}: {max(0, count - num_pending)}/{count} groups")

@@ -50,6 +50,7 @@ from ..planning.capacity import check_disk_space, check_gpu_dtypes, check_memory
 from ..planning.lora_checks import check_lora
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import already_exists_error, cannot_create_error, readers_of, suffix_reader
+from .adaptive import adaptive_problems
 from .database_checks import check_databases, sql_notes
 from .engine_checks import check_sampling, early_stop_notes
 from .evaluation_passes import evaluation_sources, health_notes
@@ -482,7 +483,7 @@ def _check_voting(config: RunConfig) -> None:
     problems = check_voting(config.voting)
     if config.rollout.stop_decided:
         problems += stop_problems(config.voting)
-    if problems:
+    if problems := problems or adaptive_problems(config):
         raise ConfigError(problems)
     load_functions(config.voting)
 

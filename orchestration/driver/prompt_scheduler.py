@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts import PromptOrder
@@ -14,10 +14,11 @@ from quorum.types import (
     Role,
     RolloutMetadata,
 )
+from quorum.voting.adaptive import plan_group
 from quorum.voting.subset import vote_only_indices
 
 from ..cluster.resources import Teacher
-from ..records.group_state import Group
+from ..records.group_state import Group, LabelHistory
 from ..records.log_client import RecoveredGroup
 from .buffer import Buffer
 from .rollout_manager import RolloutManager
@@ -45,6 +46,8 @@ class PromptScheduler:
     They come from before a restart, or from another run in `train_only` mode. None marks a prompt that was dropped.
     """
     teacher: Teacher | None = None
+    history: LabelHistory = field(default_factory=LabelHistory)
+    """The earlier votes on each prompt, from which adaptive sampling predicts unanimous votes."""
     # A voting error that occurred during a learner update. The next `next_groups` call raises it.
     _failure: VotingError | None = None
 
@@ -71,7 +74,7 @@ class PromptScheduler:
         `show_progress` is called with the number of prompts that are still pending.
 
         Returns:
-            The groups in ID order. Each is finished, or was dropped after repeated failures.
+            The groups in ID order. Each is finished, skipped by adaptive sampling, or dropped after repeated failures.
 
         Raises:
             RolloutError, StorageError, VotingError: see `RolloutManager.wait`.
@@ -85,7 +88,7 @@ class PromptScheduler:
             if group.receipt is not None:
                 group.age = self._staleness(group.receipt)
                 self._check_staleness(group)
-        self.rollout.prepare_votes([group for group in groups if not group.is_quarantined])
+        self.rollout.prepare_votes([group for group in groups if not (group.is_quarantined or group.is_skipped)])
         return groups
 
     def teacher_groups(self, groups: Iterable[Group]) -> list[Group]:
@@ -125,14 +128,19 @@ class PromptScheduler:
 
         The first request is for the policy. A second request is for the teacher model, if one labels the prompt.
         """
-        key = self.buffer.admit(self.branch, step).key
+        group = self.buffer.admit(self.branch, step)
+        key = group.key
         prompt = self.order.prompt_at(key.group_id)
         own = self.rollout.request(key, prompt, train_sampling(self.config), self.weights.version)
         if self.config.rollout.stop_decided:
             vote_only = vote_only_indices(key.group_id, own.sampling.num_completions, self.config.voting.train)
             own = replace(own, vote_only=vote_only, voter=self.rollout.voter())
+        if (adaptive := self.config.rollout.adaptive) and self.config.run.mode != "train_only":
+            group.plan = plan_group(self.config, key, self.history.past(prompt.prompt_id).streaks)
+            if not group.plan.is_full_size:
+                own = replace(own, indices=tuple(range(adaptive.first_wave)))
         requests = [own]
-        if self.teacher is not None and (asked := self.teacher.prompt_for(prompt)) is not None:
+        if self.teacher is not None and not group.is_skipped and (asked := self.teacher.prompt_for(prompt)) is not None:
             judge = key._replace(role=Role.TEACHER)
             held = self.weights.syncs[1].version if len(self.weights.syncs) > 1 else 0
             requests.append(self.rollout.request(judge, asked, self.teacher.sampling, held))

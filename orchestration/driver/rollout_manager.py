@@ -9,6 +9,9 @@ A group passes through these methods of `RolloutManager`, in order:
 3. `_on_log_write` runs inside a later `poll`, when the log writer replies.
 4. `_finish_and_start_vote` marks it as finished and hands it to the `VoteScheduler`.
 5. `prepare_votes` and `collect_tallies` finish counting its votes once a step or an evaluation has taken the group.
+
+With adaptive sampling, a group can reach step 3 with only its first wave of completions. `_decide_first_waves` then
+either passes it on to step 4, or requests the remaining completions and so returns it to step 2.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ from quorum.types import (
     Tally,
     group_seed,
 )
+from quorum.voting.adaptive import expected_answer
+from quorum.voting.service import VoteFuture
 
 from ..cluster.actors import RunActors
 from ..cluster.fleet import uses_speculative_decoding
@@ -51,6 +56,8 @@ POLL_SECONDS = 0.5
 """The seconds between checks for a stop signal while the driver waits for completions."""
 SHARED_POLL_SECONDS = 0.05
 """The shorter poll interval, used when the driver waits on several sampler pools or also on a disk write."""
+WAVE_POLL_SECONDS = 0.005
+"""The poll interval while a first wave of adaptive sampling awaits its decision, which a second wave may depend on."""
 STALL_SECONDS = 60.0
 """If no prompt finishes generating for this many seconds, the driver logs what each sampler is doing."""
 
@@ -99,6 +106,8 @@ class RolloutManager:
         self._scoring_seconds = 0.0
         # Whether to generate a group again if its node fails before the group is written to the log.
         self._retries_lost_groups = True
+        # The groups whose first wave is on disk but undecided. The value is set once its answers are being counted.
+        self._first_waves: dict[Group, VoteFuture | None] = {}
 
     def request(self, key: GroupKey, prompt: Prompt, sampling: SamplingSettings, version: int) -> GroupRequest:
         """Build the request for one prompt's completions. The sampler must hold policy `version` to serve it.
@@ -146,7 +155,9 @@ class RolloutManager:
         for request in requests:
             group = self.groups.add(request.key)
             group.request, group.log_step = request, step
-            if recovered is None or request.key not in recovered:
+            if group.is_skipped:
+                self.groups.finish(request.key)
+            elif recovered is None or request.key not in recovered:
                 drawn.setdefault(request.key.role, []).append(request)
             elif (found := recovered[request.key]) is not None:
                 there[request.key] = found
@@ -234,19 +245,23 @@ class RolloutManager:
         busy = [pool for pool in self._actors.pools if pool.num_unfinished]
         is_alone = len(busy) == 1 and not self._log_queue
         share = seconds if is_alone else min(seconds, SHARED_POLL_SECONDS)
+        is_deciding = any(self._first_waves.values())
+        if is_deciding or (self._log_queue and self._config.rollout.adaptive):
+            seconds = share = min(seconds, WAVE_POLL_SECONDS)
         for pool in self._actors.pools:
             for done in pool.poll(share if pool in busy else 0.0):
                 self._queue_for_log(done)
-        self._inbox.process_replies(0.0 if busy or not self._log_queue else min(seconds, POLL_SECONDS))
+        self._inbox.process_replies(0.0 if busy or not (self._log_queue or is_deciding) else min(seconds, POLL_SECONDS))
         self._log_queue.check()
         self._actors.voting.poll()
+        self._decide_first_waves()
         if self._weights is not None:
             self._weights.poll_membership()
 
     @property
     def num_on_the_way(self) -> int:
         """The number of prompts whose completions are queued, being generated or being saved to disk."""
-        return len(self._log_queue) + sum(pool.num_unfinished for pool in self._actors.pools)
+        return len(self._log_queue) + len(self._first_waves) + sum(pool.num_unfinished for pool in self._actors.pools)
 
     def prepare_votes(self, groups: Sequence[Group]) -> None:
         """Start counting the votes in each prompt's completions, unless counting has already begun.
@@ -322,6 +337,7 @@ class RolloutManager:
         group = self.groups[done.request.key]
         self._last_finished = time.monotonic()
         if done.receipt is None:
+            group.receipt = None  # A first wave may have succeeded before the remaining completions failed.
             self.groups.finish(group.key, is_quarantined=True)
             return
         if self._tracer is not None:
@@ -336,7 +352,7 @@ class RolloutManager:
         again. Any other error is raised as a `StorageError`.
         """
         if error is None:
-            self._finish_and_start_vote(group)
+            self._on_stored(group)
         elif is_lost(error):
             group.receipt = None
             _LOG.info(
@@ -347,6 +363,32 @@ class RolloutManager:
                 self._submit_to_pool(group.key.role, [group.request])
         else:
             raise storage_error(error, "append to the durable log") from error
+
+    def _on_stored(self, group: Group) -> None:
+        """Start the vote on a prompt's saved completions, unless they are a first wave that needs a decision first."""
+        size = sum(group.receipt.finish_counts.values()) if group.plan and group.receipt else None
+        if size is not None and size < self._config.rollout.completions_per_prompt and group.tally is None:
+            self._first_waves[group] = None
+        else:
+            self._finish_and_start_vote(group)
+
+    def _decide_first_waves(self) -> None:
+        """Finish each counted first wave whose answers agree, and request the remaining completions of the others."""
+        voting = self._actors.voting
+        for group, future in list(self._first_waves.items()):
+            if future is None:
+                self._first_waves[group] = self._votes.count_first_wave(group)
+                continue
+            if not future.answer.done() and time.monotonic() - future.asked_at < self._config.deadlines.vote_seconds:
+                continue
+            assert group.plan is not None and group.request is not None
+            answer = expected_answer(self._config, group.plan, voting.fetch(future))  # `fetch` enforces the timeout.
+            del self._first_waves[group]
+            if answer is None:
+                first = FinishedGroup(group.request, group.receipt, group.ref)
+                self._actors.pool_of(Role.TRAIN).submit_rest(first, self._log.join)
+            else:
+                self._finish_and_start_vote(group)
 
     def _finish_and_start_vote(self, group: Group) -> None:
         """Mark a prompt's saved completions as finished, and schedule the counting of their votes.
@@ -371,7 +413,7 @@ class RolloutManager:
                 self._submit_to_pool(key.role, [group.request])
                 continue
             group.receipt, group.ref, group.tally = receipt, found.group, tally
-            self._finish_and_start_vote(group)
+            self._on_stored(group)
 
 
 MAX_DRAFT_TOKENS = 1 << 24

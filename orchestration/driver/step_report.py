@@ -32,6 +32,7 @@ from ..records.group_log import RECOVERED
 from ..records.group_state import Group, Visit
 from ..records.jsonl import Ledger, LedgerRow
 from ..records.log_client import WriteAheadLog
+from .adaptive import adaptive_metrics
 from .guard_actions import GuardActions
 from .rollout_manager import RolloutManager
 from .run import Run
@@ -162,6 +163,7 @@ class StepReporter:
         )
         values = with_reward_terms(values, vote.tallies, vote.receipts)
         values |= rollout_metrics(drawn, generating) | self._sampler_metrics(step, vote, drawn, times)
+        values |= adaptive_metrics(self._config, vote, visits)
         values |= learn_metrics(stats, needs_reference(self._config.learner.kl)) | times
         needed = self._peak_seconds_per_token and self._peak_seconds_per_token * trained_tokens(
             self._config, vote.receipts
@@ -324,7 +326,8 @@ def tokens_per_second(drawn: Iterable[RolloutMetadata], seconds: float) -> dict[
     """
     tokens: Counter[str] = Counter()
     for receipt in drawn:
-        tokens[receipt.sampler_id] += receipt.num_tokens
+        names = receipt.sampler_id.split("+")  # Samplers that shared a group are credited with equal parts of it.
+        tokens.update(dict.fromkeys(names, receipt.num_tokens // len(names)))
     return {name: count / seconds for name, count in tokens.items()} if seconds > 0 else {}
 
 
@@ -491,7 +494,7 @@ def write_step(log: WriteAheadLog, ledger: Ledger, state: LoopState, vote: StepV
     log.flush()
     for group, end in zip(vote.kept, kept, strict=True):
         group.end_state = end
-    ended = sorted(vote.groups + vote.quarantined, key=lambda group: group.key.group_id)
+    ended = sorted(vote.groups + vote.quarantined + vote.skipped, key=lambda group: group.key.group_id)
     ledger.append([_ledger_row(state.step, group) for group in ended])
     log.close_step(state.step, state.branch, Role.TRAIN, vote.groups)
     if vote.teachers:

@@ -49,6 +49,8 @@ class GroupSource:
 
     Only the first step's prompts are hashed, so the run that generates the completions can keep adding steps.
     """
+    loss_weights: tuple[float | None, ...] = ()
+    """The factor that adaptive sampling put on each prompt's loss, in step order. None where it was off."""
 
 
 def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
@@ -62,7 +64,9 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
     extractors, columns = extractors_by_prompt(config), columns_by_prompt(config)
     places: list[tuple[str, int]] = []
     prompts: list[Prompt] = []
+    weights: list[float | None] = []
     for _, file in sorted(closed_files(path).items()):
+        weights += read_file(file.path, ("group_id", "loss_weight"))["loss_weight"].to_pylist()
         for row, prompt in enumerate(_prompts(file.path, extractors)):
             places.append((str(file.path.absolute()), row))
             if columns and prompt.prompt_id not in columns:
@@ -84,7 +88,7 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
         )
     _check_origin(config, path, prompts[0], tokenizer)
     first = PromptSet(tuple(prompts[:per_step]))
-    return GroupSource(path, tuple(places), PromptSet(tuple(prompts)), first.content_hash())
+    return GroupSource(path, tuple(places), PromptSet(tuple(prompts)), first.content_hash(), tuple(weights))
 
 
 def _folder(name: str) -> Path:

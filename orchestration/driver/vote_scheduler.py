@@ -13,10 +13,10 @@ from quorum.types import (
     Role,
 )
 from quorum.voting.resolve import needs_scores
-from quorum.voting.service import VotingService
+from quorum.voting.service import VoteFuture, VotingService
 from quorum.voting.sources import make_source
 
-from ..records.group_state import Group, Groups
+from ..records.group_state import Group, Groups, GroupState
 from .votes import prompt_data
 
 
@@ -62,6 +62,20 @@ class VoteScheduler:
             label = self._reveal_label(group) if supply == "revealed" else None
             self._start(group, label.provenance if label else "", revealed=(label,) if label else ())
 
+    def count_first_wave(self, group: Group) -> VoteFuture | None:
+        """Start counting the answers of a prompt's first wave, together with any teacher's answers or given label.
+
+        Return None if the teacher is still generating. The caller must then try again later.
+        """
+        teacher = self._groups.get(group.key._replace(role=Role.TEACHER))
+        if teacher is not None and teacher.state is GroupState.ASKED:
+            return None
+        if teacher is not None and teacher.is_generated:
+            return self._request(group, self._config.voting.labels.name, jury_refs=(teacher.ref,), answers_only=True)
+        label = self._reveal_label(group) if self._source.supply == "revealed" else None
+        provenance, revealed = (label.provenance, (label,)) if label else ("", ())
+        return self._request(group, provenance, revealed=revealed, answers_only=True)
+
     def _reveal_label(self, group: Group) -> RevealedLabel | None:
         """Return the prompt's label from the ground truth or a label file, or None if training may not use one."""
         # Labels can be limited to certain steps. Deriving the step from the ID keeps that independent of timing.
@@ -85,16 +99,19 @@ class VoteScheduler:
             self._start(group, self._config.voting.labels.name, jury_refs=(judge.ref,))
 
     def _start(self, group: Group, provenance: str = "", **jury: Any) -> None:
+        group.tally_future = self._request(group, provenance, **jury)
+
+    def _request(self, group: Group, provenance: str, **options: Any) -> VoteFuture:
         """Ask a voting worker to count the equivalent answers among one prompt's completions.
 
-        `jury` holds any additional votes, such as a teacher model's answers. `provenance` names their source.
+        `options` holds any additional votes, such as a teacher model's answers. `provenance` names their source.
         """
-        group.tally_future = self._voting.tally(
+        return self._voting.tally(
             group.ref,
             group.prompt.extractor,
             what=f"the tally of group {group.key.group_id}",
             provenance=provenance,
             scores=group.scores,
             prompt=prompt_data(group.prompt, self._config.voting),
-            **jury,
+            **options,
         )

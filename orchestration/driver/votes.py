@@ -45,7 +45,19 @@ class StepVote:
     """The teacher model's completions for the step's prompts, if a teacher supplies the labels."""
     quarantined: list[Group] = field(default_factory=list)
     """The prompts that have no completions, because the samplers repeatedly failed on them."""
+    skipped: list[Group] = field(default_factory=list)
+    """The prompts that have no completions, because adaptive sampling expected a unanimous vote from their history."""
     num_rounds: int = 0
+
+    @property
+    def left_out(self) -> list[Group]:
+        """The prompts that adaptive sampling skipped or stopped after their first wave."""
+        return [group for group in (*self.groups, *self.skipped) if group.is_left_out]
+
+    @property
+    def counted(self) -> list[Group]:
+        """The prompts that count towards the batch size. Without adaptive sampling, these are the kept prompts."""
+        return [group for group in (*self.groups, *self.skipped) if group.fills_batch]
 
     @property
     def kept(self) -> list[Group]:

@@ -44,6 +44,12 @@ rollout/prefilled_ratio | ratio | Prefilled tokens divided by prompt tokens; nea
 only once
 rollout/num_groups | count | Number of groups in the step
 rollout/num_recovered | count | Number of groups recovered from the write-ahead log instead of being generated
+rollout/num_generated_tokens | tokens | Number of completion tokens generated for the step; logged only with \
+rollout.adaptive
+rollout/num_saved_tokens | tokens | Estimated number of completion tokens that adaptive sampling did not generate
+rollout/num_saved_completions | count | Number of completions that adaptive sampling did not generate
+rollout/num_short_groups | count | Number of groups that adaptive sampling stopped after an agreeing first wave
+rollout/num_skipped_groups | count | Number of prompts that adaptive sampling skipped because of their history
 rollout/num_samplers | count | Number of active samplers at the end of the step
 rollout/num_lost | count | Number of samplers that died or hung during the step
 rollout/num_requeued | count | Number of groups rescheduled because their sampler failed, left or rejected them

@@ -19,6 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.errors import DataError
+from quorum.rollout.pool import join_parts
 from quorum.storage import append, fsync_dir, replacing, storage_errors
 from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
 
@@ -172,6 +173,13 @@ class GroupLogWriter:
         """
         self.append_all(step, *groups)
         return None, *groups
+
+    def join(self, receipts: Sequence[RolloutMetadata], *parts: RolloutGroup) -> tuple[RolloutMetadata, RolloutGroup]:
+        """Merge the parts of one prompt's completions and their metadata (`receipts`), without writing anything.
+
+        This actor reads the tokens anyway. A Ray task for the merge would have to start a worker process.
+        """
+        return join_parts(receipts, *parts)
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
         """Write the vote counts of several prompts to the log, so that a resumed run need not count the votes again.

@@ -23,8 +23,10 @@ from quorum.types import (
     ScoreReceipt,
     Tally,
 )
+from quorum.voting.adaptive import GroupVote, SamplingPlan
 from quorum.voting.resolve import (
     PromptPast,
+    Streak,
     answer_key,
     has_flipped,
     label_to_remember,
@@ -45,6 +47,13 @@ class GroupState(StrEnum):
     """The prompt was dropped because generating its completions failed repeatedly."""
     TAKEN = "taken"
     """The completions have been assigned to a step. The vote then decides whether they are trained on."""
+
+
+class Expectation(NamedTuple):
+    """The unanimous vote that adaptive sampling expects for a prompt, and how it compares with the prompt's history."""
+
+    vote: GroupVote
+    visit: Visit
 
 
 @dataclass(slots=True, eq=False)
@@ -87,6 +96,32 @@ class Group:
     """
     age: int = 0
     """The staleness of the completions: how many policy versions old their oldest token is when they are trained on."""
+    plan: SamplingPlan | None = None
+    """What adaptive sampling decided before generation, or None if it is off."""
+    expectation: Expectation | None = None
+    """The unanimous vote that adaptive sampling expected, or None if it considered the vote open."""
+    loss_weight: float | None = None
+    """The factor that adaptive sampling puts on the group's loss. None without adaptive sampling or before the vote."""
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether adaptive sampling generates no completions for this prompt."""
+        return self.plan is not None and self.plan.is_skipped
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether adaptive sampling skipped this prompt or stopped after its first wave, so it is not trained on."""
+        return self.loss_weight == 0
+
+    @property
+    def fills_batch(self) -> bool:
+        """Whether the prompt counts towards a step's batch size.
+
+        It counts if it passed filtering, or if adaptive sampling left it out and its expected vote would have passed.
+        """
+        if self.is_left_out and self.expectation is not None:
+            return self.expectation.vote.receipt is not None
+        return self.rewards is not None
 
     @property
     def prompt(self) -> Prompt:
@@ -232,10 +267,18 @@ class LabelHistory:
             winners = winning_answers(tally.answers, tally.cluster, made.label_cluster)
             flipped = self.visit(prompt_id, winners, made.pseudo_label, made.agreement)
             visits.append(Visit(flipped, self._is_supported(prompt_id, tally)))
-            if self._keeps_votes:
-                past = self.past(prompt_id)
-                self._pasts[prompt_id] = replace(past, votes=update_vote_counts(past.votes, tally))
+            self.add_votes(prompt_id, tally)
         return visits
+
+    def add_votes(self, prompt_id: str, tally: Tally) -> None:
+        """Add the answers in `tally` to a prompt's vote totals, if the history keeps such totals."""
+        if self._keeps_votes:
+            past = self.past(prompt_id)
+            self._pasts[prompt_id] = replace(past, votes=update_vote_counts(past.votes, tally))
+
+    def set_streaks(self, prompt_id: str, streaks: tuple[Streak, ...]) -> None:
+        """Replace the record of a prompt's agreeing completions, from which adaptive sampling predicts its vote."""
+        self._pasts[prompt_id] = replace(self.past(prompt_id), streaks=streaks)
 
     def _is_supported(self, prompt_id: str, tally: Tally) -> bool | None:
         if tally.similarities:  # With partial credit, a new but similar answer is no sign of a collapse.
@@ -252,7 +295,8 @@ class LabelHistory:
     def state(self) -> dict[str, Any]:
         """Return the history in a JSON-serializable form, keyed by prompt ID.
 
-        Each value is [label, flips as a string of 0s and 1s, agreements, vote counts by answer, first answers].
+        Each value is [label, flips as a string of 0s and 1s, agreements, vote counts by answer, first answers]. With
+        adaptive sampling, a sixth entry lists the prompt's streaks of agreeing completions.
         """
         return {
             prompt_id: [
@@ -261,6 +305,7 @@ class LabelHistory:
                 list(past.agreements),
                 dict(past.votes),
                 list(past.first),
+                *([list(map(list, past.streaks))] if past.streaks else []),
             ]
             for prompt_id, past in self._pasts.items()
         }
@@ -275,8 +320,9 @@ class LabelHistory:
         history = cls(memory, keeps_votes=keeps_votes)
         for prompt_id, held in state.items():
             entries: list[Any] = [held] if isinstance(held, str) else list(held)
-            label, flips, agreements, votes, first = entries + [None, "", (), {}, ()][len(entries) :]
+            label, flips, agreements, votes, first, streaks = entries + [None, "", (), {}, (), ()][len(entries) :]
             past = PromptPast(label, votes=votes if keeps_votes else {}, first=tuple(first))
+            past = replace(past, streaks=tuple(Streak(*one) for one in streaks))
             if memory:
                 past = replace(past, flips=tuple(flip == "1" for flip in flips), agreements=tuple(agreements))
             history._pasts[prompt_id] = past

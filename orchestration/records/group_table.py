@@ -112,6 +112,7 @@ GROUP_SCHEMA = pa.schema(
         ("attempts", pa.int32()),
         ("completions", _list_of(COMPLETION)),
         *VOTE_FIELDS,
+        ("loss_weight", pa.float64()),
     ],
     metadata={"quorum.groups": "2"},
 )
@@ -127,6 +128,8 @@ class StepRecord:
     end_state: EndState | None = None
     receipt: ScoreReceipt | None = None
     """The group's rewards, or None if it received none."""
+    loss_weight: float | None = None
+    """The factor that adaptive sampling put on the group's loss, or None if adaptive sampling is off."""
 
 
 class GroupFile(NamedTuple):
@@ -332,7 +335,8 @@ def _row(step: int, incarnation: int, record: StepRecord) -> dict[str, Any]:
 
     `incarnation` is the number of times that the run has been restarted.
     """
-    row = {"step": step, "incarnation": incarnation, "end_state": record.end_state} | record.key._asdict()
+    row: dict[str, Any] = {"step": step, "incarnation": incarnation, **record.key._asdict()}
+    row |= {"end_state": record.end_state, "loss_weight": record.loss_weight}
     parts = (record.tally, _TALLY_FIELDS), (record.resolution, _RESOLUTION_FIELDS), (record.receipt, _REWARD_FIELDS)
     row |= {name: getattr(part, name) for part, names in parts if part is not None for name in names}
     return row if record.receipt is None else row | {"train_mask": record.receipt.trained}

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from quorum.errors import StorageError, storage_error
 from quorum.rollout.inbox import Inbox
-from quorum.types import GroupKey, Role, Tally
+from quorum.types import GroupKey, Role, RolloutMetadata, Tally
 
 from .group_log import MAX_GROUPS_PER_RECORD, GroupLogWriter, on_this_node
 from .group_state import Group
@@ -53,12 +53,24 @@ class WriteAheadLog:
         """
         self._in_flight.append(self.writer.append_tallies.remote(tallies, step))
 
+    def join(self, parts: Sequence[tuple[RolloutMetadata, Any]]) -> tuple[Any, Any]:
+        """Start merging the parts of one prompt's completions, each given as its metadata and its Ray reference.
+
+        Return Ray references to the merged metadata and to the merged completions.
+        """
+        receipts, groups = zip(*parts, strict=True)
+        receipt_ref, group_ref = self.writer.join.options(num_returns=2).remote(receipts, *groups)
+        return receipt_ref, group_ref
+
     def close_step(self, step: int, branch: int, role: Role, groups: Sequence[Group]) -> None:
         """Start writing a finished step's completions and votes to Parquet. The file is complete once `flush` returns.
 
         `branch` is the number of rollbacks so far. `role` is the kind of completions, such as training or evaluation.
         """
-        records = [StepRecord(one.key, one.tally, one.resolution, one.end_state, one.rewards) for one in groups]
+        records = [
+            StepRecord(one.key, one.tally, one.resolution, one.end_state, one.rewards, one.loss_weight)
+            for one in groups
+        ]
         refs = [group.ref for group in groups]
         self._in_flight.append(self.writer.close_step.remote(step, branch, role, records, *refs))
 

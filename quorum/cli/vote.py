@@ -161,6 +161,11 @@ def _vote(
                 "Note: the run's voting.rewards and voting.verifier are not applied by default, so labels and rewards "
                 "can differ from those in training. To call the functions again, add preset=CONFIG_FILE to a --rule."
             )
+        if stored.config is not None and stored.config.rollout.adaptive:
+            print_escaped(
+                "Note: the run used adaptive sampling. Its short groups vote with their few completions, and its "
+                "skipped prompts are missing, so these results can differ from those of full groups."
+            )
         if out is not None:
             votes.write(out)
             print_escaped(f"Wrote the votes to {out}")

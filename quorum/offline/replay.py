@@ -140,17 +140,22 @@ def vote_on(
             replace(tally, entropies=score.entropies, self_certainties=score.self_certainties)
             for tally, score in zip(tallies, scores, strict=True)
         ]
-    return voting.decide(groups, tallies, context=StepContext(stored.step, pasts))
+    votes = voting.decide(groups, tallies, context=StepContext(stored.step, pasts))
+    return [  # Adaptive sampling gives weight 0 to the groups that it stopped after their first wave.
+        VotedGroup(vote.tally, replace(vote.resolution, end_state=EndState.UNANIMOUS), None) if weight == 0 else vote
+        for vote, weight in zip(votes, stored.rows["loss_weight"].to_pylist(), strict=True)
+    ]
 
 
 def batch_of(stored: StoredStep, votes: Sequence[VotedGroup]) -> TrainingBatch:
     """Build the learner's training batch from the groups that the replayed vote keeps."""
-    scored = [vote.scored for vote in votes if vote.scored is not None]
+    weights = stored.rows["loss_weight"].fill_null(1.0).to_pylist()
+    scored = [(vote.scored, weight) for vote, weight in zip(votes, weights, strict=True) if vote.scored is not None]
     return TrainingBatch(
         step=stored.step,
         branch=stored.branch,
-        groups=tuple(one.group for one in scored),
-        receipts=tuple(summarize_scores(group) for group in scored),
+        groups=tuple(one.group for one, _ in scored),
+        receipts=tuple(replace(summarize_scores(one), loss_weight=weight) for one, weight in scored),
     )
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
@@ -28,7 +27,7 @@ from .grader import Grader
 
 _COLUMNS = [
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
-    *("outcomes", "rewards", "completions.token_ids"),
+    *("outcomes", "rewards", "loss_weight", "completions.token_ids"),
 ]
 
 
@@ -62,6 +61,8 @@ class PromptScore:
 
     It is None unless the answers are JSON records, tool calls or free text.
     """
+    weight: float = 1.0
+    """How much the prompt counts in a training step's means. It differs from 1 only with adaptive sampling."""
 
     @property
     def accuracy(self) -> float:
@@ -112,6 +113,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
                 num_abstained=sum(cluster < 0 for cluster in compress(row["cluster"], is_finished)),
                 num_tokens=sum(len(completion["token_ids"]) for completion in token_ids[index]),
                 similarity=grader.similarity(name, accepted, [*compress(row["answers"], is_finished)]),
+                weight=1.0 if row.get("loss_weight") is None else row["loss_weight"],
             )
         )
     return scores
@@ -380,26 +382,27 @@ def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
     if not scores:
         return {}
     labelled = [score for score in scores if score.label is not None]
-    average = sum(score.accuracy for score in scores) / len(scores)
-    majority = sum(score.majority_correct for score in scores) / len(scores)
-    bins = Counter(5 if all(score.correct) else math.ceil(4 * score.accuracy) for score in scores)
+    average = _weighted_mean((score, score.accuracy) for score in scores) or 0.0
+    majority = _weighted_mean((score, score.majority_correct) for score in scores) or 0.0
+    bins = [(score, 5 if all(score.correct) else math.ceil(4 * score.accuracy)) for score in scores]
     return {
-        "audit/label_accuracy": _mean([score.label_correct for score in labelled]),
-        "audit/reward_accuracy": _mean(
-            [is_right for score in scores for is_right in reward_matches_correctness(score)]
+        "audit/label_accuracy": _weighted_mean((score, score.label_correct) for score in labelled),
+        "audit/reward_accuracy": _weighted_mean(
+            (score, is_right) for score in scores for is_right in reward_matches_correctness(score)
         ),
-        "audit/lucky_hit_share": _mean(
-            [
-                is_right
-                for score in labelled
-                if not score.label_correct
-                for is_right in reward_matches_correctness(score)
-            ]
+        "audit/lucky_hit_share": _weighted_mean(
+            (score, is_right)
+            for score in labelled
+            if not score.label_correct
+            for is_right in reward_matches_correctness(score)
         ),
         "audit/average_accuracy": average,
         "audit/majority_accuracy": majority,
         "audit/generation_verification_gap": majority - average,
-        **{name: bins[number] / len(scores) for number, name in enumerate(PASS_RATE_BINS)},
+        **{
+            name: _weighted_mean((score, own == number) for score, own in bins)
+            for number, name in enumerate(PASS_RATE_BINS)
+        },
         "audit/num_references": float(len(scores)),
         **_similarity_metric("audit/reference_similarity", [scores]),
     }
@@ -414,6 +417,16 @@ def _similarity_metric(name: str, sources: Iterable[Sequence[PromptScore]]) -> d
 
 def _mean(flags: Sequence[float]) -> float | None:
     return sum(flags) / len(flags) if flags else None
+
+
+def _weighted_mean(values: Iterable[tuple[PromptScore, float]]) -> float | None:
+    """Return the mean of the values, each weighted by its prompt's weight, or None if there are no values.
+
+    If all weights are 0, the values count equally.
+    """
+    pairs = [(score.weight, value) for score, value in values]
+    total = sum(weight for weight, _ in pairs)
+    return sum(weight * value for weight, value in pairs) / total if total else _mean([value for _, value in pairs])
 
 
 class PromptHistory:
@@ -493,9 +506,9 @@ def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
     return {
         "num_prompts": len(scores),
         "threshold": list(THRESHOLDS),
-        "kept_share": [len(held) / len(scores) for held in kept],
-        "majority_accuracy": [_mean([score.majority_correct for score in held]) for held in kept],
-        "average_accuracy": [_mean([score.accuracy for score in held]) for held in kept],
+        "kept_share": [_weighted_mean((one, one.majority_ratio >= least) for one in scores) for least in THRESHOLDS],
+        "majority_accuracy": [_weighted_mean((score, score.majority_correct) for score in held) for held in kept],
+        "average_accuracy": [_weighted_mean((score, score.accuracy) for score in held) for held in kept],
     }
 
 

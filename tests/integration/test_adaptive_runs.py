@@ -1,0 +1,177 @@
+"""The real driver trains with adaptive sampling on a simulated GPU node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import signal
+import threading
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from quorum.api import train
+from quorum.configs.load import load_config
+from quorum.errors import Interrupted
+from quorum.offline.replay import batch_of, read_step, vote_on
+from quorum.orchestration.monitoring.metrics import read_metrics
+from quorum.orchestration.records.checkpoint import latest_checkpoint, read_labels
+from quorum.orchestration.records.group_table import read_groups
+from quorum.orchestration.records.jsonl import read_ledger
+from quorum.orchestration.records.run_dir import read_config, read_info
+from quorum.rollout.engines.fake import FakeOptions
+from quorum.types import EndState, Role
+from quorum.voting import Voting
+from tests.integration.test_simulated_gpu import NO_GUARD, SMALL, node_of, overrides_for
+from tests.simulation.gpu_node import SimulatedEngine, SimulatedModels, SimulatedRank
+
+pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
+
+NUM_STEPS, NUM_PROMPTS, K, WAVE = 8, 6, 6, 2
+ASYNC = ("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate", "cluster.colocate=false")
+
+
+class Simulation:
+    """Runs training on prompts that repeat. Half of them always get the answer 1, and the others often get 2."""
+
+    def __init__(self, monkeypatch) -> None:
+        self.requests, self.weights, self.delay_seed = [], {}, 0
+        self.before_generating = self.after_update = None
+        create, generate, update = SimulatedEngine._create_completion, SimulatedEngine.generate, SimulatedModels.run
+
+        def create_for_prompt(engine, request, index, version):
+            weights = (1, 0) if int(request.prompt.text.partition("train ")[2][:1] or 0) % 2 else (3, 2)
+            engine._options = FakeOptions(answers=("\\boxed{1}", "\\boxed{2}"), weights=weights)
+            return create(engine, request, index, version)
+
+        async def generate_after_delay(engine, request, *arguments):
+            if request.key.role is Role.TRAIN:
+                self.requests.append((request.key.group_id, request.drawn))
+                if self.before_generating:
+                    await self.before_generating(request)
+            await asyncio.sleep(0.02 * random.Random(f"{self.delay_seed}{request.key}{request.drawn}").random())
+            return await generate(engine, request, *arguments)
+
+        def record_weights(models, orders, groups):
+            sums, table = update(models, orders, groups), orders.table
+            self.weights[orders.step] = dict(zip(table.group_ids, table.loss_weights.max(axis=1), strict=True))
+            if self.after_update:
+                self.after_update(orders.step)
+            return sums
+
+        monkeypatch.setattr(SimulatedEngine, "_create_completion", create_for_prompt)
+        monkeypatch.setattr(SimulatedEngine, "generate", generate_after_delay)
+        monkeypatch.setattr(SimulatedModels, "run", record_weights)
+
+    def run(self, folder: Path, *overrides: str) -> Path:
+        folder.mkdir()
+        words = overrides_for(folder, load_config("srt"), SMALL)
+        rows = [json.dumps({"prompt": f"train {n}", "answer": "1"}) for n in range(NUM_PROMPTS)]
+        (folder / "train.jsonl").write_text("\n".join(rows))
+        words += [f"rollout.prompts_per_step={NUM_PROMPTS}", f"rollout.completions_per_prompt={K}", *NO_GUARD]
+        words += [f"run.num_steps={NUM_STEPS}", "evaluation.data=[]", "checkpoint={every_steps: 4, keep_best: 0}"]
+        words += ["rollout.num_samplers=1", "learner.num_ranks=1"]
+        self.train("srt", [*words, f"rollout.adaptive={{first_wave: {WAVE}, skip_after: 6}}", *overrides])
+        return folder / "run"
+
+    def train(self, *arguments, **options) -> None:
+        self.node = node_of(SMALL, "h100", 4)
+        with self.node.running():
+            train(*arguments, live=False, **options)
+
+
+@pytest.fixture
+def simulation(monkeypatch) -> Simulation:
+    return Simulation(monkeypatch)
+
+
+def results(run: Path) -> tuple:
+    """Return everything that adaptive sampling determines: outcomes, tokens, votes, weights, metrics and history."""
+    ledger = [(row.step, row.group_id, row.end_state, row.tokens_hash, row.reward_hash) for row in read_ledger(run)]
+    groups = read_groups(run).select(["group_id", "answers", "jury", "pseudo_label", "loss_weight"]).to_pylist()
+    names = ["vote/agreement_mean", "vote/unanimous_share", "vote/label_flip_share", "rollout/num_saved_tokens"]
+    return ledger, groups, read_metrics(run).select(names).to_pylist(), read_labels(latest_checkpoint(run)[0])
+
+
+CASES = {
+    "sync": (),
+    "async remembered": (*ASYNC, "voting.labels=remembered"),
+    "anchored refilled": ("voting.labels=anchored", "voting.batch.max_rounds=2"),
+}
+
+
+@pytest.mark.parametrize("overrides", CASES.values(), ids=CASES)
+def test_finishing_order_and_interruptions_change_no_result(tmp_path, simulation, overrides):
+    """The second run has other delays, is stopped between two waves, and later restarts from an older checkpoint."""
+    calm = simulation.run(tmp_path / "calm", *overrides)
+    ends = Counter(row.end_state for row in read_ledger(calm))
+    assert min(ends[EndState.TRAINED], ends[EndState.UNANIMOUS], ends[EndState.SKIPPED]) > 2
+    weights, simulation.weights, simulation.requests, simulation.delay_seed = simulation.weights, {}, [], 1
+    stopped = []
+
+    async def stop_in_second_wave(request):
+        if not stopped and request.drawn[0] == WAVE and request.key.group_id >= 2 * NUM_PROMPTS:
+            stopped.append(request.key.group_id)
+            os.kill(os.getpid(), signal.SIGTERM)
+            await asyncio.sleep(100)
+
+    def kill_rank(step):
+        if step == NUM_STEPS - 1:
+            simulation.after_update = None
+            simulation.node.kill(lambda actor: isinstance(actor, SimulatedRank))
+
+    simulation.before_generating, simulation.after_update = stop_in_second_wave, kill_rank
+    with pytest.raises(Interrupted):
+        simulation.run(tmp_path / "faulty", *overrides)
+    simulation.train(resume=tmp_path / "faulty/run")
+    assert read_info(tmp_path / "faulty/run").incarnation == 2
+    assert results(tmp_path / "faulty/run") == results(calm) and simulation.weights == weights
+    first, rest = tuple(range(WAVE)), tuple(range(WAVE, K))
+    assert [drawn for group_id, drawn in simulation.requests if group_id == stopped[0]] == [first, rest, rest]
+    if "voting.labels=remembered" in overrides:  # Every occurrence of a prompt counts as K votes, as in full sampling.
+        assert {sum(past[3].values()) for past in results(calm)[3].values()} == {NUM_STEPS * K}
+
+
+def test_second_wave_does_not_wait_for_other_first_waves(tmp_path, simulation):
+    """Group 0 cannot finish until another group's second wave has started, so a barrier would time out."""
+    has_started, was_in_time = threading.Event(), []
+
+    async def hold_first_group(request):
+        if request.key.group_id == 0 and request.drawn[0] == 0:
+            was_in_time.append(await asyncio.to_thread(has_started.wait, 60))
+        elif request.drawn[0] == WAVE:
+            has_started.set()
+
+    simulation.before_generating = hold_first_group
+    simulation.run(tmp_path / "a", "run.num_steps=1", "rollout.prompts_per_step=24")
+    assert was_in_time == [True]
+
+
+def test_stored_groups_match_full_sampling_and_train_the_same_again(tmp_path, simulation):
+    full = simulation.run(tmp_path / "full", "run.num_steps=4", "rollout.adaptive=null")
+    assert set(read_groups(full)["loss_weight"].to_pylist()) == {None}
+    simulation.requests, simulation.weights = [], {}
+    run = simulation.run(tmp_path / "adaptive", "run.num_steps=4", "rollout.adaptive.skip_after=null")
+    rows, metrics, weights = read_groups(run).to_pylist(), read_metrics(run), simulation.weights
+    for row, whole in zip(rows, read_groups(full).to_pylist(), strict=True):
+        own, all_k = (
+            [(one["text"], one["rollout_logprobs"]) for one in group["completions"]] for group in (row, whole)
+        )
+        assert own == all_k[: WAVE if row["end_state"] == EndState.UNANIMOUS else K]
+    num_generated = sum(len(drawn) for _, drawn in simulation.requests)
+    assert sum(metrics["rollout/num_saved_completions"].to_pylist()) == len(rows) * K - num_generated > 0
+    num_tokens = sum(len(one["token_ids"]) for row in rows for one in row["completions"])
+    assert sum(metrics["rollout/num_generated_tokens"].to_pylist()) == num_tokens
+
+    assert len({weight for used in weights.values() for weight in used.values()}) > 3
+    with Voting(read_config(run).voting) as voting:
+        for step, used in weights.items():
+            stored = read_step(run, step)
+            replayed = batch_of(stored, vote_on(stored, voting, {})).receipts
+            assert {receipt.group_id: receipt.loss_weight for receipt in replayed} == used
+    simulation.weights = {}
+    simulation.run(tmp_path / "again", "run.num_steps=4", "run.mode=train_only", f"data.groups={run}")
+    assert simulation.weights == weights

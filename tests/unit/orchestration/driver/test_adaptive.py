@@ -1,0 +1,192 @@
+"""Adaptive sampling is unbiased. The tests enumerate every outcome of one prompt, so the expectations are exact."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from copy import copy
+from dataclasses import replace
+from itertools import product
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from quorum.configs.load import load_config
+from quorum.learner.batching import plan_step, token_weights
+from quorum.orchestration.driver.adaptive import adaptive_metrics, adaptive_problems, note_expectation, set_loss_weights
+from quorum.orchestration.driver.votes import StepVote
+from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, label_metrics
+from quorum.orchestration.monitoring.metrics import vote_metrics
+from quorum.orchestration.records.group_state import Group, LabelHistory, Visit
+from quorum.types import GroupKey, Role, RolloutMetadata, TrainingBatch
+from quorum.voting.adaptive import SamplingPlan, expected_answer, plan_group, sampling_weight, updated_streaks
+from quorum.voting.api import group_of_texts
+from quorum.voting.equivalence import Raw
+from quorum.voting.job_runner import finish
+from quorum.voting.resolve import Streak, resolve
+from quorum.voting.rewards import reward, summarize_scores
+from quorum.voting.tally import cluster
+
+K, WAVE, SHARE = 4, 2, 0.25
+POLICY = {"a": 0.6, "b": 0.3, None: 0.1}
+"""The probability of each answer. None is a completion without an answer."""
+
+
+def config_of(*overrides: str):
+    words = [f"rollout.completions_per_prompt={K}", f"rollout.adaptive={{first_wave: {WAVE}, full_share: {SHARE}}}"]
+    words += ["voting.equivalence=exact", "voting.batch.unlabeled=zero_reward", "learner.num_ranks=1"]
+    return load_config("srt", [*words, *overrides])
+
+
+def tally_of(answers, jury=(), group_id=0):
+    return finish(cluster(group_id, [*answers, *jury], Raw(), num_own=len(answers), jury_provenance="x" * bool(jury)))
+
+
+def voted(config, answers, plan, jury=()) -> Group:
+    """Return the driver's record of a prompt with one-token completions. A `plan` of None means full sampling."""
+    group = Group(GroupKey(0, Role.TRAIN, 0), request=SimpleNamespace(prompt=SimpleNamespace(prompt_id="p")), plan=plan)
+    if not group.is_skipped:
+        if plan and not plan.is_full_size and expected_answer(config, plan, tally_of(answers[:WAVE], jury)):
+            answers = answers[:WAVE]
+        rollout = group_of_texts(0, [""] * len(answers), "p")
+        tokens = (replace(one, token_ids=np.array([one.index], np.int32)) for one in rollout.completions)
+        rollout = replace(rollout, completions=tuple(tokens))
+        group.receipt = RolloutMetadata.of(rollout, sampler_id="", num_prefilled_tokens=0, seconds=0)
+        group.tally = tally_of(answers, jury)
+        [group.resolution] = resolve([group.tally], config.voting)
+        group.end_state = group.resolution.end_state
+    note_expectation(config, group, LabelHistory(), 0)
+    if group.end_state is None:
+        group.rewards = summarize_scores(finish(reward(rollout, group.tally, group.resolution, config.voting)))
+    return group
+
+
+def step_of(config, groups) -> StepVote:
+    groups = list(map(copy, groups))
+    vote = StepVote([one for one in groups if not one.is_skipped], skipped=[one for one in groups if one.is_skipped])
+    set_loss_weights(config, vote, 0)
+    return vote
+
+
+def first_gradient(config, vote: StepVote) -> np.ndarray:
+    """Return the learner's gradient for the logits of the step's first prompt, including a term like a KL penalty."""
+    gradient = np.zeros(len(POLICY))
+    if vote.groups[0].rewards is None or vote.groups[0].tally.answers[0] == "other":
+        return gradient
+    [plan] = plan_step(TrainingBatch(step=0, branch=0, groups=(), receipts=tuple(vote.receipts)), config)
+    weights = token_weights(plan.table, config.learner, 1, plan.updates[0])[0] * plan.table.is_trained[0]
+    weights *= plan.table.loss_weights[0]
+    advantages = plan.table.advantages(config.learner, plan.table.rewards)[0]
+    for answer, weight, advantage in zip(vote.groups[0].tally.answers, weights, advantages, strict=True):
+        score = np.array([(answer == name) - probability for name, probability in POLICY.items()])
+        gradient += weight * (advantage + 0.1 * math.log(POLICY[answer])) * score
+    return gradient
+
+
+def outcomes():
+    for answers in product(POLICY, repeat=K):
+        yield answers, math.prod(POLICY[answer] for answer in answers)
+
+
+def others(config, jury, *, is_adaptive: bool) -> list[Group]:
+    """Return the step's other prompts: contested ones, and unanimous ones that adaptive sampling skips."""
+    plans = (SamplingPlan(False), SamplingPlan(False, Streak(0, "a", 99, 1.0), True)) if is_adaptive else (None, None)
+    return 4 * [voted(config, ("other", "a", "a", None), plans[0], jury), voted(config, "a" * K, plans[1], jury)]
+
+
+CASES = {
+    "new prompt": ((), None, ()),
+    "earlier label b": (("learner.algorithm=dr_grpo", "learner.aggregation=sequence_mean"), Streak(0, "b", 0, 1.0), ()),
+    "skipped": (("learner.aggregation=sequence_constant",), Streak(0, "a", 99, 1.0), ()),
+    "anchored": (("voting.labels=anchored",), None, ("a", "a", "b")),
+    "order matters": (("voting.train.num_completions=3", "voting.elect.tie=first"), None, ()),
+}
+
+
+@pytest.mark.parametrize(("overrides", "streak", "jury"), CASES.values(), ids=CASES)
+def test_gradient_and_metrics_have_the_expectation_of_full_sampling(overrides, streak, jury):
+    config = config_of(*overrides)
+    names = ["vote/agreement_mean", "vote/unanimous_share", "vote/abstain_share", "vote/reward_mean"]
+    names += ["vote/distinct_answers_per_prompt", "vote/no_label_share"]
+    rest, adaptive_rest = others(config, jury, is_adaptive=False), others(config, jury, is_adaptive=True)
+    full, adaptive, left_out = np.zeros(3 + len(names)), np.zeros(3 + len(names)), 0.0
+    for answers, probability in outcomes():
+        vote = step_of(config, [voted(config, answers, None, jury), *rest])
+        values = vote_metrics(vote.tallies, vote.resolutions, vote.receipts)
+        full += probability * np.array([*first_gradient(config, vote), *map(values.get, names)])
+        for is_full_size, chance in ((True, SHARE), (False, 1 - SHARE)):
+            group = voted(config, answers, SamplingPlan(is_full_size, streak, bool(streak and streak.length)), jury)
+            vote = step_of(config, [group, *adaptive_rest])
+            values = adaptive_metrics(config, vote, [Visit(None, None)] * len(vote.groups))
+            adaptive += probability * chance * np.array([*first_gradient(config, vote), *map(values.get, names)])
+            left_out += probability * chance * group.is_left_out
+    assert left_out > 0.05 and np.abs(full[:3]).max() > 1e-3
+    np.testing.assert_allclose(adaptive, full, rtol=1e-9)
+
+
+def test_weight_is_the_same_for_every_order_of_the_answers():
+    config = config_of("rollout.completions_per_prompt=8", "rollout.adaptive.first_wave=3")
+    for answers in ("baaaaaaa", "aaaaaaab"):
+        assert sampling_weight(config, SamplingPlan(True), tally_of(answers)) == pytest.approx(1 / (1 - 0.75 * 5 / 8))
+
+
+def test_agreeing_wave_continues_unless_the_label_supports_it():
+    config, new = config_of("voting.labels=anchored"), SamplingPlan(False)
+    assert expected_answer(config, new, tally_of("aa", "aab")) == "a"
+    assert expected_answer(config, new, tally_of("bb", "aab")) is None
+    assert expected_answer(config_of(), SamplingPlan(False, Streak(0, "a", 0, 1.0)), tally_of("bb")) is None
+    assert expected_answer(config_of(), new, tally_of((None, None))) is None
+
+
+def test_every_step_has_its_share_of_full_size_groups_at_uniform_positions():
+    config = config_of("rollout.prompts_per_step=8")
+    chosen = [n for n in range(8000) if plan_group(config, GroupKey(0, Role.TRAIN, n), ()).is_full_size]
+    assert set(Counter(n // 8 for n in chosen).values()) == {2}
+    assert all(200 < count < 300 for count in Counter(n % 8 for n in chosen).values())
+
+
+def test_streak_counts_real_completions_and_recent_votes_do_not_decide():
+    config, streaks = config_of("rollout.prompts_per_step=4", "rollout.adaptive.skip_after=7"), ()
+    for group_id, answers in ((0, "aaaaa"), (10, "aa"), (20, "aaaab")):
+        tally = tally_of(answers, group_id=group_id)
+        streaks = updated_streaks(streaks, tally, resolve([tally], config.voting)[0], 1.0, 4)
+    assert [(one.group_id, one.length) for one in streaks] == [(10, 7), (20, 0)]
+    assert [plan_group(config, GroupKey(0, Role.TRAIN, n), streaks).is_predictable for n in (23, 24)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        f"rollout.adaptive.first_wave={K}",
+        "voting.rewards=[vote, self_certainty]",
+        "voting.rule=novelty",
+        "voting.rule=random",
+        "voting.labels=cross_view",
+        "voting.batch.keep_fraction=0.5",
+        "voting.prompts.flips={}",
+        "learner.algorithm=reinforce_pp",
+        "learner.covariance.mode=clip",
+    ],
+)
+def test_invalid_combination_is_refused_by_name(setting):
+    [problem] = adaptive_problems(config_of(setting, "learner.old_logprobs=recompute"))
+    assert setting.partition("=")[0] in problem and problem.endswith("or set rollout.adaptive=null.")
+    assert not adaptive_problems(config_of(setting, "learner.old_logprobs=recompute", "rollout.adaptive=null"))
+
+
+@pytest.mark.parametrize("preset", ["adaptive", "short/sums-adaptive"])
+def test_presets_are_valid(preset):
+    config = load_config(preset)
+    assert config.rollout.adaptive is not None and not adaptive_problems(config)
+
+
+def test_audit_weights_prompts_by_their_stored_loss_weight():
+    def score(is_correct: bool, weight: float) -> PromptScore:
+        return PromptScore(
+            0, "p", "", "a", (is_correct,), "a", is_correct, 1.0, "a", is_correct, None, 0, 1, weight=weight
+        )
+
+    metrics = label_metrics([score(True, 3.0), score(False, 1.0), score(False, 0.0)])
+    names = ("average_accuracy", "majority_accuracy", "label_accuracy", "pass_rate_share_one")
+    assert {metrics[f"audit/{name}"] for name in names} == {0.75}
