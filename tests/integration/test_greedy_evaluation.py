@@ -57,3 +57,14 @@ def test_greedy_pass_is_scored_and_changes_nothing_else(tmp_path: Path) -> None:
     assert [row.get("eval/by_source/long_test/greedy_accuracy") for row in rows] == [0, None, 0]
     for row, other in zip(rows, without, strict=True):
         assert all(row[name] == value for name, value in other.items() if name.startswith("eval/"))
+
+
+def test_run_that_began_without_greedy_passes_resumes_and_reports_no_baseline(tmp_path: Path) -> None:
+    run(tmp_path, "evaluation.temperature=1", "evaluation.greedy=never", "guard.on_alarm=[]", "report.audit=true")
+    config = tmp_path / "run/config.yaml"
+    assert "  greedy: never\n" in config.read_text()
+    config.write_text(config.read_text().replace("  greedy: never\n", ""))  # Earlier releases had no such setting.
+    with node_of(SMALL, "h100", 2).running():
+        result = train(overrides=["run.num_steps=3"], resume=tmp_path / "run", live=False)
+    assert {"greedy_before", "greedy_after", "answered_before"} - result.figures().keys() == {"greedy_before"}
+    assert "The run has no greedy accuracy for the base model." in result.report.read_text()

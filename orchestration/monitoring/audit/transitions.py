@@ -221,7 +221,7 @@ def chance_of_turning_right(sizes: tuple[int, ...], num_completions: int, num_co
         num_completions: the number n of completions, including those without an answer. It must be at least 2.
         num_correct: the number of correct completions.
     """
-    is_correct = []
+    is_correct: list[bool] = []
     for size in sizes:  # Answers with equal counts are interchangeable, so the counts identify the correct ones.
         is_correct.append(size == num_correct or (size < num_correct and num_correct not in sizes[len(is_correct) :]))
         num_correct -= size * is_correct[-1]
