@@ -13,7 +13,7 @@ from .report_page import share
 from .run_view import Between, RunView
 
 TITLE = "Did training help?"
-WORSE = "The model got worse."
+WORSE = "The model got worse"
 TABLE_HEAD = ("", "before", "after", "change in points [95% interval]")
 MAX_SOURCES_SHOWN = 6
 """The table has a row for each evaluation set if there are at most this many sets."""
@@ -82,17 +82,18 @@ def _describe_accuracy(found: Comparison, average: Change) -> list[str]:
         changes["Sampled"] = average
     facts = [f"{name} accuracy {_moved(change)}." for name, change in changes.items()]
     directions = {change.direction for change in changes.values()}
-    over_greedy = found.change("average", baseline="greedy")
+    caught_up = []
+    if average.direction > 0 and (over := found.change("average", baseline="greedy")) and over.direction <= 0:
+        baseline = f"{_model_name(found.first)} already reached {share(over.before)} with greedy decoding"
+        caught_up = [f"Sampling at best caught up with greedy decoding: {baseline}."]
     if greedy is not None and greedy.direction > 0:
         return ["The result is mixed." if -1 in directions else "The model improved.", *facts]
     if -1 in directions:
-        return [WORSE, *facts]
+        return [f"{WORSE} with greedy decoding." if 1 in directions else f"{WORSE}.", *facts, *caught_up]
     if 1 not in directions:
         return ["There is no clear change in accuracy.", *facts]
-    if over_greedy is not None and over_greedy.direction <= 0:
-        baseline = f"{_model_name(found.first)} already reached {share(over_greedy.before)} with greedy decoding"
-        return [f"Sampling at best caught up with greedy decoding: {baseline}.", *facts]
-    return ["The model improved when sampling, but a gain with greedy decoding has not been shown.", *facts]
+    unproven = "The model improved when sampling, but a gain with greedy decoding has not been shown."
+    return [*(caught_up or [unproven]), *facts]
 
 
 def _describe_answering(found: Comparison) -> list[str]:
@@ -100,7 +101,8 @@ def _describe_answering(found: Comparison) -> list[str]:
     measures: tuple[Measure, ...] = ("answered", "greedy_answered")
     answering = next((one.direction for one in map(found.change, measures) if one and one.direction), 0)
     right = change.direction if (change := found.change("right_if_answered")) else 0
-    if not answering and not right:
+    answered = found.change("answered")
+    if not answering and not (right and answered and _has_unanswered(answered)):
         return []
     words = {1: "more", -1: "less"}
     return [

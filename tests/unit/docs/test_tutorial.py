@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 from quorum import load_config, read_metrics
+from quorum.analysis.report.report import story
 from quorum.data.model_files import require_hub
 from quorum.errors import DataError
+from tests.unit.analysis.report.test_verdict import NUM_PROMPTS, evaluate, new_run, right
 from tests.unit.docs.pages import ROOT, blocks, read_page
 
 PAGE = read_page("tutorial.md")
 DEMO, OWN_PROMPTS = PAGE.split("\n## 2. ")
-RESULT_DEPENDENT = r" (rose|fell|went|points|which is within the sampling noise)\b"
-"""Words of a run's summary that depend on its results, which can differ between processors."""
 
 
 def commands(text: str) -> list[str]:
@@ -49,8 +49,7 @@ def assert_output_is_current(text: str, output: str) -> None:
     """Assert that the sample output in `text` occurs in `output`, ignoring numbers, line breaks and `...` gaps."""
 
     def words(sample: str) -> str:
-        letters = " ".join(re.findall(r"[A-Za-z]+", sample))
-        return re.sub(RESULT_DEPENDENT, "", letters)
+        return " ".join(re.findall(r"[A-Za-z]+", sample))
 
     parts = [part for block in blocks(text, "text") for part in block.split("...")]
     assert parts and [part for part in parts if words(part) not in words(output)] == []
@@ -77,6 +76,13 @@ def test_script_writes_the_prompt_files_that_the_configuration_names(folder: Pat
     assert all(row.keys() == {"prompt"} for row in train)
     assert all(int(row["answer"]) == sum(map(int, re.findall(r"\d+", row["prompt"]))) for row in test)
     assert not {row["prompt"] for row in train} & {row["prompt"] for row in test}
+
+
+def test_shown_verdict_is_what_a_run_with_such_results_prints(tmp_path: Path) -> None:
+    config = new_run(tmp_path)
+    evaluate(config, 0, ["Rwccccc-"] * NUM_PROMPTS, right(0, "c"))
+    evaluate(config, 4, ["RRRwwwc-"] * NUM_PROMPTS, right(28))
+    assert_output_is_current(OWN_PROMPTS.partition("\n## 4. ")[2], story(config.run_path))
 
 
 @pytest.mark.stack

@@ -86,7 +86,7 @@ HALF = ["RRww"] * NUM_PROMPTS
     [
         (right(20), repeated(right(36)), right(36), "The model improved. Greedy accuracy rose from 50% to 90%."),
         (right(28), repeated(right(14)), right(14), "The model got worse. Greedy accuracy fell from 70% to 35%."),
-        (right(40), repeated(right(30)), right(30), "The model got worse. Greedy accuracy fell from 100% to 75%."),
+        (right(40), repeated(right(30)), right(30), "The model got worse with greedy decoding. Greedy accuracy fell"),
         (right(20), HALF, right(22), "no clear change in accuracy. Greedy accuracy went from 50% to 55%, which is"),
         (
             right(32),
@@ -108,7 +108,7 @@ def test_summary_and_report_state_the_result(tmp_path: Path, greedy_before, samp
     assert f"`quorum controls {config.run_path}/config.yaml`" in story(config.run_path), "it must stay on one line"
     assert ("no greedy accuracy for the base model. To measure it" in text) == (not greedy_before)
     assert ("greedy_before" in figures(config)) == bool(greedy_before) == ("Held-out greedy accuracy" in page)
-    assert ('<span class="warning">The model got worse.' in page) == ("got worse" in said)
+    assert ('<span class="warning">The model got worse' in page) == ("got worse" in said)
 
 
 def test_answering_more_often_is_told_apart_from_being_right_more_often(tmp_path: Path) -> None:
