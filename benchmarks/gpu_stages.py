@@ -23,6 +23,7 @@ from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.shape import ModelShape, make_shape
 
 from .gpu_faults import train_through_faults
+from .gpu_kernels import compare_kernels
 from .harness import BenchProcess, folder, learner_config
 from .models import PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_model
 from .results import Figures
@@ -355,6 +356,15 @@ STAGES = {
         ("over_copy <= 1.25",),
         min_gpus=2,
         has_cpu_form=False,
+    ),
+    "kernels": Stage(
+        "ZeRO-3 steps of Qwen2.5-1.5B with and without the fused output layer and FlashAttention 4",
+        compare_kernels,
+        (
+            *("num_fallbacks <= 0", "prefetch_resets <= 0", "grad_norm_error <= 0.02", "entropy_error <= 0.001"),
+            *("head_speedup >= 1.05", "attention_speedup >= 0.98"),
+        ),
+        min_gpu_gib=70,
     ),
     "mfu-1.5b": Stage("MFU of a full update of Qwen2.5-1.5B", share_of_peak, ("mfu >= 0.4",), min_gpu_gib=70),
     "engine-rate": Stage(

@@ -291,6 +291,10 @@ class LearnerSection(Section):
     """
     gradient_checkpointing: bool = False
     """Whether to save memory by recomputing activations in the backward pass (activation checkpointing)."""
+    fused_kernels: bool = True
+    """Whether a learner on a GPU uses fused kernels: Liger's layers, a compiled log-probability kernel and
+    FlashAttention 4. They change results only by rounding. The setting has no effect on a CPU.
+    """
     lora: LoraSection = LoraSection()
     """LoRA adapters."""
     deepspeed: dict[str, Any] = {}

@@ -13,7 +13,7 @@ This module also implements sequence parallelism, which splits each row across a
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -34,6 +34,25 @@ PACKED = "quorum_packed"
 
 KINDS = frozenset({"full_attention", "sliding_attention"})
 """The transformers layer types that `packed_attention` supports."""
+
+
+class AttentionShape(NamedTuple):
+    """The properties of an attention layer for which a GPU kernel is compiled."""
+
+    heads: int
+    key_heads: int
+    head_dim: int
+    has_window: bool
+    """Whether the layer uses a sliding window."""
+
+
+FASTER_KERNELS: dict[AttentionShape, Callable[..., Tensor]] = {}
+"""Replacements for `variable_length_attention` that passed their check at startup, for each layer shape."""
+MIN_TOKENS_FOR_FASTER_KERNEL = 256
+"""A row uses a kernel from FASTER_KERNELS only if its longest sequence has more tokens than this.
+
+Shorter sequences gain little, and FlashAttention 4 would compile further kernel variants for them during training.
+"""
 
 
 class Packing:
@@ -69,6 +88,10 @@ class Packing:
 
         None if no prefix is shared.
         """
+        self.key_bounds = self.bounds if self.keys is None else self.keys.bounds
+        """The offset at which each sequence's keys start, then their total number. Copied prefixes are included."""
+        self.max_keys = max(map(sum, zip(self.pasts, lengths, strict=True)))
+        """The largest number of keys of any sequence, including its shared prefix."""
 
     @property
     def runs(self) -> list[tuple[int, int, int]]:
@@ -186,27 +209,36 @@ def packed_attention(
     if packing.keys is not None:
         k, v = packing.keys.of_row(k), packing.keys.of_row(v)
     if devices.has_varlen_kernel(device, query.dtype) and softcap is None and query.shape[-1] <= 256:
-        return _variable_lengths(packing, q, k, v, scaling, window), None
+        return choose_kernel(packing, q, v, window)(packing, q, k, v, scaling, window), None
     sizes = [count * length for count, length, _ in packing.runs]
     seen_sizes = [count * (past + length) for count, length, past in packing.runs]
     parts = zip(packing.runs, q.split(sizes, 1), k.split(seen_sizes, 1), v.split(seen_sizes, 1), strict=True)
     return torch.cat([_equal_lengths(*part, scaling, window, softcap) for part in parts], dim=1), None
 
 
-def _variable_lengths(
+def choose_kernel(packing: Packing, query: Tensor, value: Tensor, window: int) -> Callable[..., Tensor]:
+    """Return the fastest checked variable-length kernel for a query and a value of shape [1, tokens, heads, dim].
+
+    `window` is the size of the layer's sliding window, or 0 if it has none.
+    """
+    if max(packing.lengths) <= MIN_TOKENS_FOR_FASTER_KERNEL or query.shape[3] != value.shape[3]:
+        return variable_length_attention
+    shape = AttentionShape(query.shape[2], value.shape[2], query.shape[3], window > 0)
+    return FASTER_KERNELS.get(shape, variable_length_attention)
+
+
+def variable_length_attention(
     packing: Packing, query: Tensor, key: Tensor, value: Tensor, scaling: float | None, window: int
 ) -> Tensor:
-    """Compute attention [1, T, heads, head_dim] for all sequences with one call of the variable-length kernel.
+    """Compute attention [1, T, heads, head_dim] for all sequences with one call of torch's FlashAttention 2.
 
     A sequence with a shared prefix has more keys than queries, because only the keys include the prefix. The kernel
     aligns the causal mask with the last keys, so every query attends to the whole prefix.
     """
-    bounds = packing.bounds if packing.keys is None else packing.keys.bounds
     rows = [states.squeeze(0) for states in (query, key, value)]
     options = {"scale": scaling, "window_size": (window - 1, 0) if window else (-1, 0)}
-    longest_seen = max(map(sum, zip(packing.pasts, packing.lengths, strict=True)))
-    sizes = max(packing.lengths), longest_seen
-    return varlen_attn(*rows, packing.bounds, bounds, *sizes, enable_gqa=True, **options).unsqueeze(0)
+    sizes = max(packing.lengths), packing.max_keys
+    return varlen_attn(*rows, packing.bounds, packing.key_bounds, *sizes, enable_gqa=True, **options).unsqueeze(0)
 
 
 def _equal_lengths(

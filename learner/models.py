@@ -22,6 +22,7 @@ from .algorithms import ALGORITHMS
 from .base_weights import BaseModelCheck
 from .batching import needs_reference
 from .checkpoint import weight_write_errors
+from .kernels import enable_fused_kernels
 from .lora import WithoutAdapters, add_adapters
 from .packed import run_body
 from .policy import Forward, Policy, load_policy_model
@@ -324,7 +325,7 @@ def build_models(
         DataError: a model cannot be loaded.
     """
     section = config.learner
-    loaded: list[nn.Module] = []
+    loaded: list[Policy] = []
 
     def load(path: str | None, dtype: torch.dtype, *, is_trained: bool = False, has_adapters: bool = False) -> Policy:
         """Load the model at `path`, or the run's own model if `path` is None."""
@@ -337,14 +338,15 @@ def build_models(
         )
         if has_adapters and section.lora.rank:
             add_adapters(model, section.lora)
-        loaded.append(model)
-        return Policy(
+        wrapped = Policy(
             model,
             temperature=config.rollout.temperature,
             autocast=autocast_dtype(section, dtype),
             use_reentrant=use_reentrant,
             max_logits=devices.DEVICES[device].max_logits,
         )
+        loaded.append(wrapped)
+        return wrapped
 
     dtype = weights_dtype(section)
     policy = load(None, dtype, is_trained=True, has_adapters=True)
@@ -369,7 +371,8 @@ def build_models(
         critic_engine = ZeroEngine(ValueModel(body), section, device)
         critic = Forward(critic_engine, body, engine.device)
     # This comes last, because the loading checks run on the CPU, where fused kernels fail.
-    devices.apply_fused_kernels(loaded, device)
+    if section.fused_kernels:
+        enable_fused_kernels(loaded, device)
     forward = Forward(engine, policy, engine.device)
     base_check = BaseModelCheck(engine, config.model.path) if section.lora.rank else None
     return LearnerModels(policy.model, engine, forward, reference, average, critic_engine, critic, frozen, base_check)

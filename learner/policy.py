@@ -26,6 +26,7 @@ from quorum.types import GroupScores, RolloutGroup
 from . import devices
 from .attention import PACKED, Slice, enable_sequence_parallel, groups
 from .batching import MicroBatch, RankBatchPlan, Row, computed_tokens, plan_rows
+from .head import FusedHead
 from .packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
 
 # ---- Float32 logits from a half-precision output layer, matching what the samplers compute on GPUs.
@@ -46,7 +47,13 @@ def keep_logits_precise(model: Any) -> None:
         head.forward = types.MethodType(_forward, head)
 
 
-def _forward(self: nn.Linear, hidden: Tensor) -> Tensor:
+def _forward(self: nn.Linear, hidden: Tensor, fused: FusedHead | None = None, targets: Tensor | None = None) -> Tensor:
+    """Return the output layer's logits. With `fused` and `targets`, return the token scores of `FusedHead` instead.
+
+    The fused computation goes through this method because ZeRO-3 gathers the weight only during a call of the layer.
+    """
+    if fused is not None and targets is not None:
+        return fused(hidden, self.weight, targets)
     kind = hidden.device.type
     dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else hidden.dtype
     if dtype not in _HALF or not devices.has_float32_product(hidden.device):
@@ -165,11 +172,25 @@ class Policy(nn.Module):
         self.autocast = autocast
         self.use_reentrant = use_reentrant
         self.max_chunk = max(1, max_logits // model.config.get_text_config().vocab_size)
+        self.fused_head: FusedHead | None = None
+        """The fused computation that replaces the output layer and `score`, or None if it is not in use."""
         keep_logits_precise(model)
         with first_layers(model):
             choose_attention(model)
             self.has_plain_head = _has_plain_head(model)
         enable_sequence_parallel(model)
+
+    @property
+    def compute_dtype(self) -> torch.dtype:
+        """The data type in which the model multiplies matrices."""
+        return self.autocast or next(self.model.parameters()).dtype
+
+    @property
+    def can_fuse_head(self) -> bool:
+        """Whether the logits come from a plain linear layer without a bias or an adapter, as `FusedHead` requires."""
+        head = self.model.get_output_embeddings()
+        is_patched = getattr(getattr(head, "forward", None), "__func__", None) is _forward
+        return self.has_plain_head and is_patched and head.bias is None
 
     def shares_prompts(self, device: torch.device) -> bool:
         """Return whether the model should compute a prompt only once for several completions on `device`.
@@ -179,8 +200,7 @@ class Policy(nn.Module):
         """
         if self.model.config._attn_implementation != PACKED:
             return False
-        dtype = self.autocast or next(self.model.parameters()).dtype
-        return device.type == "cpu" or devices.has_varlen_kernel(device, dtype)
+        return device.type == "cpu" or devices.has_varlen_kernel(device, self.compute_dtype)
 
     def num_chunks(self, num_tokens: int) -> int:
         """Return the number of chunks needed to compute the logits of `num_tokens` positions within `max_logits`."""
@@ -208,7 +228,7 @@ class Policy(nn.Module):
                 may appear several times.
             targets: [N] the token IDs to score.
             num_chunks: the number of calls to the output layer. It must be equal on all ranks, because each call is a
-                collective operation under ZeRO-3.
+                collective operation under ZeRO-3. The fused output layer ignores this number and needs one call.
             continues: for each sequence, the index of its shared prefix, or -1. See `learner.packed.run_body`.
             want_entropy_gradient: whether the entropies must be differentiable.
             want_self_certainty: whether to return self-certainty as a third tensor.
@@ -223,6 +243,10 @@ class Policy(nn.Module):
             if not self.has_plain_head:
                 return self._score(run_model(self.model, input_ids, lengths, continues)[positions], targets, *options)
             hidden = run_body(self.model, input_ids, lengths, continues)[positions]
+            if self.fused_head is not None:
+                scores = self.model.get_output_embeddings()(hidden, self.fused_head, targets)
+                found = scores[:, 0], (scores if want_entropy_gradient else scores.detach())[:, 1]
+                return (*found, scores.detach()[:, 2]) if want_self_certainty else found
             if num_chunks == 1:
                 return self._score(self.model.get_output_embeddings()(hidden), targets, *options)
             if self.use_reentrant and hidden.requires_grad:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
-from quorum.learner.attention import PACKED, Packing, _variable_lengths, packed_attention  # noqa: E402
+from quorum.learner.attention import PACKED, Packing, packed_attention, variable_length_attention  # noqa: E402
 from quorum.learner.packed import choose_attention, run_model  # noqa: E402
 
 SHAPE = {
@@ -156,7 +156,7 @@ def test_variable_length_kernel_matches_the_per_length_fallback(monkeypatch, win
     query, *seen = (each.transpose(1, 2) for each in states)
     if packing.keys is not None:
         seen = [packing.keys.of_row(each) for each in seen]
-    torch.testing.assert_close(_variable_lengths(packing, query, *seen, None, window), wanted)
+    torch.testing.assert_close(variable_length_attention(packing, query, *seen, None, window), wanted)
 
 
 def test_a_model_that_cannot_be_packed_is_padded_with_a_warning(caplog):
