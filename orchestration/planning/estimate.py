@@ -16,7 +16,6 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Section, changed
 from quorum.configs.validation import describe
 from quorum.errors import ConfigError
-from quorum.learner.batching import needs_reference
 
 from .auto_defaults import num_gpus, teacher_gpus
 from .fit_suggestions import (
@@ -38,6 +37,7 @@ from .gpu_budget import (
     sampler_memory,
 )
 from .memory import FLOAT, HALF, Memory, checkpoint_bytes, learner_memory, max_checkpoints_on_disk
+from .operations import learner_flops_per_token, recomputed_layers
 from .shape import ModelShape
 
 DECODE_EFFICIENCY = 0.6
@@ -81,8 +81,8 @@ def estimate_rates(config: RunConfig, shape: ModelShape, hardware: Hardware, mea
 
     `mean` is the mean completion length in tokens.
 
-    A decoding pass reads the weights once, plus the KV cache of every running completion. An update takes 6 FLOPs per
-    parameter and token (2 forward, 4 backward; arXiv 2001.08361), plus any extra forward passes.
+    A decoding pass reads the weights once, plus the KV cache of every running completion. The learner's rate follows
+    from the FLOPs that `learner_flops_per_token` counts.
     """
     device, rollout, prompt = hardware.device, config.rollout, config.data.max_prompt_tokens / 2
     assert device is not None, "Time estimates need the GPU's data sheet."
@@ -96,9 +96,10 @@ def estimate_rates(config: RunConfig, shape: ModelShape, hardware: Hardware, mea
     per_token = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_EFFICIENCY)
     prefill = per_token * prompt / rollout.completions_per_prompt
     decoding = max(read / (device.bandwidth * DECODE_EFFICIENCY), running * per_token)
+    learning = learner_flops_per_token(config, shape, mean, recomputed_layers(config, shape, hardware.gpu_bytes))
     return Rates(
         sampler_tokens_per_second=mean / (mean * decoding / running + prefill),
-        learner_tokens_per_second=LEARNER_EFFICIENCY * device.flops / learner_flops_per_token(config, shape, mean),
+        learner_tokens_per_second=LEARNER_EFFICIENCY * device.flops / learning,
         mean_completion_tokens=mean,
         source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_EFFICIENCY:.0%} of memory "
         f"bandwidth with {running:,} concurrent completions, updates at {LEARNER_EFFICIENCY:.0%} of peak FLOPS",
@@ -107,28 +108,6 @@ def estimate_rates(config: RunConfig, shape: ModelShape, hardware: Hardware, mea
 
 def _is_fp8(config: RunConfig) -> bool:
     return str(config.rollout.engine.options.get("quantization")).startswith("fp8")
-
-
-def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float) -> float:
-    """Estimate the learner's FLOPs per completion token, including that token's share of the prompt's cost.
-
-    `mean` is the mean completion length in tokens.
-
-    The cost is counted in forward passes, each of about 2 FLOPs per parameter:
-
-    - An update costs three passes, because the backward pass counts as two. Gradient checkpointing adds one pass, and
-      LoRA saves one.
-    - The KL reference model adds one pass. So does recomputing the policy's old log-probabilities.
-    - PPO's critic adds one pass, and a second update that costs as much as the policy's.
-    """
-    section = config.learner
-    passes = 3.0 + section.gradient_checkpointing - bool(section.lora.rank)  # frozen weights have no gradients
-    if section.algorithm.name == "ppo":
-        passes = 2 * passes + 1
-    passes = passes * section.epochs_per_step + needs_reference(section.kl) + config.has_policy_pass
-    tokens = config.data.max_prompt_tokens / 2 + mean
-    # Attention costs 4 FLOPs per query element and preceding token. On average, half of the sequence precedes.
-    return passes * (2 * shape.num_active + 2 * shape.layers * shape.query_size * tokens) * tokens / mean
 
 
 def sync_seconds(config: RunConfig, shape: ModelShape, hardware: Hardware) -> float:
@@ -512,6 +491,9 @@ def _learner(plan: Estimate) -> Iterator[str]:
         yield _size("sleeping engine", sleeping)
     verdict = "fits" if peak <= room else "DOES NOT FIT"
     yield _size("peak on the device", peak, f"{verdict} in {room / GB:.1f} GB ({HEADROOM:.0%} of the device)")
+    if section.gradient_checkpointing:
+        recomputed = recomputed_layers(plan.config, plan.shape, plan.hardware.gpu_bytes)
+        yield f"  {recomputed} of {plan.shape.layers} layers are recomputed; the others keep activations in free memory"
     if plan.config.cluster.colocate:
         yield _size("offloaded while samplers generate", plan.offloaded_bytes)
     yield _size("peak on the host, all ranks of a node", plan.host_bytes_per_node)

@@ -164,6 +164,11 @@ def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
     return norms * shape.hidden + attention + size * 4 * shape.intermediate
 
 
+def layer_activation_bytes(section: LearnerSection, shape: ModelShape) -> float:
+    """Return the GPU bytes per token that one decoder layer keeps if it does not recompute its activations."""
+    return _layer_bytes(shape, _precision_mode(section), on_gpu=True)
+
+
 def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize, *, on_gpu: bool) -> Iterator[Part]:
     """Yield estimates of the activation memory for a micro-batch whose token counts are `load`.
 

@@ -26,11 +26,11 @@ from quorum.orchestration.planning.estimate import (
     Rates,
     busy_rate,
     expected_step,
-    learner_flops_per_token,
     splits,
 )
 from quorum.orchestration.planning.fit_suggestions import HEADROOM, Hardware
 from quorum.orchestration.planning.memory import learner_memory
+from quorum.orchestration.planning.operations import learner_flops_per_token
 from quorum.orchestration.planning.scale_study import fit_of_file, study
 from quorum.orchestration.planning.shape import PUBLISHED, find_device, make_shape
 from tests.builders import run_config
@@ -85,7 +85,8 @@ def test_moe_counts_only_routed_experts_as_active_and_sends_each_expert_separate
     experts = 2 * 16 * 3 * 64 * 32
     assert all_of_them.num_active - few.num_active == experts * 3 / 4
     assert few.num_parameters == all_of_them.num_parameters
-    costs = [learner_flops_per_token(make_config(), shape, 100) for shape in (few, all_of_them)]
+    unshared = changed(make_config(), {"rollout.completions_per_prompt": 1})
+    costs = [learner_flops_per_token(unshared, shape, 100, 0) for shape in (few, all_of_them)]
     assert costs[1] - costs[0] == pytest.approx(3 * 2 * experts * 3 / 4 * (512 + 100) / 100)
     assert few.num_published == len(few.parameters) - 2 * 2 + 2 * 3 * 16
 

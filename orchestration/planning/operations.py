@@ -1,0 +1,78 @@
+"""Counts the floating-point operations (FLOPs) of the learner's passes on a GPU, from the model and configuration."""
+
+from __future__ import annotations
+
+import math
+
+from quorum.configs.schema import RunConfig
+from quorum.learner.batching import MIN_REPEATED_SHARE, REPEATED_WEIGHT, micro_batch_tokens, needs_reference
+from quorum.learner.devices import DEVICES
+
+from .gpu_budget import HEADROOM, learner_gpu_bytes
+from .memory import layer_activation_bytes
+from .shape import ModelShape
+
+ATTENTION_BACKWARD = 2.5
+"""The cost of attention's backward pass relative to its forward pass: five matrix products instead of two."""
+
+
+def recomputed_layers(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> int:
+    """Return how many of the policy's layers run a second time in the backward pass, on a GPU with `gpu_bytes`.
+
+    With gradient checkpointing, the learner still keeps the activations of its last layer, and of as many further
+    layers as fit in the free GPU memory. Only the other layers are recomputed.
+    """
+    section = config.learner
+    if not section.gradient_checkpointing:
+        return 0
+    longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
+    per_layer = layer_activation_bytes(section, shape) * max(longest, micro_batch_tokens(section, "cuda"))
+    spare = max(0.0, HEADROOM * gpu_bytes - learner_gpu_bytes(config, shape))
+    return shape.layers - int(min(shape.layers, 1 + spare / per_layer))
+
+
+def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float, recomputed: int) -> float:
+    """Count the learner's FLOPs per completion token, including that token's share of the prompt's cost.
+
+    `mean` is the mean completion length in tokens. Prompts are assumed to have half of the maximum length. `recomputed`
+    is the number of the policy's layers that run again in the backward pass.
+
+    The count follows these rules:
+
+    - A forward pass costs 2 FLOPs per weight and token. The backward pass costs twice as much, or the same with LoRA,
+      because frozen weights need no gradient.
+    - The output layer runs only on completion tokens. The backward pass recomputes all chunks of logits but one.
+    - A prompt that several completions share runs once per micro-batch.
+    - The KL reference model adds one forward pass. So does recomputing the policy's old log-probabilities.
+    - PPO's critic adds one forward pass and its own update.
+    """
+    section, prompt = config.learner, config.data.max_prompt_tokens / 2
+    num_completions, prompt_runs = _micro_batch_layout(config, prompt, mean)
+    head = 2 * shape.vocabulary * shape.hidden
+    prompt_share = prompt_runs * prompt / mean
+    weights = (2 * shape.num_active - head) * (1 + prompt_share)
+    # Attention costs 4 FLOPs per query element and preceding token.
+    attention = 4 * shape.layers * shape.query_size * (prompt + mean / 2 + prompt_share * prompt / 2)
+    body, backward = weights + attention, 1 if section.lora.rank else 2
+    num_chunks = math.ceil(num_completions * mean * shape.vocabulary / DEVICES["cuda"].max_logits)
+    update = body * (1 + recomputed / shape.layers) + head * (2 - 1 / num_chunks)
+    update += backward * (weights + head) + ATTENTION_BACKWARD * attention
+    before = (body + head) * (needs_reference(section.kl) + config.has_policy_pass)
+    if section.algorithm.name == "ppo":  # The critic has no logits. It trains all its weights, even with LoRA.
+        update += body * (1 + section.gradient_checkpointing) + 2 * weights + ATTENTION_BACKWARD * attention
+        before += body
+    return update * section.epochs_per_step + before
+
+
+def _micro_batch_layout(config: RunConfig, prompt: float, mean: float) -> tuple[float, float]:
+    """Return the number of completions in a micro-batch, and how often the model runs on a prompt per completion.
+
+    `prompt` and `mean` are the lengths of a prompt and a completion in tokens. The second value is 1 if completions do
+    not share their prompt. Otherwise, a prompt runs at the start of each group and of each micro-batch.
+    """
+    group = config.voting.train.num_completions or config.rollout.completions_per_prompt
+    room = max(0.0, micro_batch_tokens(config.learner, "cuda") - prompt - mean)
+    if config.learner.sequence_parallel_size > 1 or prompt * (1 - 1 / group) <= MIN_REPEATED_SHARE * (prompt + mean):
+        return 1 + room // (prompt + mean), 1.0
+    count = 1 + room // (mean + prompt / REPEATED_WEIGHT)
+    return count, 1 - (1 - 1 / count) * (1 - 1 / group)

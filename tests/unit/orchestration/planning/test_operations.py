@@ -1,0 +1,70 @@
+"""Tests that compare the planner's count of FLOPs with the work that the learner's own code does."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from quorum.configs.load import load_config
+from quorum.learner.batching import Row, computed_tokens, plan_rows
+from quorum.orchestration.planning.auto_defaults import with_gpu_layout
+from quorum.orchestration.planning.estimate import Planner
+from quorum.orchestration.planning.fit_suggestions import Hardware
+from quorum.orchestration.planning.operations import learner_flops_per_token, recomputed_layers
+from quorum.orchestration.planning.shape import PUBLISHED, find_device, make_shape, model_sizes
+
+
+@pytest.fixture(scope="module")
+def large():
+    return make_shape("7B", PUBLISHED["qwen2.5-7b"])
+
+
+@pytest.mark.parametrize(("prompt", "recomputed"), [(2, 0), (24, 0), (24, 3)])
+def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, prompt, recomputed):
+    """The prompt of 24 tokens is shared among completions, and that of 2 tokens is too short to be shared."""
+    torch = pytest.importorskip("torch")
+    from torch.utils.flop_counter import FlopCounterMode
+
+    from quorum.benchmarks.models import random_model
+    from quorum.learner.devices import DEVICES
+    from quorum.learner.head import FusedHead
+    from quorum.learner.packed import collate
+    from quorum.learner.policy import Forward, Policy
+    from tests.builders import make_group, make_prompt
+
+    length, count, sizes = 40, 32, model_sizes(32, 96, 4, 2, 1, 256)
+    limit = 256 if prompt == 24 else 4 * 42
+    monkeypatch.setitem(DEVICES, "cuda", DEVICES["cuda"]._replace(max_logits=50 * 256))
+    model = random_model(sizes, "float32", "cpu").train()
+    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": True})
+    for layer in model.model.layers[recomputed:]:
+        layer.gradient_checkpointing = False
+    policy = Policy(model, temperature=1.0)
+    policy.fused_head = FusedHead(1.0, 50)
+    forward = Forward(policy, policy, torch.device("cpu"))
+    group = make_group([[4] * length] * count, prompt=make_prompt(token_ids=[3] * prompt))
+    [micro_batches] = plan_rows([Row(0, i, prompt + length, prompt) for i in range(count)], 1, limit)
+    with FlopCounterMode(display=False) as counter:
+        for rows in micro_batches:
+            batch = collate(rows, {0: group}, computed_tokens(rows))
+            with torch.no_grad():
+                forward(batch)  # This stands for the reference model.
+            forward(batch)[0].sum().backward()
+    by_operation = counter.get_flop_counts()["Global"]
+    counted = by_operation[torch.ops.aten.mm] + by_operation[torch.ops.aten.addmm]
+    config = load_config("srt", [f"data.max_prompt_tokens={2 * prompt}", f"learner.max_tokens_per_micro_batch={limit}"])
+    without_attention = replace(make_shape("tiny", sizes), heads=0)
+    planned = count * length * learner_flops_per_token(config, without_attention, length, recomputed)
+    assert planned == pytest.approx(counted, rel=0.03)
+
+
+def test_layers_are_recomputed_only_where_memory_is_short(large):
+    config = with_gpu_layout(load_config("srt"), 8)
+    assert [recomputed_layers(config, large, size) for size in (1e9, 80e9, 141e9, float("inf"))] == [27, 18, 3, 0]
+    assert recomputed_layers(load_config("srt", ["learner.gradient_checkpointing=false"]), large, 1e9) == 0
+
+
+def test_a_step_of_srt_on_eight_h200_is_estimated_at_under_a_minute(large):
+    hardware = Hardware(gpus=8, gpu_bytes=141e9, device=find_device("h200"))
+    assert Planner(large, hardware, mean_tokens=3072).step(with_gpu_layout(load_config("srt"), 8)).seconds <= 60
