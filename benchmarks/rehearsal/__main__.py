@@ -25,7 +25,9 @@ TOKENS, COMPLETIONS = 1600, 10
 Each rank trains on one prompt. These sizes make that prompt's completions fill one micro-batch.
 """
 GIB = 2**30
-ENGINES = "engines"
+ENGINES, KERNELS = "engines", "kernels"
+MAX_PLANNER_ERROR = 0.03
+"""The largest accepted relative difference between the planner's FLOPs and the counted ones."""
 PART_SECONDS = 1800
 
 
@@ -90,29 +92,39 @@ def update(shape: str, overrides: list[str]) -> dict[str, Any]:
 
     prepare_deepspeed("cuda")
     from quorum.configs.load import load_config
+    from quorum.configs.sections import changed
+    from quorum.orchestration.planning.operations import learner_flops_per_token, recomputed_layers
+    from quorum.orchestration.planning.shape import make_shape
 
-    from ..models import SyntheticBatch
-    from .update import rehearse_step
+    from ..models import PROMPT_TOKENS, SHAPES, SyntheticBatch
+    from .update import GPU, rehearse_step
 
     config = load_config("srt", overrides=[f"learner.num_ranks={MODELS[shape]}", *overrides])
     counted = rehearse_step(config, shape, SyntheticBatch(MODELS[shape], COMPLETIONS, tokens=TOKENS))
+    sizes = make_shape(shape, SHAPES[shape])
+    recomputed = sizes.layers - counted.layers_kept if config.learner.gradient_checkpointing else 0
+    short_prompts = changed(config, {"data.max_prompt_tokens": 2 * PROMPT_TOKENS})  # The planner assumes half of this.
+    planned = COMPLETIONS * TOKENS * learner_flops_per_token(short_prompts, sizes, TOKENS, recomputed)
+    problem = f"The planner expects {planned:.3g} FLOPs, but the step took {counted.operations:.3g}."
     return {
         **asdict(counted),
+        "planned_operations": planned,
+        "planned_layers_kept": sizes.layers - recomputed_layers(config, sizes, GPU.total_memory),
         "operations_per_token": counted.operations / counted.num_tokens,
         "peak_gib": counted.peak_bytes / GIB,
         "kept_gib": counted.kept_bytes / GIB,
-        "problems": [],
+        "problems": [problem] if abs(planned / counted.operations - 1) > MAX_PLANNER_ERROR else [],
     }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="make rehearse-gpu", description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("rehearsal.json"), help="JSON file for the results")
-    parser.add_argument("--only", choices=[ENGINES, *MODELS], help="run only this part")
+    parser.add_argument("--only", choices=[ENGINES, KERNELS, *MODELS], help="run only this part")
     parser.add_argument("overrides", nargs="*", help="overrides for the preset srt, as section.name=value")
     options = parser.parse_args()
     results = {}
-    for name in [options.only] if options.only else [ENGINES, *MODELS]:
+    for name in [options.only] if options.only else [ENGINES, KERNELS, *MODELS]:
         with BenchProcess(name, serve_part, name, options.overrides) as side:
             try:
                 results[name] = side.wait_for_reply(PART_SECONDS)
@@ -127,10 +139,15 @@ def main() -> None:
 def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
     """Run one GPU simulation in a child process, and send its result through `pipe`.
 
-    `name` is either a model whose training step to simulate, or `ENGINES` to check vLLM's configuration. Each
-    simulation needs a separate process, because it patches libraries.
+    `name` is a model whose training step to simulate, `ENGINES` to check vLLM's configuration, or `KERNELS` to compile
+    the fused kernels. Each simulation needs a separate process, because it patches libraries.
     """
-    pipe.send(engines() if name == ENGINES else update(name, overrides))
+    if name == KERNELS:
+        from .kernels import compile_kernels
+
+        pipe.send(compile_kernels())
+    else:
+        pipe.send(engines() if name == ENGINES else update(name, overrides))
 
 
 if __name__ == "__main__":
