@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean
 
+from quorum.configs.rollout_sections import AdaptiveSection
 from quorum.configs.schema import RunConfig
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import StepTable
@@ -128,12 +129,14 @@ def set_loss_weights(config: RunConfig, vote: StepVote, step: int) -> None:
             group.rewards = group.rewards and replace(group.rewards, loss_weight=group.loss_weight)
 
 
-def update_history(config: RunConfig, vote: StepVote, history: LabelHistory) -> None:
-    """Add a finished step to each prompt's streak of agreeing completions. Call this after `history.visit_groups`.
+def update_history(config: RunConfig, vote: StepVote, history: LabelHistory) -> list[Visit]:
+    """Add a finished step's votes to `history`, and return how each of `vote.groups` compares with its earlier votes.
 
     With remembered labels, a missing completion counts as a vote for the expected answer. Otherwise a prompt's
     contested votes would outweigh its unanimous ones.
     """
+    full_size = config.rollout.completions_per_prompt if vote.left_out else 0
+    visits = history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions, full_size)
     for group in vote.groups:
         if group.plan is not None and group.resolution is not None:
             name, new = group.prompt.prompt_id, (group.collected_tally, group.resolution, _mean_tokens(group))
@@ -142,6 +145,7 @@ def update_history(config: RunConfig, vote: StepVote, history: LabelHistory) -> 
         if group.expectation is not None:
             expected, num_generated = group.expectation.vote.tally, len(group.tally.answers) if group.tally else 0
             history.add_votes(group.prompt.prompt_id, replace(expected, answers=expected.answers[num_generated:]))
+    return visits
 
 
 # ---- Metrics
@@ -166,6 +170,8 @@ def adaptive_metrics(config: RunConfig, vote: StepVote, visits: Sequence[Visit])
     for name in values.keys() & assumed.keys() - {"vote/supported_noise"}:
         estimate, unit = assumed[name] + (values[name] - assumed[name]) / section.full_share, METRICS[name].unit
         values[name] = min(max(estimate, -math.inf if unit == "value" else 0.0), 1.0 if unit == "share" else math.inf)
+    if "vote/supported_noise" in values:
+        values["vote/supported_noise"] = math.hypot(values["vote/supported_noise"], _added_noise(vote, seen, section))
     k = config.rollout.completions_per_prompt
     missing = {group: k - (len(group.tally.answers) if group.tally else 0) for group in vote.left_out}
     return {name: value for name, value in values.items() if "/num_" not in name} | {
@@ -175,6 +181,19 @@ def adaptive_metrics(config: RunConfig, vote: StepVote, visits: Sequence[Visit])
         "rollout/num_short_groups": float(len(missing) - len(vote.skipped)),
         "rollout/num_skipped_groups": float(len(vote.skipped)),
     }
+
+
+def _added_noise(vote: StepVote, seen: dict[Group, Visit], section: AdaptiveSection) -> float:
+    """Return the standard error that scaling up the full-size groups adds to the metric `vote/supported_share`.
+
+    The collapse guard needs it to tell a real decline from noise. `seen` compares each generated group with its
+    prompt's earlier votes.
+    """
+    expected = {group: group.expectation.visit for group in (*vote.groups, *vote.skipped) if group.expectation}
+    real = {group: visit for group, visit in seen.items() if not group.is_left_out}
+    num_known = sum(visit.is_supported is not None for visit in (expected | real).values())
+    pairs = [{visit.is_supported, real[group].is_supported} for group, visit in expected.items() if group in real]
+    return math.sqrt(pairs.count({True, False}) * (1 - section.full_share)) / section.full_share / num_known
 
 
 def _measure(config: RunConfig, groups: Sequence[Group], observed: dict[Group, Visit]) -> dict[str, float]:

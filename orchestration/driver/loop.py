@@ -310,8 +310,7 @@ class TrainingLoop:
             num_empty_steps=self._num_empty_steps(stats, vote),
             num_updates=self.state.num_updates + stats.num_updates,
         )
-        visits = self.history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions)
-        update_history(self.config, vote, self.history)
+        visits = update_history(self.config, vote, self.history)
         if self.scheduler.is_async:
             self.scheduler.admit(step + 1)
         self.can_checkpoint = True

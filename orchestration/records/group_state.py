@@ -255,18 +255,19 @@ class LabelHistory:
         return self._pasts.get(prompt_id, PromptPast())
 
     def visit_groups(
-        self, prompt_ids: Sequence[str], tallies: Sequence[Tally], resolutions: Sequence[Resolution]
+        self, prompt_ids: Sequence[str], tallies: Sequence[Tally], resolutions: Sequence[Resolution], full_size: int = 0
     ) -> list[Visit]:
         """Add one step's votes to the history, and return how each vote compares with earlier votes on the same prompt.
 
         The arguments have one entry per prompt, including prompts that were filtered out of training. `tallies` holds
-        the vote counts, and `resolutions` holds the selected pseudo-labels.
+        the vote counts, and `resolutions` holds the selected pseudo-labels. A group with fewer than `full_size`
+        completions is not stored as the prompt's first answers, because it would make later answers look new.
         """
         visits = []
         for prompt_id, tally, made in zip(prompt_ids, tallies, resolutions, strict=True):
             winners = winning_answers(tally.answers, tally.cluster, made.label_cluster)
             flipped = self.visit(prompt_id, winners, made.pseudo_label, made.agreement)
-            visits.append(Visit(flipped, self._is_supported(prompt_id, tally)))
+            visits.append(Visit(flipped, self._is_supported(prompt_id, tally, full_size)))
             self.add_votes(prompt_id, tally)
         return visits
 
@@ -280,14 +281,14 @@ class LabelHistory:
         """Replace the record of a prompt's agreeing completions, from which adaptive sampling predicts its vote."""
         self._pasts[prompt_id] = replace(self.past(prompt_id), streaks=streaks)
 
-    def _is_supported(self, prompt_id: str, tally: Tally) -> bool | None:
+    def _is_supported(self, prompt_id: str, tally: Tally, full_size: int) -> bool | None:
         if tally.similarities:  # With partial credit, a new but similar answer is no sign of a collapse.
             return None
         past, winner = self.past(prompt_id), largest_cluster(tally.sizes)
         if past.first:
             keys = map(answer_key, winning_answers(tally.answers, tally.cluster, -1 if winner is None else winner))
             return None if winner is None else not set(past.first).isdisjoint(keys)
-        if 2 * sum(tally.sizes) >= len(tally.answers):
+        if 2 * sum(tally.sizes) >= len(tally.answers) >= full_size:
             first = {answer_key(answer) for answer in tally.answers if answer is not None}
             self._pasts[prompt_id] = replace(past, first=tuple(sorted(first)))
         return None

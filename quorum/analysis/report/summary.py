@@ -87,7 +87,9 @@ def _describe_training(view: RunView) -> str:
     if not steps:
         return f"No training step was completed. Run status: {ending(view)}."
     groups = sum(view.series("rollout/num_groups").values())  # A step may sample more prompts than it keeps.
-    completions = f"It generated {round(groups) * config.rollout.completions_per_prompt:,} completions"
+    groups += sum(view.series("rollout/num_skipped_groups").values())
+    saved = sum(view.series("rollout/num_saved_completions").values())
+    completions = f"It generated {round(groups * config.rollout.completions_per_prompt - saved):,} completions"
     if seconds := view.series("time/step_seconds").values():
         completions += f", and the steps took {clock(sum(seconds))} in total"
     status = "" if ending(view) == "finished" else f" Run status: {ending(view)}."

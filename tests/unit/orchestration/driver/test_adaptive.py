@@ -14,10 +14,16 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.learner.batching import plan_step, token_weights
-from quorum.orchestration.driver.adaptive import adaptive_metrics, adaptive_problems, note_expectation, set_loss_weights
+from quorum.orchestration.driver.adaptive import (
+    adaptive_metrics,
+    adaptive_problems,
+    note_expectation,
+    set_loss_weights,
+    update_history,
+)
 from quorum.orchestration.driver.votes import StepVote
 from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, label_metrics
-from quorum.orchestration.monitoring.metrics import vote_metrics
+from quorum.orchestration.monitoring.metrics import fraction_standard_error, vote_metrics
 from quorum.orchestration.records.group_state import Group, LabelHistory, Visit
 from quorum.types import GroupKey, Role, RolloutMetadata, TrainingBatch
 from quorum.voting.adaptive import SamplingPlan, expected_answer, plan_group, sampling_weight, updated_streaks
@@ -43,7 +49,7 @@ def tally_of(answers, jury=(), group_id=0):
     return finish(cluster(group_id, [*answers, *jury], Raw(), num_own=len(answers), jury_provenance="x" * bool(jury)))
 
 
-def voted(config, answers, plan, jury=()) -> Group:
+def voted(config, answers, plan, jury=(), history=None) -> Group:
     """Return the driver's record of a prompt with one-token completions. A `plan` of None means full sampling."""
     group = Group(GroupKey(0, Role.TRAIN, 0), request=SimpleNamespace(prompt=SimpleNamespace(prompt_id="p")), plan=plan)
     if not group.is_skipped:
@@ -56,7 +62,7 @@ def voted(config, answers, plan, jury=()) -> Group:
         group.tally = tally_of(answers, jury)
         [group.resolution] = resolve([group.tally], config.voting)
         group.end_state = group.resolution.end_state
-    note_expectation(config, group, LabelHistory(), 0)
+    note_expectation(config, group, history or LabelHistory(), 0)
     if group.end_state is None:
         group.rewards = summarize_scores(finish(reward(rollout, group.tally, group.resolution, config.voting)))
     return group
@@ -179,6 +185,22 @@ def test_invalid_combination_is_refused_by_name(setting):
 def test_presets_are_valid(preset):
     config = load_config(preset)
     assert config.rollout.adaptive is not None and not adaptive_problems(config)
+
+
+def test_guard_compares_with_the_first_full_group_and_learns_of_the_added_noise():
+    config, history = config_of("rollout.completions_per_prompt=8"), LabelHistory()
+
+    def metrics(*groups):
+        vote = step_of(config, [voted(config, answers, SamplingPlan(full), (), history) for answers, full in groups])
+        return adaptive_metrics(config, vote, update_history(config, vote, history))
+
+    metrics(("aaaaaaab", False))
+    assert not history.past("p").first
+    metrics(("abaaaaaa", False))
+    assert metrics(("abbbbbbb", False))["vote/supported_share"] == 1
+    values = metrics(("aaaccccc", True), *9 * [("aaaaaaaa", False)])
+    assert values["vote/supported_share"] == pytest.approx(1 - 0.1 / SHARE)
+    assert values["vote/supported_noise"] == pytest.approx(math.hypot(fraction_standard_error(9, 10), 12**0.5 / 10))
 
 
 def test_audit_weights_prompts_by_their_stored_loss_weight():
