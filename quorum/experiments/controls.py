@@ -63,7 +63,7 @@ def reset_settings(config: RunConfig) -> dict[str, Any]:
 
 def _setting(tree: Any, name: str) -> Any:
     for key in name.split("."):
-        tree = tree.get(key)
+        tree = tree[key]
     return tree
 
 

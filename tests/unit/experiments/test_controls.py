@@ -43,6 +43,7 @@ def configs_of(*overrides: str) -> dict[str, RunConfig]:
         ["voting.gate.min_agreement=0.5", "voting.batch={no_signal: drop, max_rounds: 3}", "voting.elect.tie=first"],
         ["voting.batch.keep_fraction=0.5", "voting.prompts={table: t.parquet, flips: {}}"],
         ["voting.train={choose: stratified, entropy_iqr: 0.75}", "voting.rule=consensus"],
+        ["rollout.adaptive={}"],
         ROLLBACK,
     ],
     ids=lambda overrides: overrides[0].partition("=")[0],
