@@ -31,6 +31,7 @@ _BIT_AFFECTING = (
     "learner.non_finite",
     "learner.skip.enabled",
     "learner.skip.sample_share",
+    "learner.skip.min_sample",
     "cluster.device",
     "guard",
     "voting.service.cpu_seconds",

@@ -7,7 +7,7 @@ If prompts make up a large fraction of the tokens, the plan keeps a group's comp
 runs the model on their common prompt only once.
 
 The plan avoids two kinds of wasted work (`learner.skip`). Identical completions of a prompt share one sequence.
-Completions without a gradient are left out, except for a small sample that represents them in the metrics.
+Completions without a gradient are left out, except for a sample that represents them in the metrics.
 
 Every rank receives the lengths and rewards of all completions in the step, and computes advantages and loss weights
 from them. The loss therefore does not depend on how completions are split across ranks and micro-batches.
@@ -53,8 +53,6 @@ REPEATED_WEIGHT = 4
 The model runs only once on a prompt that several completions in the micro-batch share. The first completion is charged
 the full prompt. The others get the discount, because they need only a copy of its keys and values.
 """
-MIN_SAMPLE = 4
-"""The smallest number of draws from an update's skipped completions, to limit noise in a small batch's metrics."""
 
 RowKey = tuple[int, int]
 """Identifies a completion as (index of its prompt in the step's batch, index among that prompt's completions)."""
@@ -91,7 +89,7 @@ A micro-batch may be empty. All ranks must run equally many passes, so a rank wi
 
 
 def with_copies(rows: Iterable[Row]) -> list[Row]:
-    """Return one row per completion, by following each of `rows` with a row for each of its identical completions."""
+    """Expand `rows` to one row per completion. Each row is followed by a new row for each index in its `copies`."""
     return [row._replace(completion=index, copies=()) for row in rows for index in (row.completion, *row.copies)]
 
 
@@ -261,8 +259,8 @@ class StepTable:
     metric_weights: NDArray[np.float64]
     """[prompts, completions] how many times each completion's tokens count in metrics such as the mean entropy.
 
-    It starts as the group's `ScoreReceipt.loss_weight`. `plan_step` scales it to a mean of 1 in each update,
-    and then raises it for the sample that represents the skipped completions.
+    The initial weight is the group's `ScoreReceipt.loss_weight`. `plan_step` scales each update's weights to a mean of
+    1. It then raises the weights of the sampled completions, which also stand for the skipped ones.
     """
 
     @classmethod
@@ -322,7 +320,7 @@ class StepTable:
         """Return whether each completion may contribute to the gradient, as an array of shape [prompts, completions].
 
         A completion contributes nothing if its advantage is zero and no KL penalty or entropy bonus applies to it.
-        Without `learner.skip.enabled`, all completions of a prompt get the same value.
+        If `learner.skip.enabled` is false, the result is true for all completions of a prompt or for none of them.
         """
         if not _can_predict_gradient(section):
             return np.ones_like(self.is_trained)
@@ -337,7 +335,7 @@ class StepTable:
         return has_advantage | is_regularized
 
     def merge_copies(self, rows: Iterable[Row]) -> list[Row]:
-        """Merge the rows of a prompt's identical completions into the first of them, which lists the rest as copies."""
+        """Keep one row for each set of identical completions of a prompt, and list the others in its `copies`."""
         same: dict[RowKey, list[Row]] = {}
         for row in rows:
             same.setdefault((row.group, int(self.originals[row.key])), []).append(row)
@@ -354,10 +352,11 @@ class StepTable:
 
 
 def _can_predict_gradient(section: LearnerSection) -> bool:
-    """Return whether the rewards alone show which completions have a policy loss of zero and affect no others.
+    """Return whether the configured objective lets the driver tell from the rewards which completions have no gradient.
 
-    Token-level and standardized advantages, Clip-Cov and KL-Cov depend on all tokens of the batch. A plug-in loss may
-    have a gradient at zero advantage, and a plug-in estimator may be available only on the ranks.
+    The driver cannot tell with token-level or standardized advantages, Clip-Cov or KL-Cov, which depend on all tokens
+    of the batch. Nor can it tell with plug-ins: a custom loss may have a gradient at zero advantage, and a custom
+    estimator may be importable only on the ranks.
     """
     algorithm: Algorithm = ALGORITHMS[section.algorithm.name].target
     functions = algorithm.estimate, LOSSES[section.loss.name].target
@@ -402,7 +401,7 @@ class UpdateShare:
     num_completions: int
     """Number of trained completions in the update, across all ranks."""
     num_computed_tokens: int
-    """How many of the `num_tokens` tokens the model runs on. The others are skipped or belong to copies."""
+    """Number of completion tokens that the model runs on, across all ranks. Skipped and repeated ones do not count."""
     num_without_gradient: int = 0
     """How many micro-batches at the start of `micro_batches` skip the backward pass and only provide metrics."""
 
@@ -548,12 +547,13 @@ def plan_step(
 def _sample_for_metrics(
     table: StepTable, skipped: list[Row], section: LearnerSection, rng: np.random.Generator
 ) -> list[Row]:
-    """Return a random sample of the `skipped` sequences, and raise its metric weights in `table` to represent them all.
+    """Choose which of the `skipped` sequences still get a forward pass, to estimate metrics such as the mean entropy.
 
-    The sample is systematic: the skipped tokens are laid end to end, and the draws are equally spaced from a random
-    offset. A weighted sum over the sample is therefore unbiased, and its weighted token count equals the true count.
+    The function raises the chosen sequences' `table.metric_weights`, so that a weighted sum over them is an unbiased
+    estimate of the sum over all of `skipped`. It uses systematic sampling: the skipped tokens are laid end to end, and
+    the draws are equally spaced from a random offset.
     """
-    count = max(MIN_SAMPLE, math.ceil(section.skip.sample_share * len(skipped)))
+    count = max(section.skip.min_sample, math.ceil(section.skip.sample_share * len(skipped)))
     # An adaptive KL coefficient depends on the measured KL, so an estimate would change later gradients.
     needs_exact_kl = section.kl.target is not None and not section.skip.waive_regularizers
     if count >= len(skipped) or needs_exact_kl:

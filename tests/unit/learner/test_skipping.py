@@ -11,6 +11,8 @@ import pytest
 from quorum.configs.identity import bit_differences, result_hash
 from quorum.configs.schema import LearnerSection
 from quorum.learner.batching import plan_step
+from tests.builders import make_group, make_scored
+from tests.integration import learner_processes
 from tests.integration.learner_processes import make_config
 from tests.unit.learner.objective_reference import Sampled, World
 
@@ -58,7 +60,11 @@ def make_batch(world):
 
 
 def train(world, skip, batch=None, **settings):
-    """Run one step. Return the gradients of all updates as one array, the statistics and the plan."""
+    """Run one step. Return the gradients of all updates as one array, the statistics and the plan.
+
+    The minimum sample is 4 unless `skip` sets it, so that even these small batches leave completions out.
+    """
+    skip = {"min_sample": 4, **skip}
     learner = TableLearner(world, LearnerSection(num_ranks=1, skip=skip, max_tokens_per_micro_batch=20, **settings))
     batch = batch or make_batch(world)
     [plan] = plan_step(batch, learner.config)
@@ -118,6 +124,20 @@ def test_sampled_metrics_are_unbiased_and_reproducible(kl):
         means = np.array([sums.mean(name) for sums in found])
         error = means.std() / len(means) ** 0.5
         assert abs(means.mean() - wanted.mean(name)) < 3.5 * error < 0.1 * wanted.mean(name)
+
+
+def test_the_default_metrics_are_exact_for_64_skipped_completions():
+    world, default = make_world([UNANIMOUS] * 32), {"min_sample": LearnerSection().skip.min_sample}
+    found, wanted = (train(world, skip, kl={"measure": True})[1] for skip in (default, OFF))
+    assert found.sums == pytest.approx(wanted.sums, rel=1e-6)
+
+
+@pytest.mark.parametrize(("num_groups", "size"), [(8, 64), (32, 64), (128, 128)])
+def test_the_default_sample_is_an_eighth_of_the_skipped_completions_but_at_least_64(num_groups, size):
+    completions = [[token] for token in range(8)]
+    groups = [make_scored(make_group(completions, group_id=i), [1.0] * 8) for i in range(num_groups)]
+    [plan] = plan_step(learner_processes.make_batch(groups), make_config(Path("m"), num_ranks=1))
+    assert len(plan.updates[0].rows) == size
 
 
 def test_the_sample_represents_exactly_the_number_of_skipped_tokens():
