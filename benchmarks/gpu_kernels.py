@@ -36,8 +36,8 @@ def compare_kernels(root: Path, device: str, is_tiny: bool) -> Figures:
     name, length = ("tiny", 48) if is_tiny else ("qwen2.5-1.5b", 8000)
     model = save_model(root / "model", SHAPES[name], dtype="bfloat16", device=device)
     section: dict[str, Any] = {"zero_stage": 3, "gradient_checkpointing": True, "learning_rate": 0.0}
-    # The entropy bonus gives every completion a gradient, whatever its random reward.
-    config = learner_config(model, rollout={"max_completion_tokens": length}, entropy_coefficient=0.01, **section)
+    section |= {"flash_attention_4": True, "entropy_coefficient": 0.01}  # The bonus exercises the entropy's gradient.
+    config = learner_config(model, rollout={"max_completion_tokens": length}, **section)
     work = SyntheticBatch(1, 4, tokens=length)
     rank, plan, groups = open_rank(config, work, device)
     policy = rank._models.policy._policy

@@ -297,8 +297,12 @@ class LearnerSection(Section):
     gradient_checkpointing: bool = False
     """Whether to save memory by recomputing activations in the backward pass (activation checkpointing)."""
     fused_kernels: bool = True
-    """Whether a learner on a GPU uses fused kernels: Liger's layers, a compiled log-probability kernel and
-    FlashAttention 4. They change results only by rounding. The setting has no effect on a CPU.
+    """Whether a learner on a GPU uses fused kernels, such as Liger's layers and a compiled log-probability kernel. They
+    change results only by rounding. The setting has no effect on a CPU.
+    """
+    flash_attention_4: bool = False
+    """Whether the learner uses FlashAttention 4 instead of PyTorch's FlashAttention 2. It needs bfloat16,
+    `learner.fused_kernels` and a GPU such as an H100, H200 or B200. Its speedup has not been measured.
     """
     lora: LoraSection = LoraSection()
     """LoRA adapters."""

@@ -57,8 +57,11 @@ def logit_gradient(
 
 
 def compile_rowwise(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """Compile a function whose tensor arguments have one row per token, so that one kernel serves any token count."""
-    # Ranks set this variable so that other libraries compile nothing. torch reads it only when it wraps a function.
+    """Wrap `function` in `torch.compile`, so that a single compilation serves any number of tokens.
+
+    Every tensor argument of `function` must have one row per token. The compilation happens in the first call.
+    """
+    # Ranks set TORCHDYNAMO_DISABLE so that other libraries compile nothing. Only the call to torch.compile reads it.
     disabled = os.environ.pop("TORCHDYNAMO_DISABLE", None)
     try:
         # Without "deterministic", torch would choose a kernel by timing, and rounding could differ between runs.
@@ -104,7 +107,7 @@ class FusedHead:
         return scores
 
     def chunks(self, *tensors: Tensor) -> list[tuple[Tensor, ...]]:
-        """Split tensors that have one row per token into chunks of similar size. Each item holds one chunk of each."""
+        """Split `tensors` into chunks of at most `max_rows` rows, and return one tuple of tensors per chunk."""
         count = max(1, -(-len(tensors[0]) // self.max_rows))
         return list(zip(*(one.tensor_split(count) for one in tensors), strict=True))
 

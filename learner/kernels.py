@@ -33,7 +33,7 @@ Quorum calls the module directly. torch 2.13 has an adapter for FlashAttention 4
 values from the forward function, and this version returns four.
 """
 FLASH_ATTENTION_4_GPUS = (9, 10)
-"""The major compute capabilities on which FlashAttention 4 is used: Hopper, and Blackwell for data centers."""
+"""The major compute capabilities on which FlashAttention 4 can be used: Hopper, and Blackwell for data centers."""
 FLOAT32_TOLERANCE, BFLOAT16_TOLERANCE = 1e-4, 2e-2
 """The largest accepted relative error of a kernel's result, for results that are computed in each precision."""
 CHECKED_ROWS = 512
@@ -43,16 +43,24 @@ The compiler tunes a kernel for its first input. With fewer rows, it would split
 """
 
 
-def enable_fused_kernels(policies: Sequence[Policy], device: str) -> None:
-    """On a GPU, switch the models to the fused kernels that are installed and work. This is a collective call."""
+def enable_fused_kernels(policies: Sequence[Policy], device: str, *, want_flash_attention_4: bool = False) -> None:
+    """On a GPU, switch the models to each fused kernel that passes its check. All ranks must call this together."""
     if device == "cpu":
         return
     devices.apply_fused_kernels([policy.model for policy in policies], device)
     for policy in policies:
         enable_fused_head(policy, device)
-    if torch.cuda.get_device_capability()[0] in FLASH_ATTENTION_4_GPUS:
-        for shape in dict.fromkeys(shape for policy in policies for shape in attention_shapes(policy)):
-            enable_flash_attention(shape, device)
+    if not want_flash_attention_4:
+        return
+    shapes = dict.fromkeys(shape for policy in policies for shape in attention_shapes(policy))
+    if not shapes or torch.cuda.get_device_capability()[0] not in FLASH_ATTENTION_4_GPUS:
+        logger.warning(
+            "learner.flash_attention_4=true has no effect in this run. FlashAttention 4 needs bfloat16, a model that "
+            "supports sequence packing, and a GPU with compute capability 9 or 10, such as an H100 or B200."
+        )
+        return
+    for shape in shapes:
+        enable_flash_attention(shape, device)
 
 
 def _passes(name: str, check: Callable[[], None]) -> bool:

@@ -372,7 +372,7 @@ def build_models(
         critic = Forward(critic_engine, body, engine.device)
     # This comes last, because the loading checks run on the CPU, where fused kernels fail.
     if section.fused_kernels:
-        enable_fused_kernels(loaded, device)
+        enable_fused_kernels(loaded, device, want_flash_attention_4=section.flash_attention_4)
     forward = Forward(engine, policy, engine.device)
     base_check = BaseModelCheck(engine, config.model.path) if section.lora.rank else None
     return LearnerModels(policy.model, engine, forward, reference, average, critic_engine, critic, frozen, base_check)

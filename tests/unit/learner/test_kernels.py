@@ -10,6 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
+from quorum.configs.schema import LearnerSection  # noqa: E402
 from quorum.learner import attention, kernels  # noqa: E402
 from quorum.learner.attention import AttentionShape, Packing  # noqa: E402
 from quorum.learner.policy import Policy  # noqa: E402
@@ -60,6 +61,27 @@ def test_a_cpu_rank_uses_no_fused_kernels():
     policy = Policy(tiny_model().bfloat16(), temperature=1.0)
     kernels.enable_fused_kernels([policy], "cpu")
     assert policy.fused_head is None and not attention.FASTER_KERNELS
+
+
+@pytest.mark.parametrize(
+    ("settings", "capability", "dtype", "is_tried"),
+    [
+        ({}, 9, torch.bfloat16, False),
+        ({"flash_attention_4": True}, 9, torch.bfloat16, True),
+        ({"flash_attention_4": True}, 8, torch.bfloat16, False),
+        ({"flash_attention_4": True}, 9, None, False),
+    ],
+)
+def test_flash_attention_4_is_opt_in_and_warns_if_unusable(monkeypatch, caplog, settings, capability, dtype, is_tried):
+    tried = []
+    monkeypatch.setattr(kernels.devices, "apply_fused_kernels", lambda *_: None)
+    monkeypatch.setattr(kernels, "enable_fused_head", lambda *_: None)
+    monkeypatch.setattr(kernels, "enable_flash_attention", lambda shape, device: tried.append(shape))
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (capability, 0))
+    policy = Policy(tiny_model(), temperature=1.0, autocast=dtype)
+    kernels.enable_fused_kernels([policy], "cuda", want_flash_attention_4=LearnerSection(**settings).flash_attention_4)
+    assert bool(tried) == is_tried
+    assert ("has no effect" in caplog.text) == (bool(settings) and not is_tried)
 
 
 def flash_attention_module(window_error):
