@@ -219,7 +219,6 @@ def share_of_peak(
         rank.step(orders, groups)  # The result is copied to the host, so the device has finished.
         seconds.append(time.perf_counter() - began)
     rank.stop()
-    # Groups whose rewards are all equal are not trained.
     rows = [row for share in orders.updates for part in share.micro_batches for row in part]
     scored = sum(row.num_tokens - row.prompt_tokens for row in rows)
     adapters = shape.adapter_parameters(config.learner.lora) if config.learner.lora.rank else None

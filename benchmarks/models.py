@@ -183,10 +183,16 @@ class SyntheticBatch:
         return np.minimum(rng.geometric(END_PROBABILITY, shape), MAX_COMPLETION_TOKENS).tolist()
 
     def batch(self) -> TrainingBatch:
-        """Build a training batch with random tokens and random rewards of 0 or 1."""
+        """Build a training batch with random tokens and random rewards of 0 or 1.
+
+        Every group has both rewards, so that the learner runs a forward and a backward pass on every completion.
+        """
         rng = np.random.default_rng(self.seed + 1)
         groups = tuple(random_group(number, lengths, rng) for number, lengths in enumerate(self.lengths()))
-        receipts = tuple(_receipt(group, rng.integers(0, 2, self.k).astype(np.float32)) for group in groups)
+        rewards = np.array([rng.integers(0, 2, self.k) for _ in groups], dtype=np.float32)
+        is_unanimous = rewards.min(axis=1) == rewards.max(axis=1)
+        rewards[is_unanimous, 0] = 1 - rewards[is_unanimous, 0]
+        receipts = tuple(map(_receipt, groups, rewards))
         return TrainingBatch(step=0, branch=0, groups=groups, receipts=receipts)
 
     def num_tokens(self) -> int:

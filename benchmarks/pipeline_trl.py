@@ -4,6 +4,8 @@ Both trainers use the same model, prompt order, group size, length limit, temper
 (AdamW in float32) and CPU cores. Each trainer generates its own completions, so the times are compared only if the mean
 completion lengths agree. The benchmark first tries several TRL settings and then uses the fastest.
 
+The preset `bench` turns `learner.skip` off, so that Quorum computes every completion, as TRL does.
+
 On a GPU, both trainers generate with a colocated vLLM engine. That case has not been run. On CPUs, TRL generates with
 transformers instead, because vLLM's CPU build does not support TRL's way of updating the weights.
 

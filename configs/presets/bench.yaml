@@ -24,6 +24,8 @@ learner:
   learning_rate: 1.0e-6
   precision: float32
   max_tokens_per_micro_batch: 2048
+  # The trainers that Quorum is compared with compute every completion, so Quorum does too.
+  skip: {enabled: false}
 checkpoint:
   every_steps: 0
 report:

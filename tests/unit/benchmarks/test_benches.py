@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from quorum.benchmarks.elastic import lost_groups
+from quorum.benchmarks.harness import learner_config
 from quorum.benchmarks.learn import CASES
 from quorum.benchmarks.models import CHARACTERS, PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_shape
 from quorum.benchmarks.pipeline_trl import WORKLOADS, candidates, figures, quorum_overrides
@@ -22,6 +23,7 @@ from quorum.benchmarks.trl_side import majority_rewards, padded_batch
 from quorum.benchmarks.vote import structured_rates
 from quorum.errors import StageError
 from quorum.learner.algorithms.advantages import rloo_advantages
+from quorum.learner.batching import plan_step
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.jsonl import Ledger, LedgerRow
@@ -78,6 +80,18 @@ def test_trl_gets_the_same_tokens_and_advantages_as_quorum() -> None:
     everyone = np.ones(4, dtype=bool)
     ours = [rloo_advantages(np.asarray(one.rewards), everyone, Options()) for one in batch.receipts]
     assert padded["advantages"] == pytest.approx(np.concatenate(ours))
+
+
+def test_the_learner_trains_on_every_completion_of_a_synthetic_batch() -> None:
+    """With random rewards alone, one in eight groups of four completions would have no gradient."""
+    batch = SyntheticBatch(64, 4, is_short=True).batch()
+    [share] = plan_step(batch, learner_config(Path("m"), num_ranks=1))[0].updates
+    assert (share.num_without_gradient, share.num_computed_tokens) == (0, batch.num_tokens)
+
+
+def test_quorum_skips_no_completions_in_the_comparisons_of_whole_steps() -> None:
+    for overrides in ([], *(quorum_overrides(WORKLOADS[name], "cpu") for name in ("spread", "short", "real"))):
+        assert not load_run_config("bench", ["model.path=m", "data.train.0.path=p", *overrides]).learner.skip.enabled
 
 
 @pytest.mark.parametrize("longest", [4, 80])
