@@ -141,7 +141,7 @@ class Recomputation:
         # `_bytes_per_token` is the activation memory of one layer. `_peak_per_token` estimates the whole model's peak
         # in bytes, as the inputs of all layers plus the activations of two layers.
         self._bytes_per_token = self._peak_per_token = 0.0
-        self._has_optimizer = False
+        self._has_optimizer, self._is_tuned = False, not self._layers
         self.num_kept = min(1, len(self._layers))
         """How many of the model's last layers run without activation checkpointing."""
         if self._layers:
@@ -154,16 +154,21 @@ class Recomputation:
 
         - The first call only resets the peak memory statistics, because the first step allocates the optimizer state
           and is not typical.
-        - The second call makes the choice from the measured memory use. All ranks must make this call together.
-        - Later calls do nothing.
+        - The next call makes the choice from the measured memory use. The choice is postponed if the step had no
+          gradient or if some rank has not trained on any completion yet, because the measurements would be wrong.
+        - Calls after the choice do nothing.
+
+        All ranks must call this together.
 
         `num_tokens` is the size of the largest micro-batch that the finished step trained on.
         """
-        if not self._bytes_per_token:
+        if self._is_tuned:
             return
         if not self._has_optimizer:
             self._has_optimizer = True
             devices.reset_peak(self._device)
+            return
+        if not min_over_ranks(int(num_tokens > 0 and self._bytes_per_token > 0), self._device):
             return
         # Reserve memory for larger micro-batches.
         to_come = max(0, self._num_tokens - num_tokens) * self._peak_per_token
@@ -172,7 +177,7 @@ class Recomputation:
         self.num_kept = min(len(self._layers), 1 + more)
         for layer in self._layers[len(self._layers) - self.num_kept :]:
             layer.gradient_checkpointing = False
-        self._bytes_per_token = 0.0
+        self._is_tuned = True
         logger.info(
             "To save time, activation checkpointing is off for the last %d of the model's %d layers.",
             self.num_kept,
@@ -184,9 +189,10 @@ class Recomputation:
     ) -> Any:
         """Run a layer's forward pass, and measure the bytes per token that the layer stores for the backward pass.
 
-        This wrapper removes itself after the first pass that has gradients enabled.
+        This wrapper removes itself after the first pass that has gradients enabled and more than one token. A rank
+        without work runs on a single dummy token, for which fixed costs would inflate the result.
         """
-        if not torch.is_grad_enabled():
+        if not torch.is_grad_enabled() or hidden.shape[:-1].numel() == 1:
             return forward(hidden, *arguments, **options)
         kept: dict[int, int] = {}
 

@@ -84,3 +84,22 @@ def test_layers_keep_their_activations_only_where_a_full_micro_batch_fits_too(mo
     made.tune_kept_layers(64)
     made.tune_kept_layers(num_tokens)
     assert made.num_kept == num_kept
+
+
+def test_kept_layers_are_chosen_only_after_a_step_with_real_tokens(monkeypatch):
+    """A rank runs on one dummy token if all of its completions are skipped."""
+    model, reduced = make_family("llama", num_hidden_layers=4), []
+    model.gradient_checkpointing_enable()
+    made = Recomputation(model.train(), 64, "cpu")
+    monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: reduced.append(value) or value)
+    monkeypatch.setattr("quorum.learner.devices.spare_bytes", lambda device: 10**12)
+
+    def step(own_tokens, largest_of_any_rank):
+        model(input_ids=torch.zeros(1, own_tokens, dtype=torch.long))
+        made.tune_kept_layers(largest_of_any_rank)
+        return made.num_kept
+
+    assert [step(1, 64), step(1, 64)] == [1, 1]
+    assert reduced == [0], "A rank without work must still join the other ranks' collective call."
+    model(input_ids=torch.zeros(1, 64, dtype=torch.long))
+    assert [step(1, 0), step(64, 64)] == [1, 4]
