@@ -11,6 +11,7 @@ from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
 from quorum.benchmarks.rehearsal.update import LogitTraffic  # noqa: E402
 from quorum.learner.head import FusedHead, compile_rowwise, logit_gradient, token_statistics  # noqa: E402
+from quorum.learner.kernels import check_head  # noqa: E402
 from quorum.learner.policy import Policy  # noqa: E402
 from tests.unit.learner.test_policy import BATCH, tiny_model  # noqa: E402
 
@@ -90,15 +91,35 @@ def test_fusion_moves_a_quarter_of_the_logit_bytes_and_adds_no_operations(monkey
     assert fused_flops <= plain_flops
 
 
-def test_one_compilation_serves_every_number_of_tokens(monkeypatch):
-    graphs, own_compile = [], torch.compile
+@pytest.fixture
+def graphs(monkeypatch):
+    """Provide a list that receives each graph that `torch.compile` traces. No kernels are generated."""
+    found, own_compile = [], torch.compile
 
     def backend(graph, _):
-        graphs.append(graph)
+        found.append(graph)
         return graph.forward
 
+    torch.compiler.reset()
     monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")
     monkeypatch.setattr(torch, "compile", lambda function, options: own_compile(function, backend=backend))
+    return found
+
+
+def test_training_compiles_nothing_after_the_startup_check(graphs):
+    """Only the startup check can fall back to the plain computation if the compiler fails."""
+    head = FusedHead(0.7, 1024, compile_rowwise(token_statistics), compile_rowwise(logit_gradient))
+    check_head(head, 50, torch.bfloat16, "cpu")
+    for count, is_trained, is_frozen in [(3, True, False), (50, False, False), (2500, True, True), (0, True, False)]:
+        hidden, weight = torch.randn(count, 8, requires_grad=True), torch.randn(50, 8, requires_grad=not is_frozen)
+        with torch.set_grad_enabled(is_trained), torch.autocast("cpu", torch.bfloat16):
+            scores = head(hidden, weight, torch.arange(count) % 50)
+        if is_trained:
+            scores[:, :2].sum().backward()
+    assert len(graphs) == 2
+
+
+def test_one_compilation_serves_every_number_of_tokens(graphs):
     head = FusedHead(0.7, 16, compile_rowwise(token_statistics), compile_rowwise(logit_gradient))
     weight = torch.randn(50, 8, requires_grad=True)
     for count in (13, 40, 1, 7):
