@@ -45,8 +45,8 @@ _Page = Annotated[
     bool | None,
     typer.Option(
         "--page/--no-page",
-        help="Whether to serve the web page for judging.  [default: only if prompts are left to judge, and no sheet, "
-        "grader, ground truth or export is requested]",
+        help="Use --page to reopen a finished review and change judgements. Use --no-page to print the result so far.  "
+        "[default: serve the page if prompts are left and no other way to judge them is given]",
     ),
 ]
 
@@ -71,7 +71,7 @@ def review(
 
     You mark the correct answers in a local web page or a CSV sheet, without seeing which model gave them. The command
     then estimates the change in greedy accuracy with a 95% interval, and recommends a checkpoint or the base model.
-    Judgements are stored in the run directory and reused by later reviews. They are never used for training.
+    Judgements are stored in the run directory and reused by later reviews. Training never reads them.
     """
     from quorum.orchestration.jobs.client import run_directory
 
@@ -107,7 +107,13 @@ def review(
             f"Wrote {reviews.export_labels(opened, export_labels)} labels to {export_labels}. Warning: if you train on "
             "them, these prompts are no longer held out. Evaluate and review that run on other prompts."
         )
-    _print_result(opened)
+    is_judged_by_hand = not (read_sheet or grader or references or page is False)
+    if opened.pending and is_judged_by_hand:
+        # An interim table would reveal which model gave the answers that were just judged.
+        print_escaped(f"No verdict yet. Prompts left to judge: {len(opened.pending)} of {len(opened.selected)}.")
+    else:
+        _print_result(opened)
+    print_result_line("review", opened.compare().as_dict())
 
 
 def _serve_page(opened: Review, port: int, browser: bool) -> None:
@@ -126,4 +132,3 @@ def _print_result(opened: Review) -> None:
     print_escaped(format_table([TABLE_HEAD, *result.table_rows()], of_numbers=True) + "\n")
     for note in result.notes():
         print_escaped(note)
-    print_result_line("review", result.as_dict())

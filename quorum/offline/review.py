@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,9 @@ from quorum.configs import trust
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.data.rows import content_fingerprint
+from quorum.data.columns import detect_prompt_column, prompt_columns, read_question, require
+from quorum.data.identity import resolved, row_ids, source_identities
+from quorum.data.rows import columns_of, content_fingerprint, read_rows, source_format
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.records.checkpoint import STATE_FILE, checkpoint_of_step, checkpoint_steps
@@ -119,10 +122,33 @@ class _AnswerSource:
                     f"A review of this run {need.text}. Remove the link, or approve it with `quorum trust "
                     f"{shell_quote(path)}`."
                 )
-        is_unchanged = _answer_settings(self.config) == _answer_settings(stored)
         # A resume may have changed the length limit, which would favor the models that were evaluated after it.
-        outdated, files = attempts_with_other_sampling(path), self.reader.greedy_files() if is_unchanged else {}
+        outdated, files = attempts_with_other_sampling(path), self.reader.greedy_files()
         self._stored = {step: file for step, file in files.items() if file.incarnation not in outdated}
+        self._has_other_answers = False
+        if self._stored and not self._are_stored_answers_usable(is_named=bool(prompts)):
+            self._stored, self._has_other_answers = {}, True
+
+    def _are_stored_answers_usable(self, *, is_named: bool) -> bool:
+        """Return whether the run's evaluations used the prompts and settings of this review.
+
+        A prompt's ID is often its row number. If the file has been edited, the stored answers would therefore be judged
+        against the ground truth of other prompts. `is_named` says whether the user named the file with `--prompts`.
+        """
+        sources, stored = self.config.evaluation.data, self.reader.config
+        if _answer_settings(self.config) != _answer_settings(stored):
+            return False
+        asked = {prompt.prompt_id: prompt.text for prompt in read_replies(self._stored[max(self._stored)].path)}
+        questions = None
+        if is_named or [one.path for one in sources] != [one.path for one in stored.evaluation.data]:
+            questions = _read_questions(self.config)
+            if questions.keys() != asked.keys():
+                return False
+        else:
+            with suppress(DataError):  # A person can judge the stored answers without the prompt file.
+                if not {source_format(one) for one in sources} & {"hub", "reasoning_gym"}:
+                    questions = _read_questions(self.config)
+        return questions is None or all(key in questions and questions[key] in text for key, text in asked.items())
 
     def find_models(self, steps: Sequence[int]) -> dict[int, Path | None]:
         """Map each training step to review to its model directory or checkpoint, or to None if neither exists.
@@ -132,12 +158,19 @@ class _AnswerSource:
         """
         found: dict[int, Path | None] = dict.fromkeys(self._stored)
         kept, last = checkpoint_steps(self._path), self.reader.steps_done
-        found |= {step: checkpoint_of_step(self._path, step)[0] for step in kept}
+        # Only the requested checkpoints are read, so that a damaged one does not block the others.
+        found |= {one: checkpoint_of_step(self._path, one)[0] if one in (steps or kept) else None for one in kept}
         # After a resume that has not finished, model/ still holds the weights of an earlier step.
         if self.reader.info.get("state") == "done" and (self._path / "model").is_dir():
             found[last] = self._path / "model"
         found.pop(BASE, None)
         wanted = sorted(set(steps) or {*kept, last} & set(found))
+        if not found and self._has_other_answers:
+            raise DataError(
+                f"Run {self._path} has no checkpoint or final model that could answer the prompts in "
+                f"{self.config.evaluation.data[0].path}. Its stored answers are for other prompts or settings. Restore "
+                "the run's weights, or review it with its unchanged evaluation set and no overrides."
+            )
         if not found or not wanted:
             raise DataError(
                 f"Run {self._path} has no checkpoint or final model to review. If it is still training, wait for its "
@@ -156,7 +189,7 @@ class _AnswerSource:
         stored = {step: read_replies(self._stored[step].path) for step in models if step in self._stored}
         made = {step: self._generated(step, models[step]) for step in models if step not in stored}
         for step, replies in stored.items():
-            # The prompt file may have been edited since the run evaluated on it.
+            # The prompts may be rendered differently now, for example after a change of the chat template.
             is_outdated = bool(made) and replies.keys() != next(iter(made.values())).keys()
             if is_outdated and (step == BASE or models[step] is not None):
                 made[step] = self._generated(step, models[step])
@@ -166,10 +199,8 @@ class _AnswerSource:
     def _prompts_hash(self) -> str:
         for source in self.config.evaluation.data:
             trust.check_name(source.path)
-        settings = _answer_settings(self.config)
-        for described in settings["evaluation"]:  # The same file can be named by a relative or an absolute path.
-            described["path"] = Path(described["path"]).name
-        return hash_id(settings, [content_fingerprint(source)[1] for source in self.config.evaluation.data])
+        contents = [content_fingerprint(source)[1] for source in self.config.evaluation.data]
+        return hash_id(_answer_settings(self.config), contents)
 
     def _generated(self, step: int, weights: Path | None) -> Replies:
         """Return one model's greedy answers from the cache, generating them first if needed.
@@ -179,7 +210,8 @@ class _AnswerSource:
         name = f"step-{step:06}-{hash_id(self._prompts_hash, self._weights_version(step))}.parquet"
         cached = self._path / FOLDER / "answers" / name
         if not cached.is_file():
-            config = with_legacy_components(self._path, load_run_config(self._path / "config.yaml", self._overrides))
+            config = load_run_config(self._path / "config.yaml", self._overrides)
+            config = with_legacy_components(self._path, config, self._overrides)
             self._say(f"Generating the greedy answers of the {f'model at step {step}' if step else 'base model'}.")
             with storage_errors(cached):
                 cached.parent.mkdir(parents=True, exist_ok=True)
@@ -219,9 +251,25 @@ class _AnswerSource:
         return closed_files(folder / "run", Role.EVAL)[0].path
 
 
+def _read_questions(config: RunConfig) -> dict[str, str]:
+    """Map the ID of each held-out prompt to its text in the data file. For a chat, the text is the last message."""
+    sources, found = config.evaluation.data, {}
+    for given, identity in zip(map(resolved, sources), source_identities(sources), strict=True):
+        source = detect_prompt_column(given, columns_of(given))
+        options = {"is_text": config.data.renders_as_first, "is_continued": source.continue_final_message}
+        for row in read_rows(source, prompt_columns(source)):
+            for prompt_id, setting in zip(row_ids(row, source, identity), ("prompt", "paraphrase"), strict=False):
+                value = require(row, getattr(source.columns, setting), setting)
+                asked = read_question(row.values, value, source.columns.prompt, row.where, **options)
+                found[prompt_id] = asked.turns()[-1].content.strip()
+    return found
+
+
 def _answer_settings(config: RunConfig) -> dict[str, Any]:
     """Return the settings that determine the prompts, the greedy completions and the answers extracted from them."""
     sources = [one.model_dump(mode="json", exclude=_GROUND_TRUTH_FIELDS) for one in config.evaluation.data]
+    for source in sources:  # A file keeps its prompt IDs when it moves to another directory.
+        source["path"] = Path(source["path"]).name
     return {
         "evaluation": sources,
         "model": config.model.model_dump(mode="json"),

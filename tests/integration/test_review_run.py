@@ -17,11 +17,14 @@ pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.xdist_group("main"
 
 def test_generated_answers_equal_the_stored_ones_and_are_cached(main_run, tmp_path: Path, monkeypatch) -> None:
     run, steps = shutil.copytree(main_run.path, tmp_path / "run"), [SAVED_EVERY, STEPS]
+    stored = quorum.review(run, steps=[STEPS])
+    for file in [*run.glob("groups/eval-*"), *run.glob("groups/greedy-*")]:
+        file.unlink()
     prompts = shutil.copy(data_folder() / "test.jsonl", tmp_path)
     words = ["--prompts", prompts, "--references", *(f"--step={step}" for step in steps), "rollout.num_samplers=1"]
     done = run_helpers.quorum("review", str(run), *words, timeout=1000)
     assert done.code == 0, done.output[-3000:]
     assert [one["step"] for one in done.result["comparisons"]] == steps
     monkeypatch.delattr(reviews._AnswerSource, "_generate")
-    cached, stored = quorum.review(run, prompts=prompts, steps=[STEPS]), quorum.review(run, steps=[STEPS])
+    cached = quorum.review(run, prompts=prompts, steps=[STEPS])
     assert cached.items == stored.items and cached.selected

@@ -14,7 +14,7 @@ bootstrap, this interval does not shrink to a point when all judged prompts have
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import NormalDist
+from statistics import NormalDist, fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -39,7 +39,8 @@ def estimate_change(
     """Estimate the trained model's accuracy minus the base model's, on new prompts like the held-out ones.
 
     An answer of unknown correctness counts against the trained model in the lower bound, and for it in the upper bound.
-    The interval is therefore valid even if the judge skipped mostly the prompts that became wrong.
+    The interval is therefore valid even if the judge skipped mostly the prompts that became wrong, or stopped early
+    after a run of gains. The point estimate uses the prompts with a known outcome.
 
     Args:
         num_prompts: the number of held-out prompts.
@@ -54,7 +55,9 @@ def estimate_change(
     worst = [int(after is True) - int(before is not False) for before, after in outcomes]
     best = [int(after is not False) - int(before is True) for before, after in outcomes]
     quantile = NormalDist().inv_cdf((1 + confidence) / 2)
-    net_gain = (sum(worst) + sum(best)) / (2 * len(outcomes)) if outcomes else 0.0
+    known = [low for low, high in zip(worst, best, strict=True) if low == high]
+    # A prompt with only one judged answer still limits the possible net gain.
+    net_gain = min(max(fmean(known or [0]), fmean(worst or [0])), fmean(best or [0]))
     return Change(
         value=net_gain * num_different / num_prompts,
         low=_lower_bound(num_prompts, num_different, worst, quantile),
@@ -71,7 +74,7 @@ def _lower_bound(num_prompts: int, num_different: int, gains: Sequence[int], qua
     net_gains = np.append(_NET_GAINS, sum(gains) / max(1, len(gains)))
     unused = quantile**2 - _tango_statistic(gains.count(1), gains.count(-1), len(gains), net_gains)
     net_gains, unused = net_gains[unused >= 0], unused[unused >= 0]
-    # For each net gain, the rest of the squared quantile determines a Wilson interval of the fraction.
+    # The part of the squared quantile that a net gain leaves unused sets the Wilson interval of the changed fraction.
     center = (num_different + unused / 2) / (num_prompts + unused)
     radius = np.sqrt(unused * (num_different * (1 - num_different / num_prompts) + unused / 4)) / (num_prompts + unused)
     return float(np.min(net_gains * center - np.abs(net_gains) * radius))

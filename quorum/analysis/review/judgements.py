@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import fcntl
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from quorum.orchestration.records.jsonl import append_rows, stream_rows
 
+from ...errors import StorageError
 from ...storage import storage_errors
 from .items import Item
 
 PERSON = "person"
 """The name of the judge for judgements that come from the web page or a CSV sheet."""
+_LOCK_SECONDS = 30.0
 
 
 class Mark(NamedTuple):
@@ -30,17 +34,23 @@ class Judgement(NamedTuple):
     is_correct: bool | None
     judge: str
     priority: tuple[bool, int]
-    """Ranks the judgements of one answer. A person's yes or no outranks all others. After that, the newest wins."""
+    """The sort key among the judgements of one answer: whether this is a person's yes or no, then its row number."""
 
 
 class Judgements:
     """The judgements of one run. Without a `path`, they are kept only in memory."""
 
     def __init__(self, path: Path | None = None) -> None:
-        self._path, self._num_rows = path, 0
+        self._path, self._num_rows, self._size = path, 0, 0
         self._by_answer: dict[tuple[str, str], Judgement] = {}
-        for row in stream_rows(path) if path else ():
-            self._remember(row)
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Read the file again if another process has changed it."""
+        if self._path and (size := self._path.stat().st_size if self._path.is_file() else 0) != self._size:
+            self._size, self._by_answer = size, {}
+            for row in stream_rows(self._path):
+                self._remember(row)
 
     def _remember(self, row: Mapping[str, Any]) -> None:
         key, answer, is_correct, judge = (row.get(name) for name in ("prompt_key", "answer", "is_correct", "judge"))
@@ -67,20 +77,17 @@ class Judgements:
         judgement = self.find(item, answer)
         return None if judgement is None else judgement.is_correct
 
-    def has_all(self, item: Item, steps: Iterable[int] | None = None) -> bool:
-        """Return whether every answer to a prompt was judged, counting "cannot tell" as a judgement.
-
-        `steps` limits the check to the answers of the models at those training steps.
-        """
-        answers = (item.chosen[step] for step in (item.chosen if steps is None else steps))
-        return all(answer is None or self.find(item, answer) for answer in answers)
+    def has_all(self, item: Item) -> bool:
+        """Return whether every answer to a prompt was judged, counting "cannot tell" as a judgement."""
+        return all(self.find(item, answer) for answer in range(len(item.answers)))
 
     def add(self, marks: Iterable[Mark], judge: str = PERSON) -> None:
-        """Store judgements durably. Those that repeat the same judge's stored judgement are left out.
+        """Store judgements durably. A judgement is not stored again if the same judge has already made it.
 
         Raises:
             StorageError: the file cannot be written.
         """
+        self.refresh()
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         rows = [
             {
@@ -96,8 +103,29 @@ class Judgements:
             if self._by_answer.get((item.key, reply.canonical), ())[:2] != (is_correct, judge)
         ]
         if rows and self._path:
-            with storage_errors(self._path):
-                self._path.parent.mkdir(exist_ok=True)
-            append_rows(self._path, rows)
+            with _locked(self._path):
+                self.refresh()
+                append_rows(self._path, rows)
+                self._size = self._path.stat().st_size
         for row in rows:
             self._remember(row)
+
+
+@contextmanager
+def _locked(path: Path) -> Iterator[None]:
+    """Create the file if needed, and lock it. Without the lock, one review's append could cut off another's rows."""
+    deadline = time.monotonic() + _LOCK_SECONDS
+    with storage_errors(path):
+        path.parent.mkdir(exist_ok=True)
+        with path.open("ab") as file:
+            while True:
+                try:
+                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError as error:
+                    if time.monotonic() > deadline:
+                        raise StorageError(
+                            f"Another review has locked {path} for {_LOCK_SECONDS:g} s. Stop it, and try again."
+                        ) from error
+                    time.sleep(0.02)
+            yield

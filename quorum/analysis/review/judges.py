@@ -9,7 +9,7 @@ import numpy as np
 from pydantic import ValidationError
 
 from quorum.configs.schema import RunConfig, VotingSection
-from quorum.data.references import load_references
+from quorum.data.references import References, load_references
 from quorum.data.voting_columns import columns_by_prompt
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.voting.api import group_of_texts, map_concurrently, run_in_thread
@@ -34,7 +34,7 @@ def reference_marks(items: Sequence[Item], config: RunConfig) -> list[Mark]:
     Raises:
         DataError: the data cannot be read, or none of the prompts has usable ground truth.
     """
-    references = load_references(config.evaluation.data, config.voting)
+    references = _load_ground_truth(config)
     asked = [
         (item.prompt.prompt_id, references.accepted(item.prompt.prompt_id), [one[0].canonical for one in item.answers])
         for item in items
@@ -45,6 +45,16 @@ def reference_marks(items: Sequence[Item], config: RunConfig) -> list[Mark]:
     if items and not marks:
         raise _no_ground_truth(config)
     return marks
+
+
+def _load_ground_truth(config: RunConfig) -> References:
+    try:
+        return load_references(config.evaluation.data, config.voting)
+    except DataError as error:
+        raise DataError(
+            f"Cannot read the ground truth: {str(error).rstrip('.')}. If the prompt file has moved, give its new path "
+            "with --prompts FILE."
+        ) from error
 
 
 def _no_ground_truth(config: RunConfig) -> DataError:
@@ -82,7 +92,7 @@ def run_grader(
         raise ConfigError([problem.replace("voting.rewards:", "--grader:") for problem in error.problems]) from error
     labels: dict[str, str | None] = {}
     if any(one.needs_label for one in load_functions(section, callables)):
-        references = load_references(config.evaluation.data, config.voting)
+        references = _load_ground_truth(config)
         labels = {item.key: references.get(item.prompt.prompt_id) for item in items}
         if items and not any(labels.values()):
             raise _no_ground_truth(config)

@@ -44,11 +44,12 @@ class ReviewServer(LocalServer):
     def answer(self, target: str) -> str | None:
         """Render the page for a URL path, or return None if the path is unknown."""
         path, selected = target.partition("?")[0], self.review.selected
-        if path == "/":
-            pending = self.review.pending
-            return self._prompt_page(selected.index(pending[0])) if pending else self._result_page()
-        if path == "/closed":
-            return self._result_page(is_closed=True)
+        self.review.judgements.refresh()
+        if path in ("/", "/closed"):
+            # An interim result would reveal which model gave the answers that were just judged.
+            if pending := self.review.pending:
+                return self._prompt_page(selected.index(pending[0]))
+            return self._result_page(is_closed=path == "/closed")
         index = {f"/prompt/{number + 1}": number for number in range(len(selected))}.get(path)
         return None if index is None else self._prompt_page(index)
 
@@ -66,11 +67,14 @@ class ReviewServer(LocalServer):
         item = next((item for item in self.review.selected if [item.key] == form.get("prompt")), None)
         if item is None or action not in ("save", "none", "skip"):
             raise DataError("The form does not belong to this review. Go back and reload the page.")
-        indices = range(len(item.answers))
+        indices, judgements = list(range(len(item.answers))), self.review.judgements
         if action == "save" and not (ticked and ticked <= set(map(str, indices))):
             raise DataError('No answer is ticked. Go back and tick the correct answers, or choose "None is correct".')
+        if action == "skip" and not judgements.has_all(item):
+            # The page did not show the earlier judgements of this prompt, so skipping it must not erase them.
+            indices = [index for index in indices if not judgements.find(item, index)]
         marks = (Mark(item, i, None if action == "skip" else action == "save" and str(i) in ticked) for i in indices)
-        self.review.judgements.add(marks)
+        judgements.add(marks)
         return "/"
 
     def _form(self, content: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any, Literal
 
 from .interval import estimate_change
@@ -33,15 +33,15 @@ class Comparison:
     num_changed: int
     """The number of held-out prompts on which this model and the base model give different answers."""
     num_judged: int
-    """The number of changed prompts that were used for the estimate and have a yes or no for both answers."""
+    """The number of selected, changed prompts that have a yes or no for both answers."""
     num_unknown: int
-    """The number of changed prompts that were skipped or only partly judged. They widen the interval."""
+    """The number of selected, changed prompts that lack a yes or no for an answer. They widen the interval."""
     num_gained: int
     """The number of judged prompts that only this model answers correctly."""
     num_lost: int
     """The number of judged prompts that only the base model answers correctly."""
     num_newly_answered: int
-    """The part of `num_gained` for which the base model's completion contains no answer at all."""
+    """The number of gained prompts for which the base model's completion contains no answer at all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +54,10 @@ class ReviewResult:
     """The number of prompts that were selected for judging."""
     num_pending: int
     """The number of selected prompts that still have an answer to judge."""
+    num_unused: int
+    """The number of prompts that are fully judged but do not count, because this review did not select them."""
     comparisons: tuple[Comparison, ...]
-    """One comparison per checkpoint, in step order. The intervals hold together with 95% confidence."""
+    """One comparison per checkpoint, in step order. With 95% confidence, all intervals contain their true change."""
     judges: dict[str, int]
     """The number of answers that each judge decided. A judge is "person", "references" or the name of a grader."""
 
@@ -98,24 +100,30 @@ class ReviewResult:
     def notes(self) -> list[str]:
         """Return sentences that explain the limits of the result and how to narrow its interval."""
         final, notes = self.final, []
-        if self.num_pending:
-            notes.append(f"Selected prompts that are not fully judged yet: {self.num_pending} of {self.num_selected}.")
-        if unknown := max(one.num_unknown for one in self.comparisons):
+        if (widest := max(self.comparisons, key=lambda one: one.num_unknown)).num_unknown:
             notes.append(
-                f"Prompts that were skipped or only partly judged: {unknown}. The interval allows for any outcome on "
-                "them, so judging them would narrow it."
+                f"Prompts that are unjudged or were skipped for step {widest.step}: {widest.num_unknown}. The interval "
+                "allows for any outcome on them, so judging them would narrow it."
+            )
+        if self.num_unused:
+            notes.append(
+                f"Judged prompts that do not count because they are not among the {self.num_selected} selected ones: "
+                f"{self.num_unused}. If you judged them with a larger --count, give that option again."
             )
         if final.num_newly_answered:
             notes.append(
                 f"At step {final.step}, {final.num_newly_answered} of the {final.num_gained} gained prompts had no "
                 "answer from the base model. Such gains may come only from learning the answer format or length limit."
             )
-        if final.verdict == "undecided" and not self.num_pending:
-            has_more = final.num_judged + final.num_unknown < final.num_changed
-            fix = "judge more prompts with --count" if has_more else "give more held-out prompts with --prompts"
-            notes.append(f"To narrow the interval, {fix}.")
+        if final.verdict == "undecided" and not final.num_unknown:
+            notes.append(
+                "A larger --count gives a narrower interval. Raise it only once, because every further attempt makes a "
+                "wrong verdict more likely."
+                if final.num_judged < final.num_changed
+                else "No changed answer is left to judge. For a narrower interval, give more prompts with --prompts."
+            )
         if len(self.comparisons) > 1:
-            notes.append(f"The {len(self.comparisons)} intervals are widened so that they hold together at 95%.")
+            notes.append(f"The intervals are widened, so that 95% confidence applies to all {len(self.comparisons)}.")
         if self.judges:
             notes.append("Answers judged: " + ", ".join(f"{n:,} by {name}" for name, n in self.judges.items()) + ".")
         return notes
@@ -145,11 +153,12 @@ def compare(items: Sequence[Item], judgements: Judgements, count: int = DEFAULT_
     """
     selected, steps = select(items, count), sorted(set(items[0].chosen) - {BASE})
     confidence = 1 - (1 - CONFIDENCE) / len(steps)  # This is the Bonferroni correction.
-    found = (judgements.find(item, index) for item in items if item.is_disputed for index in range(len(item.answers)))
+    found = (judgements.find(item, index) for item in selected for index in range(len(item.answers)))
     return ReviewResult(
         num_prompts=len(items),
         num_selected=len(selected),
         num_pending=sum(not judgements.has_all(item) for item in selected),
+        num_unused=sum(map(judgements.has_all, select(items, len(items))[count:])),
         comparisons=tuple(_compare_step(items, selected, judgements, step, confidence) for step in steps),
         judges=dict(Counter(one.judge for one in found if one and one.is_correct is not None)),
     )
@@ -158,18 +167,14 @@ def compare(items: Sequence[Item], judgements: Judgements, count: int = DEFAULT_
 def _compare_step(
     items: Sequence[Item], selected: Sequence[Item], judgements: Judgements, step: int, confidence: float
 ) -> Comparison:
-    changed, num_selected = [item for item in items if item.differs(step)], sum(one.differs(step) for one in selected)
-    # The sample is always a prefix of the random order, because a judge who picks prompts would bias the estimate.
-    # The prefix includes further prompts that an earlier review judged. It ends at the last prompt that was judged.
-    further = takewhile(lambda item: judgements.has_all(item, (BASE, step)), changed[num_selected:])
-    sample = [*changed[:num_selected], *further]
-    while sample and not judgements.has_all(sample[-1], (BASE, step)):
-        sample.pop()
+    # The sample is fixed before any judgement. If it ended at the last judged prompt, a judge could stop after a lucky
+    # streak. If it took in further prompts from earlier reviews, it would favor the answers that earlier models gave.
+    sample, num_changed = [item for item in selected if item.differs(step)], sum(item.differs(step) for item in items)
     outcomes = [
         (judgements.is_correct(item, item.chosen[BASE]), judgements.is_correct(item, item.chosen[step]))
         for item in sample
     ]
-    change = estimate_change(len(items), len(changed), outcomes, confidence)
+    change = estimate_change(len(items), num_changed, outcomes, confidence)
     gained = [item for item, outcome in zip(sample, outcomes, strict=True) if outcome == (False, True)]
     num_unknown = sum(None in outcome for outcome in outcomes)
     return Comparison(
@@ -178,7 +183,7 @@ def _compare_step(
         change=change.value,
         low=change.low,
         high=change.high,
-        num_changed=len(changed),
+        num_changed=num_changed,
         num_judged=len(sample) - num_unknown,
         num_unknown=num_unknown,
         num_gained=len(gained),

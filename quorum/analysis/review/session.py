@@ -66,9 +66,9 @@ class Review:
         judges.run_grader(grader, self.selected, self.config, self.judgements.add)
 
     def write_sheet(self, path: str | Path) -> int:
-        """Write the selected prompts that lack a yes or no for some answer to a new CSV file. Return their number.
+        """Write the prompts that are left to judge to a new CSV file, and return how many there are.
 
-        If there are no such prompts, no file is written.
+        Skipped prompts are included. If no prompt is left, no file is written.
         """
         is_correct = self.judgements.is_correct
         items = [item for item in self.selected if any(is_correct(item, one) is None for one in item.chosen.values())]
@@ -81,12 +81,16 @@ class Review:
 
         Raise DataError, and store nothing, if the sheet is invalid.
         """
+        self.judgements.refresh()
         marks, notes = sheet.read_sheet(Path(path), self.items)
+        earlier = [(self.judgements.find(item, answer), is_correct) for item, answer, is_correct in marks]
+        replaced = sum(old is not None and old.is_correct not in (None, new) for old, new in earlier)
         self.judgements.add(marks)
-        return notes
+        return [*notes, f"Earlier judgements that this sheet changed: {replaced}."] if replaced else notes
 
     def compare(self) -> ReviewResult:
         """Compare each checkpoint with the base model, using the judgements made so far."""
+        self.judgements.refresh()
         return compare(self.items, self.judgements, self._count)
 
     def recommendation(self, result: ReviewResult) -> str:

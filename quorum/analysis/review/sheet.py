@@ -9,6 +9,7 @@ import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from ...errors import ConfigError, DataError
 from ...storage import replacing
@@ -18,7 +19,7 @@ from ..report.report_page import cut
 from .items import Item, Reply, hash_id, shared_ends
 from .judgements import Mark
 
-ID, CORRECT = "id", "correct"
+ID, ANSWER, CORRECT = "id", "answer", "correct"
 INSTRUCTIONS = (
     f"In the column `{CORRECT}`, write yes or x beside each correct answer. If no answer to a prompt is correct, write "
     "no beside each of them. Write ? if you cannot tell."
@@ -41,31 +42,43 @@ _Place = tuple[str, int]
 """An item's key and the index of one of its answers."""
 
 
+class _Row(NamedTuple):
+    number: int
+    id: str
+    answer: str
+    mark: str
+
+
 def write_sheet(path: Path, items: Sequence[Item]) -> None:
     """Write a CSV file with one row for each distinct answer of `items`, and an empty column for the marks.
 
     Raises:
-        ConfigError: the file exists.
+        ConfigError: the file exists, or its name is that of a workbook.
         StorageError: the file cannot be written.
     """
+    if path.suffix.lower() in (".xlsx", ".xls", ".ods", ".numbers"):
+        raise ConfigError(f"The sheet is a CSV file, so it cannot be named {path.name}. Use {path.stem}.csv instead.")
     if path.exists():
         raise ConfigError(f"{path} already exists and may hold your marks. Choose another name for the new sheet.")
     start, end = shared_ends([item.prompt.text for item in items])
     # The byte order mark makes Excel read the file as UTF-8.
     with replacing(path) as beside, beside.open("w", encoding="utf-8-sig", newline="") as file:
         writer = csv.writer(file, quoting=csv.QUOTE_ALL)
-        writer.writerow(("prompt", "answer", CORRECT, ID, "full prompt"))
+        writer.writerow(("prompt", ANSWER, CORRECT, ID, "full prompt"))
         for number, item in enumerate(items, 1):
             text, label = item.prompt.text, f"Q{number:02}"
             short, full = _cell(label, text[start : len(text) - end]), _cell(label, " ".join(text.split()))
             for reply, *_ in item.answers:
-                shown = reply.text if reply.text == reply.canonical else f"{reply.text}\nResult: {reply.canonical}"
-                writer.writerow((short, _cell("Answer", shown), "", _answer_id(item, reply), full))
+                writer.writerow((short, _answer_cell(reply), "", _answer_id(item, reply), full))
 
 
 def _cell(label: str, text: str) -> str:
     """Prefix untrusted text with `label`, so that a spreadsheet does not read it as a formula, a number or a date."""
     return f"{label}: " + cut(_FORMULA_START.sub(r"\1'", escape_control_characters(text)), _CELL_CHARACTERS)
+
+
+def _answer_cell(reply: Reply) -> str:
+    return _cell("Answer", reply.text if reply.text == reply.canonical else f"{reply.text}\nResult: {reply.canonical}")
 
 
 def _answer_id(item: Item, reply: Reply) -> str:
@@ -79,7 +92,8 @@ def read_sheet(path: Path, items: Sequence[Item]) -> tuple[list[Mark], list[str]
     unjudged. Rows are matched to the answers of `items` by their `id` column, so their order does not matter.
 
     Raises:
-        DataError: the file is not a sheet of this review, has no marks, or has an unknown or contradictory mark.
+        DataError: the file is not a sheet of this review, has no marks, has an unknown or contradictory mark, or has
+            an ID beside the wrong answer.
     """
     by_key = {item.key: item for item in items}
     places = {
@@ -88,7 +102,9 @@ def read_sheet(path: Path, items: Sequence[Item]) -> tuple[list[Mark], list[str]
         for index, spellings in enumerate(item.answers)
         for reply in spellings
     }
-    marked, blank, strangers = _read_marks(path, places)
+    rows = list(_rows(path))
+    _check_alignment(path, rows, items)
+    marked, blank, strangers = _read_marks(path, rows, places)
     if not marked:
         raise DataError(
             f"{path}: no marked row has the ID of an answer in this review. Use the run, --prompts and --step with "
@@ -103,23 +119,46 @@ def read_sheet(path: Path, items: Sequence[Item]) -> tuple[list[Mark], list[str]
     if implied:
         notes.append(f"Unmarked answers that count as wrong because another answer is correct: {len(implied)}.")
     if left := len(blank) - len(implied):
-        notes.append(f"Unmarked answers that stay unjudged: {left}. If they are wrong, write no beside them.")
+        notes.append(
+            f"Unmarked answers that were ignored: {left}. If they are wrong, write no beside them. To withdraw a mark "
+            "that is already stored, write ?."
+        )
     if strangers:
         notes.append(
             f"Marked rows that were ignored because no answer in this review has their ID: {len(strangers)}, starting "
-            f"with row {strangers[0]}."
+            f"with row {strangers[0]}. The sheet may have been written for another run, other prompts or other steps."
         )
     return [Mark(by_key[key], index, value) for (key, index), value in (marked | implied).items()], notes
 
 
-def _read_marks(path: Path, places: Mapping[str, _Place]) -> tuple[dict[_Place, bool | None], list[_Place], list[int]]:
+def _check_alignment(path: Path, rows: Sequence[_Row], items: Sequence[Item]) -> None:
+    """Raise DataError if a row has the ID of one answer and the text of another, as after sorting a single column."""
+    written = {
+        _answer_id(item, reply): {_answer_cell(one) for one in spellings}
+        for item in items
+        for spellings in item.answers
+        for reply in spellings
+    }
+    # A text that matches no answer proves nothing, because saving in another encoding can change characters.
+    known = set[str]().union(*written.values())
+    for row in rows:
+        if row.id in written and row.answer in known and row.answer not in written[row.id]:
+            raise DataError(
+                f"{path}, row {row.number}: the ID {row.id} belongs to another answer. This happens if only some "
+                "columns are sorted. Undo the sorting, and read the sheet again. No mark has been stored."
+            )
+
+
+def _read_marks(
+    path: Path, rows: Sequence[_Row], places: Mapping[str, _Place]
+) -> tuple[dict[_Place, bool | None], list[_Place], list[int]]:
     """Return a sheet's marks by answer, its unmarked answers, and the numbers of its marked rows with an unknown ID.
 
-    `places` maps each valid ID to the answer that it stands for.
+    `places` maps each valid ID to the answer that it stands for. `path` is used only in error messages.
     """
     marked: dict[_Place, bool | None] = {}
     listed, strangers, words = [], [], set()
-    for number, name, cell in _rows(path):
+    for number, name, _, cell in rows:
         place, word = places.get(name), re.sub(r"(?<=^[01])[.,]0+$|\ufe0f", "", _plain(cell))
         listed += [place] if place else []
         if not word or (name, word) == (ID, CORRECT):
@@ -151,8 +190,8 @@ def _plain(cell: str) -> str:
     return unicodedata.normalize("NFKC", cell).casefold().strip().strip("='\"\ufeff\u200b").strip()
 
 
-def _rows(path: Path) -> Iterator[tuple[int, str, str]]:
-    """Yield the row number, the normalized ID and the mark of each row below the sheet's header."""
+def _rows(path: Path) -> Iterator[_Row]:
+    """Yield the rows below the sheet's header, with normalized IDs."""
     text = _decode(path)
     headers = [(*found, separator) for separator in _SEPARATORS if (found := _find_header(text, separator))]
     if not headers:
@@ -168,7 +207,7 @@ def _rows(path: Path) -> Iterator[tuple[int, str, str]]:
         for number, row in enumerate(reader, 1):
             cells = dict(zip(names, row, strict=False))
             if number > first:
-                yield number, _plain(cells.get(ID, "")), cells.get(CORRECT, "")
+                yield _Row(number, _plain(cells.get(ID, "")), cells.get(ANSWER, ""), cells.get(CORRECT, ""))
     except csv.Error as error:
         raise DataError(f"{path}, row {number + 1} is not valid CSV ({error}). Save the file as CSV again.") from error
 

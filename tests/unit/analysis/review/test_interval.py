@@ -54,8 +54,19 @@ def test_estimate_scales_the_net_gain_by_the_fraction_of_changed_answers() -> No
     assert worse == pytest.approx((-better.value, -better.high, -better.low))
 
 
+def test_stopping_at_the_first_verdict_is_no_more_often_wrong_than_finishing() -> None:
+    generator = np.random.default_rng(0)
+    for gains in generator.integers(2, size=(30, 20)):
+        outcomes = [GAINED if gain else LOST for gain in gains]
+        final = estimate_change(200, 80, outcomes)
+        for judged in range(20):
+            early = estimate_change(200, 80, [*outcomes[:judged], *[(None, None)] * (20 - judged)])
+            assert early.low <= final.low and final.high <= early.high and early.low <= early.value <= early.high
+
+
 def test_skipped_prompts_widen_the_interval_to_include_any_outcome() -> None:
     skipped = estimate_change(200, 50, [GAINED] * 25 + [(None, None)] * 25)
     assert (skipped.low, skipped.high) == (interval(200, 50, 25, 25, 0).low, interval(200, 50, 50, 0, 0).high)
+    assert skipped.value == 0.25, "skipped prompts do not pull the estimate towards zero"
     half_known = estimate_change(200, 50, [(True, None)] * 50)
     assert (half_known.low, half_known.high) == (interval(200, 50, 0, 50, 0).low, interval(200, 50, 0, 0, 50).high)

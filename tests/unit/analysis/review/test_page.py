@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import quorum
 from quorum.analysis.review.page import ReviewServer
-from tests.unit.review_builder import changes, greedy_run, serving
+from tests.unit.review_builder import RIGHT, changes, greedy_run, serving
 
 
 def request(server: ReviewServer, path: str, form: dict | None = None, host: str = "localhost") -> tuple[int, str]:
@@ -28,6 +28,25 @@ def test_foreign_and_invalid_forms_store_nothing(tmp_path: Path) -> None:
             assert request(server, "/", form | wrong)[0] == 400
         assert request(server, "/prompt/3")[0] == 404 and not (opened.path / "review").exists()
         assert request(server, "/", form)[0] == 303 and "Prompt 2 of 2" in request(server, "/")[1]
+
+
+def test_no_result_is_shown_while_prompts_are_left(tmp_path: Path) -> None:
+    with ReviewServer(quorum.review(greedy_run(tmp_path, changes(gained=2)))) as server:
+        assert "Prompt 1 of 2" in server.answer("/closed")
+        quorum.review(server.review.path).judge_with_references()
+        assert "Undecided" in server.answer("/"), "the page sees the judgements of another process"
+
+
+def test_skipping_a_new_answer_keeps_the_earlier_judgements(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, {0: ["3"], 4: [RIGHT], 8: ["5"]})
+    quorum.review(run, steps=[4]).judge_with_references()
+    opened = quorum.review(run, steps=[4, 8])
+    with ReviewServer(opened) as server:
+        skip = {"prompt": [opened.selected[0].key], "action": ["skip"]}
+        server.submit(skip)
+        assert [(one.num_gained, one.num_unknown) for one in opened.compare().comparisons] == [(1, 0), (0, 1)]
+        server.submit(skip)  # The page now shows the ticks, so the user withdraws them knowingly.
+        assert opened.compare().comparisons[0].num_unknown == 1
 
 
 def test_page_is_the_same_whichever_model_gave_which_answer(tmp_path: Path) -> None:

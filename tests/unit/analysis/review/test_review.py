@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import shutil
 import sqlite3
@@ -12,12 +13,13 @@ from pathlib import Path
 import pytest
 
 import quorum
+from quorum.analysis.review import judgements
 from quorum.analysis.review.judgements import Mark
 from quorum.analysis.review.page import ReviewServer
 from quorum.analysis.review.session import Review
 from quorum.cli.main import run as command
 from quorum.data.references import load_label_table
-from quorum.errors import ConfigError, DataError, VotingError
+from quorum.errors import ConfigError, DataError, StorageError, VotingError
 from quorum.experiments.report import update_summary
 from quorum.offline import review as reviews
 from quorum.orchestration.records.group_log import GroupLogWriter
@@ -86,7 +88,8 @@ def test_queries_are_compared_by_their_results_and_shown_with_them(tmp_path: Pat
         database.executescript("CREATE TABLE t (a, b); INSERT INTO t VALUES (7, 'x;y')")
     voting = {"extractor": "sql", "equivalence": {"name": "sql", "options": {"databases": [str(tmp_path / "t.db")]}}}
     run = greedy_run(tmp_path, changes(same=2), voting=voting)
-    (tmp_path / "sums.jsonl").write_text('{"prompt": "Which a?", "answer": "SELECT t.a FROM t"}\n' * 2)
+    rows = [{"prompt": f"question {index}?", "answer": "SELECT t.a FROM t"} for index in range(2)]
+    (tmp_path / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
     config = RunReader(run).config
     with Voting(config.voting) as voter:
         for step, selected in {0: ["a", "b"], 4: ["a + 0", "a"]}.items():
@@ -113,7 +116,7 @@ def test_later_checkpoints_reuse_judgements_and_widen_the_intervals(tmp_path: Pa
     both = quorum.review(run, steps=[4, 8], count=70)
     assert len(both.pending) == 50 and all("5" in texts(item) for item in both.pending)
     judge(both, both.pending)
-    result = quorum.review(run, steps=[4, 8]).compare()
+    result = quorum.review(run, steps=[4, 8], count=70).compare()
     assert [(one.verdict, one.num_judged) for one in result.comparisons] == [("better", 30), ("worse", 70)]
     assert result.recommended_step == 4 and result.final.step == 8
     assert result.comparisons[0].low < first.compare().final.low
@@ -124,16 +127,82 @@ def test_judging_only_the_gains_does_not_give_a_verdict(tmp_path: Path) -> None:
     judge(opened, [item for item in opened.selected if texts(item)[item.chosen[4]] == RIGHT])
     result = opened.compare()
     assert result.final.verdict == "undecided" and result.final.num_gained == 25 and result.final.num_unknown >= 20
-    assert any("skipped or only partly judged" in note for note in result.notes())
+    assert any("unjudged or were skipped for step 4: 25" in note for note in result.notes())
 
 
-def test_stopping_early_gives_a_smaller_sample(tmp_path: Path) -> None:
+def test_stopping_after_a_streak_of_gains_does_not_give_a_verdict(tmp_path: Path) -> None:
     opened = quorum.review(greedy_run(tmp_path, changes(gained=60, same=40)))
     assert "no changed answer has been judged" in opened.compare().headline()
     judge(opened, opened.selected[:12])
     result = opened.compare()
-    assert (result.final.num_judged, result.final.num_unknown, result.num_pending) == (12, 0, 38)
-    assert result.final.verdict == "better" and result.final.change == 0.6
+    assert (result.final.num_judged, result.final.num_unknown, result.num_pending) == (12, 38, 38)
+    assert result.final.verdict == "undecided" and result.final.change == 0.6
+    assert quorum.review(opened.path, count=12).compare().final.verdict == "better"
+
+
+def test_earlier_judgements_do_not_extend_the_sample(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, changes(gained=30))
+    quorum.review(run).judge_with_references()
+    result = quorum.review(run, count=10).compare()
+    assert (result.final.num_judged, result.num_unused) == (10, 20)
+    assert any("larger --count" in note for note in result.notes())
+
+
+def test_command_shows_no_interim_table_unless_asked(tmp_path: Path, capsys) -> None:
+    run = greedy_run(tmp_path, changes(gained=3))
+    output = call(capsys, run, "--write-sheet", tmp_path / "sheet.csv")[1]
+    assert "Prompts left to judge: 3 of 3" in output and "Recommended" not in output
+    assert "Recommended so far" in call(capsys, run, "--no-page")[1]
+
+
+def test_two_open_reviews_share_their_judgements(tmp_path: Path, monkeypatch) -> None:
+    run = greedy_run(tmp_path, changes(gained=1))
+    first, second = quorum.review(run), quorum.review(run)
+    [item] = first.selected
+    for opened, is_correct in ((first, True), (second, False), (first, True)):
+        opened.judgements.add([Mark(item, 0, is_correct)])
+        assert quorum.review(run).judgements.is_correct(item, 0) is is_correct
+    monkeypatch.setattr(judgements, "_LOCK_SECONDS", 0)
+    with (run / "review/judgements.jsonl").open() as file, pytest.raises(StorageError, match="Another review"):
+        fcntl.flock(file, fcntl.LOCK_EX)
+        judge(first, [item])
+
+
+def test_stored_answers_are_used_only_while_the_prompt_file_matches_them(tmp_path: Path) -> None:
+    run, file = greedy_run(tmp_path, changes(gained=3)), tmp_path / "sums.jsonl"
+    lines, items = file.read_text().splitlines(keepends=True), quorum.review(run).items
+    with pytest.raises(DataError, match="stored answers are for other prompts"):
+        quorum.review(run, prompts=str(file))  # The file has a fourth prompt, which the run did not evaluate.
+    file.write_text("".join(reversed(lines[:3])))
+    with pytest.raises(DataError, match="stored answers are for other prompts"):
+        quorum.review(run)
+    file.unlink()
+    assert quorum.review(run).items == items
+    with pytest.raises(DataError, match="has moved, give its new path with --prompts"):
+        quorum.review(run).judge_with_references()
+    (moved := run / file.name).write_text("".join(lines[:3]))
+    opened = quorum.review(run, prompts=str(moved))
+    opened.judge_with_references()
+    assert opened.items == items and opened.compare().final.num_gained == 3
+
+
+def test_damaged_checkpoint_does_not_block_the_review_of_another_step(tmp_path: Path) -> None:
+    run = greedy_run(tmp_path, changes(gained=1))
+    (run / "checkpoints/step-000002").mkdir(parents=True)
+    (run / "checkpoints/latest").write_text("step-000002")
+    with pytest.raises(DataError, match="is not readable"):
+        quorum.review(run)
+    assert quorum.review(run, steps=[4]).selected
+
+
+def test_override_applies_to_the_generated_answers_of_a_released_run(tmp_path: Path, monkeypatch) -> None:
+    run, used = greedy_run(tmp_path, changes(gained=1)), []
+    (run / "model").mkdir()
+    (run / "run.json").write_text('{"state": "done"}')
+    file = RunReader(run).files(Role.EVAL)[0].path
+    monkeypatch.setattr(reviews._AnswerSource, "_generate", lambda _, config, *rest: used.append(config) or file)
+    opened = quorum.review(run, overrides=["voting.extractor=boxed"])
+    assert {config.voting.extractor.name for config in (*used, opened.config)} == {"boxed"} and used
 
 
 def test_judgements_survive_a_torn_write_and_a_person_outranks_a_grader(tmp_path: Path) -> None:

@@ -72,7 +72,7 @@ def test_unmarked_and_unknown_rows_are_reported(opened: Review) -> None:
     rows[1][CORRECT] = rows[2][CORRECT] = rows[4][CORRECT] = ""
     rows[3][CORRECT], rows[5][ID] = "no", "edited"
     notes = " ".join(opened.read_sheet(save(opened, rows)))
-    assert "stay unjudged: 3" in notes and "their ID: 1, starting with row 6" in notes
+    assert "were ignored: 3" in notes and "their ID: 1, starting with row 6" in notes
     assert opened.pending == opened.selected[:3] and opened.compare().final.num_unknown == 3
     assert opened.write_sheet(opened.path.parent / "rest.csv") == 3
 
@@ -84,6 +84,7 @@ def test_unmarked_and_unknown_rows_are_reported(opened: Review) -> None:
         (lambda rows: [*rows, [*rows[1][:2], "?", *rows[1][3:]]], "row 18: .* different mark"),
         (lambda rows: [[cell.replace("no", "x") for cell in row] for row in rows], "x could mean correct or wrong"),
         (lambda rows: rows[1:], "no header row"),
+        (lambda rows: [rows[0], [*rows[2][:ID], *rows[1][ID:]]], "row 2: the ID .* belongs to another answer"),
         (lambda rows: rows[:1], "has no marks"),
         (lambda rows: [[*row, row[CORRECT]] for row in rows], "several columns"),
         (lambda rows: [rows[0], ["", "", "yes", "other"]], "no marked row has the ID"),
@@ -98,6 +99,21 @@ def test_invalid_sheet_stores_nothing_and_is_never_overwritten(opened: Review, s
     with pytest.raises(ConfigError, match="already exists"):
         opened.write_sheet(path)
     assert counts(opened) == (0, 0, 8) and path.read_bytes() == content
+
+
+def test_sheet_can_be_read_twice_and_reports_corrections(opened: Review) -> None:
+    rows, file = filled(opened), opened.path / "review/judgements.jsonl"
+    notes = opened.read_sheet(save(opened, rows))
+    stored = file.read_text()
+    assert opened.read_sheet(save(opened, rows)) == notes and file.read_text() == stored
+    rows[1][CORRECT], rows[2][CORRECT] = rows[2][CORRECT], rows[1][CORRECT]
+    assert "Earlier judgements that this sheet changed: 2." in opened.read_sheet(save(opened, rows))
+    assert counts(opened) in ((5, 3, 0), (7, 1, 0))
+
+
+def test_sheet_is_not_written_under_the_name_of_a_workbook(opened: Review, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="Use marks.csv"):
+        opened.write_sheet(tmp_path / "marks.xlsx")
 
 
 def test_no_cell_can_become_a_formula_number_or_date_under_any_separator(tmp_path: Path) -> None:
