@@ -20,8 +20,8 @@ from quorum.orchestration.monitoring.audit.audit_scores import Interval, PromptS
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.orchestration.records.run_reader import RunReader
 
+from ..analysis.paired import format_difference, paired_difference, source_mean
 from ..errors import ConfigError, DataError
-from ..offline.paired import format_difference, paired_difference, source_mean
 from ..terminal import format_table
 from ..types import Role
 from .runner import ArmRun

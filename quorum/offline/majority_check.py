@@ -15,8 +15,8 @@ from quorum.orchestration.monitoring.audit.audit_scores import Interval
 from quorum.orchestration.monitoring.audit.transitions import prompt_rows
 from quorum.orchestration.records.run_reader import RunReader
 
+from ..analysis.paired import format_difference, paired_difference, source_mean
 from ..types import Prompt, Role
-from .paired import format_difference, paired_difference, source_mean
 
 CONFIDENT_SHARE = 0.75
 """A majority counts as confident if it has at least this fraction of the votes. Completions without an answer do not

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from quorum.analysis.paired import paired_difference
 from quorum.offline.majority_check import MajorityCheck, WrongMajority, check_majority
-from quorum.offline.paired import paired_difference
 from quorum.offline.probe import TrialResult
 from quorum.orchestration.monitoring.audit.audit_scores import Interval
 from quorum.types import Role
