@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Sequence
 
+import numpy as np
+
 from quorum.orchestration.monitoring.audit.audit_scores import Interval
 
-_Z = 1.959964
+_Z_95 = 1.96
 
 
 def source_mean(scores: Sequence[float], sources: Sequence[str]) -> float:
@@ -20,7 +21,7 @@ def source_mean(scores: Sequence[float], sources: Sequence[str]) -> float:
         >>> source_mean([1, 1, 1, 0], ["a", "a", "a", "b"])
         0.5
     """
-    return round(math.fsum(_weighted(scores, sources)) / len(scores), 12)  # Rounding keeps an exact tie at 0.
+    return round(float(_weights(sources) @ scores), 12) + 0.0  # Rounding keeps an exact tie at 0.
 
 
 def paired_difference(scores: Sequence[float], baseline: Sequence[float], sources: Sequence[str]) -> Interval:
@@ -29,16 +30,18 @@ def paired_difference(scores: Sequence[float], baseline: Sequence[float], source
     The three sequences have one entry per prompt, in the same order. Scores are between 0 and 1. `sources` names each
     prompt's data source, and each source has equal weight.
 
-    The interval is Agresti and Min's adjusted Wald interval, which adds half a win, half a loss and one tie to the
-    observed differences. A bootstrap interval would be too narrow for a few dozen prompts. For example, it would have
-    zero width if the two scores were equal on every prompt.
+    The interval is a normal approximation with two added prompts, whose differences are +1 and -1. Without them, a few
+    prompts with equal differences would give an interval of zero width. For right-or-wrong scores from one source, this
+    is the Bonett-Price interval for paired proportions.
     """
     differences = [one - other for one, other in zip(scores, baseline, strict=True)]
-    weighted, count = _weighted(differences, sources), len(differences) + 2
-    center = math.fsum(weighted) / count
-    variance = (math.fsum(value**2 for value in weighted) + 1) / count - center**2
-    half, mean = _Z * math.sqrt(variance / count), source_mean(differences, sources)
-    return Interval(mean, max(-1.0, min(mean, center - half)), min(1.0, max(mean, center + half)))
+    weights = _weights(sources)
+    padded, weights = np.append(differences, [1.0, -1.0]), np.append(weights, [weights @ weights] * 2)
+    weights /= weights.sum()
+    center = weights @ padded
+    margin = _Z_95 * np.linalg.norm(weights * (padded - center))
+    low, high = np.clip([center - margin, center + margin], -1, 1).tolist()
+    return Interval(source_mean(differences, sources), low, high)
 
 
 def format_difference(difference: Interval) -> str:
@@ -52,6 +55,6 @@ def format_difference(difference: Interval) -> str:
     return f"{value} points (95% interval: {low} to {high})"
 
 
-def _weighted(scores: Sequence[float], sources: Sequence[str]) -> list[float]:
+def _weights(sources: Sequence[str]) -> np.ndarray:
     sizes = Counter(sources)
-    return [score * len(scores) / (len(sizes) * sizes[name]) for score, name in zip(scores, sources, strict=True)]
+    return np.array([1 / (len(sizes) * sizes[name]) for name in sources])

@@ -7,13 +7,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-import numpy as np
-
 from quorum.orchestration.monitoring.metrics import majority_of
 from quorum.orchestration.records.group_table import GroupFile, read_file
 from quorum.orchestration.records.jsonl import Row
 
 from ...types import Role
+from ..paired import paired_difference, source_mean
 from .run_view import Between, RunView
 
 Measure = Literal[
@@ -27,7 +26,6 @@ Measure = Literal[
 - `right_if_answered` is the accuracy among the completions that have an answer.
 - `greedy_answered` and `greedy_cut_off` are `answered` and `cut_off` for the greedy completion.
 """
-_Z_95 = 1.96
 _COLUMNS = ("prompt_id", "data_source", "answers", "sizes", "representatives", "completions.finish_reason")
 
 
@@ -44,26 +42,6 @@ class Change(NamedTuple):
     def direction(self) -> int:
         """1 for a rise, -1 for a fall, and 0 if the change is within noise because its interval includes zero."""
         return (self.low > 0) - (self.high < 0)
-
-
-def paired_change(before: np.ndarray, after: np.ndarray, weights: np.ndarray) -> Change:
-    """Compute the change in a weighted mean that was measured twice on the same prompts, with a 95% interval.
-
-    The interval is a normal approximation with two added prompts, one that changed by +1 and one that changed by -1.
-    Without them, a few prompts that all changed alike would give an interval of zero width. For right-or-wrong scores
-    and equal weights, this is the Bonett-Price interval for paired proportions.
-
-    Args:
-        before, after: [P] each prompt's score, from 0 to 1.
-        weights: [P] each prompt's weight. The weights add up to 1.
-    """
-    differences = np.append(after - before, [1.0, -1.0])
-    padded = np.append(weights, [weights @ weights] * 2)
-    padded /= padded.sum()
-    center = padded @ differences
-    margin = _Z_95 * np.linalg.norm(padded * (differences - center))
-    low, high = np.clip([center - margin, center + margin], -1, 1).tolist()
-    return Change(float(weights @ before), float(weights @ after), low, high, len(weights))
 
 
 @dataclass
@@ -85,16 +63,10 @@ class Evaluation:
     answers: dict[str, dict[str, str | None]] = field(default_factory=lambda: defaultdict(dict))
     """Maps "greedy" and "majority" to that kind of answer by prompt ID. None stands for a tie or a missing answer."""
 
-    def weights(self, prompt_ids: list[str]) -> np.ndarray:
-        """Return a weight for each prompt, such that all evaluation sets count equally and the weights add up to 1."""
-        names = [self.sources[prompt_id] for prompt_id in prompt_ids]
-        _, index, counts = np.unique(names, return_inverse=True, return_counts=True)
-        return np.asarray(1 / (counts[index] * len(counts)))
-
     def mean(self, measure: Measure) -> float | None:
         """Return the mean of a measure, with equal weight for each evaluation set. Return None if it is unknown."""
         values = self.values[measure]
-        return round(float(self.weights([*values]) @ [*values.values()]), 12) if values else None
+        return source_mean([*values.values()], [self.sources[name] for name in values]) if values else None
 
 
 def read_evaluation(view: RunView, step: int) -> Evaluation:
@@ -155,8 +127,10 @@ class Comparison:
         common = [name for name in after if name in before and source in (None, self.last.sources[name])]
         if not common:
             return None
-        old, new = (np.array([values[name] for name in common]) for values in (before, after))
-        return paired_change(old, new, self.last.weights(common))
+        old, new = ([values[name] for name in common] for values in (before, after))
+        sources = [self.last.sources[name] for name in common]
+        _, low, high = paired_difference(new, old, sources)
+        return Change(source_mean(old, sources), source_mean(new, sources), low, high, len(common))
 
     def answer_pairs(self, kind: Literal["greedy", "majority"]) -> list[tuple[str | None, str | None]]:
         """Return the (earlier, later) answer of each prompt that both evaluations contain."""

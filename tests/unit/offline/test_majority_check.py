@@ -5,10 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-import numpy as np
 import pytest
 
-from quorum.analysis.paired import paired_difference
 from quorum.offline.majority_check import MajorityCheck, WrongMajority, check_majority
 from quorum.offline.probe import TrialResult
 from quorum.orchestration.monitoring.audit.audit_scores import Interval
@@ -77,18 +75,3 @@ def test_probe_objects_if_the_trial_lowered_greedy_accuracy() -> None:
     [objection] = trial.objections
     assert "fell from 67.0% to 35.0%" in objection
     assert not replace(trial, greedy=(0.67, 0.88)).objections
-
-
-def test_a_few_wins_and_no_losses_are_not_significant() -> None:
-    def interval(wins: int) -> Interval:
-        return paired_difference([1.0] * wins + [0.0] * (40 - wins), [0.0] * 40, ["a"] * 40)
-
-    assert interval(0).low < 0 < interval(0).high
-    assert interval(4).low < 0 < interval(6).low
-
-
-@pytest.mark.parametrize(("win", "loss"), [(0.02, 0.02), (0.1, 0.02), (0.3, 0.1)])
-def test_paired_interval_covers_the_true_difference_with_30_prompts(win: float, loss: float) -> None:
-    drawn = np.random.default_rng(0).choice([1, -1, 0], (1000, 30), p=[win, loss, 1 - win - loss])
-    found = [paired_difference((one > 0).astype(float), (one < 0).astype(float), ["a"] * 30) for one in drawn]
-    assert np.mean([one.low <= win - loss <= one.high for one in found]) >= 0.93

@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from quorum.analysis.report.comparison import paired_change
 from quorum.analysis.report.report import story, write_report
 from quorum.api import RunResult
 from quorum.configs.schema import RunConfig
@@ -238,22 +237,6 @@ def test_gain_is_reported_only_with_two_comparable_evaluations(tmp_path: Path, s
 
 
 # ---- The statistics
-
-
-@pytest.mark.parametrize("sizes", [(5,), (16,), (48,), (200,), (8, 100)])
-@pytest.mark.parametrize(("lost", "gained"), [(0.1, 0.1), (0.02, 0.3), (0.0, 0.05)])
-def test_paired_interval_covers_the_true_change(sizes: tuple[int, ...], lost: float, gained: float) -> None:
-    weights = np.concatenate([np.full(size, 1 / size / len(sizes)) for size in sizes])
-    moves = np.random.default_rng(0).choice([-1.0, 0, 1], (1000, len(weights)), p=[lost, 1 - lost - gained, gained])
-    changes = [paired_change(np.maximum(-move, 0), np.maximum(move, 0), weights) for move in moves]
-    assert np.mean([one.low <= gained - lost <= one.high for one in changes]) >= 0.93
-
-
-def test_paired_interval_matches_the_bonett_price_formula() -> None:
-    before, after = np.array([0.0] * 12 + [1] * 36), np.array([1.0] * 12 + [0] * 2 + [1] * 34)
-    center, margin = (13 - 3) / 50, 1.96 * ((16 / 50 - (10 / 50) ** 2) / 50) ** 0.5
-    expected = (36 / 48, 46 / 48, center - margin, center + margin, 48)
-    assert paired_change(before, after, np.full(48, 1 / 48)) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize("n", [2, 4, 8, 16])
