@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
+from functools import partial
 from typing import Any
 
 from quorum.configs.schema import RunConfig
@@ -90,7 +91,7 @@ class Evaluator:
         step: int,
         version: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
-        show_progress: Callable[[int], None] = lambda done: None,
+        show_progress: Callable[[str], None] = lambda text: None,
         *,
         with_greedy: bool = False,
     ) -> dict[str, float]:
@@ -100,12 +101,12 @@ class Evaluator:
             step: the number of completed training steps.
             version: the version number of the weights that the samplers must use.
             recovered: completions that were saved before a restart and need not be generated again.
-            show_progress: called with the number of finished prompts.
+            show_progress: called with a line that says which model is evaluated and how much of the work is done.
             with_greedy: whether to add a greedy pass if `evaluation.greedy` asks for one at this step. An evaluator
                 that compares evaluations (`is_compared`) always does so.
         """
         passes = dict(self._passes.sampling)
-        if (with_greedy or self._book is not None) and needs_greedy_pass(self._config, step):
+        if (with_greedy or self._book is not None) and needs_greedy_pass(self._config, step, self._branch):
             passes[Role.GREEDY] = greedy_sampling(self._config)
         drawn = self._draw(passes, step, version, recovered, show_progress)
         tallies, health_role = drawn[Role.EVAL], self._passes.health_role
@@ -136,19 +137,27 @@ class Evaluator:
         step: int,
         version: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None,
-        show_progress: Callable[[int], None],
+        show_progress: Callable[[str], None],
     ) -> dict[Role, dict[int, Tally]]:
         """Sample and save completions for every evaluation prompt. Return the vote counts by pass and prompt index.
 
         `passes` holds the sampling settings of each pass. The other arguments are those of `run`.
         """
         drawn: dict[Role, list[Group]] = {}
+        count = len(self._prompts)
+        model = f"the model after {step} step{'s' * (step > 1)}" if step else "the base model"
+        subject = f"{model} on {count:,} held-out prompt{'s' * (count != 1)}"
+
+        def show(num_passes_done: int, num_prompts_done: int) -> None:
+            show_progress(f"{subject}, {(num_passes_done + num_prompts_done / max(1, count)) / len(passes):.0%} done")
+
+        show_progress(subject)
         for role, sampling in passes.items():
             requests = [
                 self._rollout.request(GroupKey(self._branch, role, index), prompt, sampling, version)
                 for index, prompt in enumerate(self._prompts)
             ]
-            drawn[role] = self._rollout.run(requests, step, recovered, show_progress)
+            drawn[role] = self._rollout.run(requests, step, recovered, partial(show, len(drawn)))
         # The main pass is saved last. Once its file exists, readers can rely on the files of the other passes.
         for role, groups in reversed(drawn.items()):
             self._log.close_step(step, self._branch, role, groups)

@@ -77,12 +77,17 @@ def greedy_sampling(config: RunConfig) -> SamplingSettings:
     return evaluation_sampling(section, config.evaluation_completion_tokens, config.rollout.stop)
 
 
-def needs_greedy_pass(config: RunConfig, step: int) -> bool:
-    """Return whether the evaluation after `step` training steps must generate greedy completions in an extra pass."""
-    section = config.evaluation
+def needs_greedy_pass(config: RunConfig, step: int, num_rollbacks: int) -> bool:
+    """Return whether the evaluation after `step` training steps must generate greedy completions in an extra pass.
+
+    `num_rollbacks` counts the rollbacks so far. Once none are left, the next alarm can make this evaluation the last.
+    """
+    section, guard = config.evaluation, config.guard
     if section.temperature == 0 or section.greedy == "never":
         return False
-    may_be_last = step == config.run.num_steps or "stop" in (*config.guard.on_alarm, *config.guard.on_warning)
+    actions = (*guard.on_alarm, *guard.on_warning)
+    stops_instead = "rollback" in actions and guard.when_spent == "stop" and num_rollbacks >= guard.max_rollbacks
+    may_be_last = step == config.run.num_steps or "stop" in actions or stops_instead
     return section.greedy == "always" or step == 0 or may_be_last
 
 

@@ -347,10 +347,9 @@ class TrainingLoop:
                 self.guard.replay_evaluation(step)
             return
 
-        def show(done: int) -> None:
-            self.run.display.phase("evaluate", f"after {step} steps: {done} groups")
+        def show(progress: str) -> None:
+            self.run.display.phase("evaluate", progress)
 
-        show(0)
         self.log.flush()
         with self.clock.between("time/evaluation_seconds"):
             values = self.evaluator.run(step, self.weights.version, self._recover_evaluation_groups(), show)

@@ -205,6 +205,8 @@ def test_nearly_greedy_baseline_of_an_old_run_is_replaced(tmp_path: Path) -> Non
 
 # ---- The greedy pass
 
+ROLLBACK = (*KEEP_BEST, "evaluation.every_steps=10", "guard.on_alarm=[rollback]")
+
 
 @pytest.mark.parametrize(
     ("overrides", "steps"),
@@ -212,6 +214,9 @@ def test_nearly_greedy_baseline_of_an_old_run_is_replaced(tmp_path: Path) -> Non
         ((), [0, 20]),
         (("evaluation.greedy=always",), [0, 10, 20]),
         (("guard.on_alarm=[stop]",), [0, 10, 20]),
+        ((*ROLLBACK, "guard.max_rollbacks=1"), [0, 20]),
+        ((*ROLLBACK, "guard.max_rollbacks=0"), [0, 10, 20]),  # The next alarm stops the run.
+        ((*ROLLBACK, "guard.max_rollbacks=0", "guard.when_spent=log"), [0, 20]),
         (("evaluation.greedy=never", "guard.on_alarm=[stop]"), []),
         (("evaluation.greedy=always", GREEDY), []),
     ],
@@ -226,6 +231,17 @@ def test_greedy_pass_is_generated_last_and_saved_first(tmp_path: Path, overrides
     assert [key.role for key, *_ in requests] == [role for passes in roles for role in passes]
     assert [call.args[2] for call in log.close_step.call_args_list] == [role for one in roles for role in one[::-1]]
     assert all((how.num_completions, how.temperature) == (1, 0) for key, _, how, _ in requests if key.role == "greedy")
+
+
+def test_progress_names_the_model_and_covers_all_passes(tmp_path: Path) -> None:
+    policy, shown = mock.Mock(wraps=Policy(60)), []
+    policy.run.side_effect = lambda requests, step, recovered, show: (show(1), show(2), requests)[-1]
+    evaluator = Evaluator(configured(tmp_path, "run.num_steps=20"), policy, mock.Mock(), PROMPTS[:2], 0, 0, True)
+    for step in (0, 10):
+        evaluator.run(step, 0, show_progress=shown.append)
+    base, trained = "the base model on 2 held-out prompts", "the model after 10 steps on 2 held-out prompts"
+    assert shown[:5] == [base, *(f"{base}, {percent}% done" for percent in (25, 50, 75, 100))]
+    assert shown[5:] == [trained, f"{trained}, 50% done", f"{trained}, 100% done"]
 
 
 def test_greedy_pass_changes_neither_metrics_nor_hashes(tmp_path: Path) -> None:
