@@ -14,7 +14,7 @@ from tests.integration.demo_data import write_data
 from tests.integration.run_helpers import history
 
 STEPS, PROMPTS, K, SAVED_EVERY = 8, 48, 8, 2
-OF_THE_AUDIT = {f"eval/{name}_accuracy" for name in ("average", "majority", "pass")} | {
+OF_THE_AUDIT = {f"eval/{name}_accuracy" for name in ("average", "majority", "pass", "greedy")} | {
     "eval/generation_verification_gap",
     "eval/num_prompts",
     "eval/completion_tokens_mean",

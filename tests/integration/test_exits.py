@@ -146,7 +146,8 @@ def test_a_full_disk_ends_the_run_and_keeps_what_was_written(undisturbed: Path, 
         done = quorum(*plain_arguments(mount / "run", "checkpoint.every_steps=1", "checkpoint.keep=50"))
         assert done.code == 5, done.output[-3000:]
         assert "disk full" in done.output and "--resume" in done.output
-        assert 0 < len(list((mount / "run" / "groups").glob("*.parquet"))) <= STEPS
+        written = [file for file in (mount / "run" / "groups").glob("*.parquet") if not file.name.startswith("greedy")]
+        assert 0 < len(written) <= STEPS
     finally:
         subprocess.run(["umount", str(mount)], timeout=30, check=False)
 
