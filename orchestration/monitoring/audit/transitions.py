@@ -25,6 +25,8 @@ Rows = Mapping[int, Mapping[str, Mapping[str, Any]]]
 Rows that a restart or rollback made obsolete are omitted.
 """
 _NUM_RESAMPLES = 2000
+_MANY_UNANSWERED = 0.25
+"""If at least this fraction of the completions has no answer, the estimate of sampling noise is flagged as too low."""
 
 
 class PromptChange(NamedTuple):
@@ -64,6 +66,10 @@ class Transitions:
     The same number is expected to turn wrong. The value is estimated from the earlier step's completions. It is 0 for
     greedy decoding, and None if those completions are missing or a prompt was sampled only once.
     """
+    unanswered_share: float = 0.0
+    """The fraction of the earlier step's sampled completions without an answer. If it is large, `expected_by_chance` is
+    too low.
+    """
 
     @property
     def num_prompts(self) -> int:
@@ -95,13 +101,15 @@ class Transitions:
         return [*lines, *self.noise_lines()]
 
     def noise_lines(self) -> list[str]:
-        """Return a sentence on how many prompts would turn right or wrong without training, if that is known."""
+        """Return sentences on how many prompts would turn right or wrong without training, if that is known."""
         if self.expected_by_chance is None:
             return ["The number of changes that sampling noise alone would cause is unknown."]
         count = f"{self.expected_by_chance:,.1f}".removesuffix(".0")
-        if count == "0":
-            return ["An unchanged model, evaluated twice, is expected to show no such changes."]
-        return [f"An unchanged model, sampled twice, would turn about {count} right and {count} wrong by chance."]
+        lines = [f"Without training, sampling noise would turn about {count} of these prompts right and {count} wrong."]
+        if self.unanswered_share >= _MANY_UNANSWERED:
+            reason = f"{self.unanswered_share:.0%} of the earlier completions had no answer"
+            return [*lines, f"That estimate is probably too low, because {reason}."]
+        return ["Sampling noise is not expected to change any of these answers."] if count == "0" else lines
 
 
 def prompt_rows(run_dir: str | Path, role: Role) -> Rows:
@@ -179,21 +187,26 @@ def transitions(
         for kind in product((True, False), repeat=2)
     )
     chance = _expected_by_chance(RunReader(run_dir), role, (old[change.prompt_id] for change in changes))
-    return Transitions(first, last, role, rr, rw, wr, ww, len(old.keys() ^ new.keys()), chance)
+    return Transitions(first, last, role, rr, rw, wr, ww, len(old.keys() ^ new.keys()), *chance)
 
 
-def _expected_by_chance(reader: RunReader, role: Role, scores: Iterable[Mapping[str, Any]]) -> float | None:
+def _expected_by_chance(
+    reader: RunReader, role: Role, scores: Iterable[Mapping[str, Any]]
+) -> tuple[float | None, float]:
     """Estimate how many majority answers would turn right if the same model answered the same prompts again.
 
-    `scores` holds one row of `audit/prompts.jsonl` for each prompt. Return None if there is no estimate.
+    `scores` holds one row of `audit/prompts.jsonl` for each prompt.
+
+    Returns:
+        The estimate, or None if there is none, and the fraction of the sampled completions that have no answer.
     """
     by_step: dict[int, list[Mapping[str, Any]]] = defaultdict(list)
     for score in scores:
         by_step[score["step"]].append(score)
-    files, total = reader.files(role), 0.0
+    files, total, num_sampled, num_unanswered = reader.files(role), 0.0, 0, 0
     for step, scored in by_step.items():
         if (file := files.get(step)) is None:
-            return None
+            return None, 0.0
         if role is Role.EVAL and reader.greedy_file(file) == file:
             continue
         groups = {row["group_id"]: row for row in read_file(file.path, ("group_id", "sizes", "outcomes")).to_pylist()}
@@ -201,10 +214,12 @@ def _expected_by_chance(reader: RunReader, role: Role, scores: Iterable[Mapping[
             group = groups.get(score["group_id"], {})
             count = sum(outcome != Outcome.STOPPED for outcome in group.get("outcomes") or ())
             if count < 2:
-                return None
+                return None, 0.0
             sizes = tuple(sorted(filter(None, group["sizes"]), reverse=True))
             total += chance_of_turning_right(sizes, count, round(score["average_accuracy"] * count))
-    return total
+            num_sampled += count
+            num_unanswered += count - sum(sizes)
+    return total, num_unanswered / max(1, num_sampled)
 
 
 @lru_cache(maxsize=4096)
@@ -214,7 +229,7 @@ def chance_of_turning_right(sizes: tuple[int, ...], num_completions: int, num_co
     The model is assumed not to change. If its majority answer is right with probability p, the result is p (1 - p).
     The probability p is estimated by resampling the n completions of one evaluation. Resamples vary less than new
     samples would, so the result is multiplied by n / (n - 1). The estimate is still too low if only a few of the
-    completions have an answer.
+    completions have an answer. No unbiased estimate exists, because that would take 2n completions of the same model.
 
     Args:
         sizes: the number of completions that gave each distinct answer, in descending order.

@@ -12,15 +12,13 @@ from quorum.orchestration.records.run_dir import is_locked
 from ...terminal import shell_quote
 from .report_page import number, share
 from .run_view import Between, RunView, SamplePrompt
-from .verdict import TABLE_HEAD, TITLE, Verdict, verdict
+from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, Verdict, verdict
 
 COLLAPSE_SHARE = 0.5
 """The summary warns of a collapse if the same answer wins the vote on more than this fraction of the prompts.
 
 The warning also requires that the fraction is over 1.5 times its value at the start of the run.
 """
-NEARLY_ALL = 0.9
-"""If one answer wins on more than this fraction of the prompts, the summary warns even if the fraction did not grow."""
 LOGPROB_GAP = 0.02
 """The summary warns if the mean difference between sampler and learner log-probabilities exceeds this, in nats."""
 _TURN = re.compile(
@@ -131,10 +129,12 @@ def _describe_warnings(view: RunView) -> list[str]:
         )
     modal = view.ends("vote/modal_answer_share")
     if modal is not None and modal[1] > COLLAPSE_SHARE and modal[1] > 1.5 * modal[0]:
-        signs.append(f"Warning: the same answer wins on {share(modal[1])} of the prompts, which is a sign of collapse.")
+        signs.append(
+            f"Warning: the same answer wins on {share(modal[1])} of the training prompts, which is a sign of collapse."
+        )
     elif modal is not None and modal[1] > NEARLY_ALL and view.config.rollout.prompts_per_step > 1:
         signs.append(
-            f"Warning: the same answer wins on {share(modal[1])} of the prompts. Unless that answer is "
+            f"Warning: the same answer wins on {share(modal[1])} of the training prompts. Unless that answer is "
             "nearly always right, the model has collapsed."
         )
     gap = view.ends("sync/logprob_gap_mean")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NamedTuple
 
+from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.run_dir import attempts_with_other_sampling
 
@@ -14,6 +16,8 @@ from .run_view import Between, RunView
 
 TITLE = "Did training help?"
 WORSE = "The model got worse"
+CONTROLS = {"format-only": "format_only", "random": "random"}
+"""The two controls of `quorum controls`, as {name of the control: value of `voting.rule`}."""
 TABLE_HEAD = ("", "before", "after", "change in points [95% interval]")
 MAX_SOURCES_SHOWN = 6
 """The table has a row for each evaluation set if there are at most this many sets."""
@@ -21,6 +25,11 @@ MIN_UNANSWERED = 0.01
 """The table gives details on missing answers if at least this fraction of the completions has no answer."""
 MANY_CUT_OFF = 0.1
 """A note about the length limit is added if the limit cut off at least this fraction of the completions."""
+NEARLY_ALL = 0.9
+"""The summary warns if the model gives the same answer to more than this fraction of the prompts."""
+MIN_PROMPTS_FOR_SAME_ANSWER = 10
+"""With fewer held-out prompts than this, equal answers can be a coincidence and cause no warning."""
+_MAX_ANSWER_CHARACTERS = 40
 
 
 class Verdict(NamedTuple):
@@ -37,7 +46,7 @@ class Verdict(NamedTuple):
 def verdict(view: RunView, between: Between = None) -> Verdict:
     """Judge whether training helped, from the evaluations at the steps in `between` or else the first and the last."""
     found = compare(view, between)
-    is_trained = view.config.run.mode == "train" and view.steps_done > 0
+    is_trained = view.config.run.mode != "rollout_only" and view.steps_done > 0
     rows, notes = ([], []) if found is None else (_table_rows(found), _comparison_notes(view, found))
     if not view.evaluations:
         said = ["Accuracy is unknown because no evaluation was scored against ground truth."]
@@ -46,14 +55,21 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             prompts = "" if view.config.evaluation.data else " --prompts FILE"
             advice = f"To find out whether training helped, run `quorum review {shell_quote(view.path)}{prompts}`."
             notes += [advice, "FILE must hold prompts that were not trained on."] if prompts else [advice]
-        return Verdict(said + ([] if found is None else _describe_changed_answers(found)), rows, notes)
+        said += [] if found is None else [*_describe_changed_answers(found), *_describe_same_answer(found)]
+        return Verdict(said, rows, notes)
     if found is None or (average := found.change("average")) is None:
         said = [_describe_single_evaluation(view)]
     else:
-        said = [*_describe_accuracy(found, average), *_describe_answering(found), *_describe_worse_sources(found)]
+        said = [*_describe_accuracy(found, average), *_describe_same_answer(found), *_describe_answering(found)]
+        said += _describe_worse_sources(found)
         notes += _missing_greedy_notes(view, found)
+    if answer_kind(view.config.voting) is AnswerKind.TEXT:
+        said.append(
+            "Accuracy says little about free text, because it counts only answers that match the ground truth in full. "
+            "Judge the run by the similarity to the ground truth (eval/reference_similarity)."
+        )
     notes += left_out_notes(view.evaluations[-1].get("num_unusable_references", 0))
-    if is_trained:
+    if is_trained and view.config.run.mode == "train" and view.config.voting.rule.name not in CONTROLS.values():
         notes.append(
             "To see what training achieves without the vote, with format-only or random rewards, run "
             f"`quorum controls {shell_quote(view.path / 'config.yaml')}`."
@@ -83,7 +99,7 @@ def _describe_accuracy(found: Comparison, average: Change) -> list[str]:
     facts = [f"{name} accuracy {_moved(change)}." for name, change in changes.items()]
     directions = {change.direction for change in changes.values()}
     caught_up = []
-    if average.direction > 0 and (over := found.change("average", baseline="greedy")) and over.direction <= 0:
+    if average.direction > 0 and (over := found.change("average", baseline="greedy")) and over.after <= over.before:
         baseline = f"{_model_name(found.first)} already reached {share(over.before)} with greedy decoding"
         caught_up = [f"Sampling at best caught up with greedy decoding: {baseline}."]
     if greedy is not None and greedy.direction > 0:
@@ -94,6 +110,28 @@ def _describe_accuracy(found: Comparison, average: Change) -> list[str]:
         return ["There is no clear change in accuracy.", *facts]
     unproven = "The model improved when sampling, but a gain with greedy decoding has not been shown."
     return [*(caught_up or [unproven]), *facts]
+
+
+def _describe_same_answer(found: Comparison) -> list[str]:
+    """Warn if the later model gives one answer to nearly all prompts, unless that answer is nearly always right."""
+    is_greedy = bool(found.answer_pairs("greedy"))
+    pairs = found.answer_pairs("greedy" if is_greedy else "majority")
+    counts = Counter(new for _, new in pairs if new is not None)
+    if len(pairs) < MIN_PROMPTS_FOR_SAME_ANSWER or not counts:
+        return []
+    [(answer, count)] = counts.most_common(1)
+    accuracy = found.last.mean("greedy" if is_greedy else "majority")
+    if count <= NEARLY_ALL * len(pairs) or (accuracy or 0.0) > NEARLY_ALL:
+        return []
+    earlier = sum(old == answer for old, _ in pairs) / len(pairs)
+    shown = answer if len(answer) <= _MAX_ANSWER_CHARACTERS else f"{answer[:_MAX_ANSWER_CHARACTERS]}..."
+    said = [
+        f"Warning: {_model_name(found.last)} gives the same answer, {shown!r}, to {share(count / len(pairs))} of the "
+        "held-out prompts.",
+        f"{_model_name(found.first).capitalize()} {'already ' * (earlier > NEARLY_ALL)}gave that answer to "
+        f"{share(earlier)} of them.",
+    ]
+    return said if accuracy is None else [*said, "The final accuracy mostly shows how often that answer is right."]
 
 
 def _describe_answering(found: Comparison) -> list[str]:
@@ -145,11 +183,13 @@ def _describe_single_evaluation(view: RunView) -> str:
     row = view.evaluations[-1]
     n = row["macro"]["num_completions"]
     names = {"greedy": "greedy", "average": f"avg@{n}", "majority": f"maj@{n}"}
+    if view.config.evaluation.temperature == 0:
+        names = {"average": "greedy"}
     values = {title: row.get(f"eval/{name}_accuracy") for name, title in names.items()}
     scores = ", ".join(f"{title} {share(value)}" for title, value in values.items() if value is not None)
     return (
         f"There is nothing to compare, because only the evaluation after {row['step']} steps was scored. The "
-        f"accuracies on its {row['eval/num_prompts']:,} held-out prompts were: {scores}."
+        f"accuracy on its {row['eval/num_prompts']:,} held-out prompts was: {scores}."
     )
 
 

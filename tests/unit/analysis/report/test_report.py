@@ -125,7 +125,7 @@ def test_summary_shows_results_output_files_and_three_sample_prompts(finished: P
     flat = " ".join(text.split())
     assert "Sampled accuracy went from 50% to 75%, which is within noise" in flat, "the sample is tiny"
     assert "Majority-vote accuracy (maj@4) 66.7% 66.7% +0.0" in flat
-    assert "An unchanged model, sampled twice, would turn about 0.6 right and 0.6 wrong by chance." in flat
+    assert "sampling noise would turn about 0.6 of these prompts right and 0.6 wrong." in flat
     assert "collapse" not in flat, "the absence of a collapse would read as a success"
     assert "Agreement with the majority answer rose from" in flat
     assert "Majority answers of 3 prompts, compared after 0 steps and after 4 steps" in flat
@@ -230,7 +230,8 @@ def test_summary_warns_if_one_answer_wins_everywhere_from_the_start(tmp_path: Pa
     make_run(tmp_path / "run")
     for step, modal in enumerate([0.85, 1.0]):
         MetricsWriter(tmp_path / "run").log(step, 0, 0, {"vote/modal_answer_share": modal})
-    assert "Warning: the same answer wins on 100% of the prompts" in " ".join(sentences(RunView(tmp_path / "run")))
+    text = " ".join(sentences(RunView(tmp_path / "run")))
+    assert "Warning: the same answer wins on 100% of the training prompts" in text
 
 
 def test_directory_that_is_not_a_run_raises_data_error(tmp_path: Path) -> None:

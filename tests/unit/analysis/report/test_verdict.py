@@ -13,8 +13,11 @@ import numpy as np
 import pytest
 
 from quorum.analysis.report.report import story, write_report
+from quorum.analysis.report.run_view import RunView
+from quorum.analysis.report.verdict import verdict
 from quorum.api import RunResult
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.orchestration.monitoring.audit.transitions import chance_of_turning_right, transitions
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
@@ -110,6 +113,72 @@ def test_summary_and_report_state_the_result(tmp_path: Path, greedy_before, samp
     assert ('<span class="warning">The model got worse' in page) == ("got worse" in said)
 
 
+def test_sampling_that_passed_greedy_decoding_within_noise_has_not_merely_caught_up(tmp_path: Path) -> None:
+    config = new_run(tmp_path)
+    evaluate(config, 0, ["Rwwx"] * NUM_PROMPTS, right(20))
+    evaluate(config, 4, repeated(right(23)), right(23))
+    assert "The model improved when sampling, but a gain with greedy" in summary(config)
+
+
+@pytest.mark.parametrize("references", [["7", "1"] * 20, [None] * 40, ["7"] * 40], ids=["half", "unknown", "all"])
+def test_one_answer_for_all_prompts_is_named_unless_it_is_right(tmp_path: Path, references) -> None:
+    config = new_run(tmp_path, references)
+    for step, count in ((0, 39), (4, 40)):
+        evaluate(config, step, repeated(right(count)), right(count))
+    said = (
+        "Warning: the model after 4 steps gives the same answer, '7', to 100% of the held-out prompts. The base model "
+        "already gave that answer to 97.5% of them."
+    )
+    assert (said in summary(config)) == (references[:2] != ["7", "7"])
+    assert ("mostly shows how often that answer is right" in summary(config)) == ("1" in references)
+
+
+def test_quoted_answer_cannot_imitate_output_or_add_markup(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setitem(ANSWERS, "w", "<b>\x1b[2J\nRESULT " + "y" * 500)
+    config = new_run(tmp_path, [None] * NUM_PROMPTS)
+    for step in (0, 4):
+        evaluate(config, step, repeated(right(0)), right(0))
+    [warning] = [one for one in verdict(RunView(config.run_path)).sentences if "same answer" in one]
+    assert warning.isprintable() and len(warning) < 160 and "<b>\\x1b" not in write_report(config.run_path).read_text()
+
+
+@pytest.mark.parametrize("references", [["7"], [None]])
+@pytest.mark.parametrize("letter", "-cR")
+def test_one_prompt_is_summarized_with_or_without_an_answer(tmp_path: Path, references, letter: str) -> None:
+    config = new_run(tmp_path, references)
+    evaluate(config, 0, ["--"], "-")
+    evaluate(config, 4, [letter * 2], letter)
+    assert ("no clear change in accuracy" if references[0] else "Accuracy is unknown") in summary(config)
+    assert write_report(config.run_path).is_file() and "nan" not in json.dumps(figures(config)).lower()
+
+
+def test_free_text_is_not_judged_by_exact_matches_alone(tmp_path: Path) -> None:
+    config = new_run(tmp_path, voting={"extractor": "text", "rule": "consensus"})
+    for step in (0, 4):
+        evaluate(config, step, HALF, right(20))
+    assert "Accuracy says little about free text" in summary(config)
+
+
+def test_control_run_does_not_suggest_controls(tmp_path: Path) -> None:
+    config = new_run(tmp_path, voting={"extractor": "last_number", "rule": "format_only"})
+    evaluate(config, 0, HALF, right(20))
+    assert "quorum controls" not in summary(config)
+
+
+def test_training_on_stored_groups_also_names_the_review(tmp_path: Path) -> None:
+    view = RunView(new_run(tmp_path, evaluation={}).run_path)
+    view.config = changed(view.config, {"run.mode": "train_only"})
+    assert "quorum review" in verdict(view).notes[0]
+
+
+def test_noise_estimate_is_flagged_if_most_completions_have_no_answer(tmp_path: Path) -> None:
+    config = new_run(tmp_path)
+    for step, sampled in ((0, ["Rccc"] * NUM_PROMPTS), (2, HALF), (4, HALF)):
+        evaluate(config, step, sampled)
+    assert "probably too low, because 75% of the earlier completions had no answer" in summary(config)
+    assert "too low" not in summary(config, (2, 4))
+
+
 def test_answering_more_often_is_told_apart_from_being_right_more_often(tmp_path: Path) -> None:
     config = new_run(tmp_path)
     evaluate(config, 0, ["Rwccccc-"] * NUM_PROMPTS, right(10, "c"))
@@ -136,6 +205,7 @@ def test_giving_up_on_hard_prompts_is_not_reported_as_being_right_more_often(tmp
 def test_greedy_evaluation_of_an_earlier_release_counts_as_greedy(tmp_path: Path) -> None:
     config = new_run(tmp_path, evaluation={"data": [{"path": str(tmp_path / "sums.jsonl")}], "temperature": 0})
     evaluate(config, 0, right(28))
+    assert "held-out prompts was: greedy 70%." in summary(config)
     evaluate(config, 4, right(14))
     current = summary(config), figures(config)
     for path in (config.run_path / "audit" / name for name in ("eval.jsonl", "prompts.jsonl")):
