@@ -171,7 +171,7 @@ def controls(
     words = [*([] if out is None else [f"run.dir={json.dumps(str(out))}"]), *(overrides or ())]
     resolved = load_run_config(config, words)
     loaded = controls_experiment(config, words, resolved, seeds)
-    references = required_references(resolved)
+    required_references(resolved)  # This is only a check. The answers are not kept, because this process trains.
     root = out or Path(f"{resolved.run_path}-controls")
     runs = arm_runs(root.name, loaded, root)
     if names := reset_settings(resolved):
@@ -188,7 +188,7 @@ def controls(
     else:
         outcomes = run_all(runs, print_status)
     _exit_on_failure(outcomes)  # A verdict from only the runs that succeeded would be biased.
-    comparison = compare(resolved, runs, references)
+    comparison = compare(resolved, runs, required_references(resolved))
     print_escaped(f"Saved the runs to {root}")
     print_escaped(comparison.text())
     print_result_line("controls", comparison.figures(), seed=loaded.first_seed, repeats=seeds)

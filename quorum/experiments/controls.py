@@ -18,20 +18,18 @@ from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.data.references import References, load_references
 from quorum.orchestration.monitoring.audit.audit_scores import Interval, PromptScore, read_scored
 from quorum.orchestration.monitoring.audit.grader import Grader
-from quorum.orchestration.records.run_reader import RunReader
 
 from ..analysis.paired import format_difference, paired_difference, source_mean
+from ..analysis.report.run_view import RunView
+from ..analysis.report.verdict import CONTROLS
 from ..errors import ConfigError, DataError
 from ..terminal import format_table
-from ..types import Role
 from .runner import ArmRun
 
 # ---- The experiment
 
 VOTE = "vote"
 """The name of the arm that trains with the user's unchanged configuration."""
-CONTROLS = {"format-only": "format_only", "random": "random"}
-"""The two control arms, as {name of the arm: value of `voting.rule`}."""
 
 _KEPT_VOTING = ("extractor", "truncated", "equivalence", "columns", "train", "service", "alarms")
 """The `voting` settings that a control keeps, because they do not decide which completions are reinforced.
@@ -46,6 +44,8 @@ _ALSO_RESET = (
     "guard.on_alarm",
 )
 """Further settings through which the vote or the model's confidence could influence a control's training."""
+_OTHER_SIGNALS = ("voting.labels", "voting.rewards", "voting.verifier")
+"""The settings through which training can learn from something other than the model's own vote."""
 
 
 def reset_settings(config: RunConfig) -> dict[str, Any]:
@@ -77,10 +77,15 @@ def controls_experiment(source: str, overrides: Sequence[str], config: RunConfig
         seeds: the number of runs per arm. Their seeds count up from `run.seed`.
 
     Raises:
-        ConfigError: the configuration does not train, or turns greedy evaluation off.
+        ConfigError: the configuration does not train, is itself a control, or turns greedy evaluation off.
     """
     if config.run.mode != "train":
         raise ConfigError(f"quorum controls needs run.mode=train, got run.mode={config.run.mode}. Set run.mode=train.")
+    if (rule := config.voting.rule.name) in CONTROLS.values():
+        raise ConfigError(
+            f"quorum controls compares a vote with the controls, but voting.rule={rule} is itself a control. Set "
+            "voting.rule to the rule that you want to test, such as majority."
+        )
     section = config.evaluation
     if section.greedy == "never" and section.temperature:
         raise ConfigError(
@@ -175,7 +180,7 @@ class Comparison:
     measure: str = "accuracy"
     """What the scores measure: "accuracy", or "similarity" to the ground truth if answers are free text."""
     notes: Sequence[str] = ()
-    """Remarks for the user about individual runs."""
+    """Remarks that limit what the results mean, such as a run that was stopped early."""
 
     def lead_over(self, baseline: str) -> Lead:
         """Compare the greedy scores of the user's configuration with those of the arm named `baseline`."""
@@ -278,10 +283,15 @@ def compare(config: RunConfig, runs: Sequence[ArmRun], references: References) -
     scores: dict[str, dict[int, ModelScores]] = {arm: {} for arm in (BASE, VOTE, *CONTROLS)}
     sources: dict[str, str] = {}
     notes = []
+    if others := [name for name in _OTHER_SIGNALS if name in reset_settings(config)]:
+        notes.append(
+            f"Your configuration also sets {' and '.join(others)}, which the controls do not use. The verdict cannot "
+            "separate that effect from the vote's."
+        )
     with Grader(config.voting, run=config) as grader:
         for run in runs:
-            reader = RunReader(run.path)
-            main, greedy = reader.files(Role.EVAL), reader.greedy_files()
+            view = RunView(run.path)
+            main, greedy = view.evaluation_files, view.greedy_files()
             if not {0, last := max(main, default=0)} <= greedy.keys():
                 raise DataError(
                     f"The first or last evaluation of {run.path} has no greedy completions. Remove that directory and "

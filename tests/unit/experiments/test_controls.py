@@ -11,6 +11,7 @@ import pytest
 from quorum.cli.experiment import controls
 from quorum.configs.identity import result_differences
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.errors import ConfigError, DataError
 from quorum.experiments.controls import (
     CONTROLS,
@@ -22,6 +23,7 @@ from quorum.experiments.controls import (
 )
 from quorum.experiments.runner import ArmRun, arm_runs
 from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.records.jsonl import append_rows
 from quorum.types import Role
 from tests.unit.run_builder import close_step, make_run
 
@@ -69,7 +71,7 @@ def test_all_arms_keep_the_evaluation_the_seed_and_the_training_budget() -> None
         assert (config.run.seed, config.voting.train.num_completions, config.run.copy_to) == (5, 4, "")
 
 
-@pytest.mark.parametrize("override", ["run.mode=rollout_only", "evaluation.greedy=never"])
+@pytest.mark.parametrize("override", ["run.mode=rollout_only", "evaluation.greedy=never", "voting.rule=random"])
 def test_configuration_that_cannot_be_compared_is_refused(override: str) -> None:
     with pytest.raises(ConfigError, match=override.partition("=")[0]):
         configs_of(override)
@@ -142,6 +144,23 @@ def test_first_and_last_evaluations_are_compared(tmp_path: Path) -> None:
     assert "guard stopped vote seed 0" in found.text() and "from one seed" in found.text()
     without_samples = {arm: {0: replace(seeds[0], sampled=None)} for arm, seeds in found.scores.items()}
     assert "sampled" not in replace(found, scores=without_samples).text()
+
+
+def test_evaluation_of_rolled_back_weights_is_not_the_result(tmp_path: Path) -> None:
+    config, runs = stored_runs(tmp_path, dict.fromkeys(("vote", "format-only", "random"), "1"))
+    for role in (Role.GREEDY, Role.EVAL):
+        close_step(config.run_path, config, 4, {0: ["2"], 1: ["2"]}, role)
+    alarm = {"branch": 0, "step": 4, "kind": "alarm", "score": 1.0, "reason": "collapse", "rollback_to": 2}
+    append_rows(config.run_path / "guard.jsonl", [alarm])
+    assert compare(config, runs, required_references(config)).figures()["models"]["vote"]["greedy"] == [0.5]
+
+
+def test_gain_from_labels_is_not_credited_to_the_vote_alone(tmp_path: Path) -> None:
+    config, runs = stored_runs(tmp_path, dict.fromkeys(("vote", "format-only", "random"), "1"))
+    references = required_references(config)
+    assert "cannot separate" not in compare(config, runs, references).text()
+    labeled = changed(config, {"voting.labels.name": "ground_truth"})
+    assert "also sets voting.labels, which the controls do not use" in compare(labeled, runs, references).text()
 
 
 def test_free_text_of_the_controls_is_scored_by_similarity_too(tmp_path: Path) -> None:
