@@ -167,7 +167,7 @@ def probe(
     Reports how strongly the model's answers agree, the estimated gain in accuracy, and whether the policy collapsed.
     The verdict is "go", or "no go" with reasons and suggested fixes. No labels are needed. If some prompts have
     ground-truth answers, the report also compares the majority with greedy decoding and with one sample, and warns if
-    the majority is confidently wrong. The verdict is then "no go" unless the majority is more accurate than both. The
+    the majority is confidently wrong. With at least 20 such prompts, the verdict also depends on that comparison. The
     last line of output is RESULT followed by a JSON summary.
     """
     from ..offline.probe import run_trial

@@ -20,9 +20,10 @@ from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
 from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_dir import read_config, resolve_run
 
+from ..analysis.report.comparison import Change, compare
 from ..analysis.report.run_view import RunView
 from ..api import train
-from ..errors import DataError, StageError, StoppedByGuard
+from ..errors import ConfigError, DataError, ResourceError, StageError, StoppedByGuard
 from ..types import Role
 from .evaluate_model import config_for, measure
 from .majority_check import FEW_PROMPTS, MajorityCheck
@@ -76,9 +77,12 @@ class TrialResult:
     is_free_text: bool = False
     """Whether the answers are free text. If so, the trial is judged by similarity to the ground truth, not accuracy."""
     majority: MajorityCheck | None = None
-    """The base model's majority answers compared with greedy decoding, or None without ground truth."""
-    greedy: tuple[float, float] | None = None
-    """Greedy accuracy before and after the trial, or None if too few evaluated prompts have ground truth."""
+    """The base model's majority answers compared with greedy decoding, or None without ground truth.
+
+    Unlike `accuracy`, this measurement uses the sampling settings of training, and prompts from anywhere in the data.
+    """
+    greedy: Change | None = None
+    """Greedy accuracy before and after the trial, or None if no evaluated prompt has ground truth."""
 
     @property
     def gain(self) -> float:
@@ -96,24 +100,11 @@ class TrialResult:
             )
         if self.is_free_text:
             return found + self._free_text_objections()
-        if self.accuracy is not None and self.accuracy[0] >= NOTHING_LEFT:
-            found.append(f"{self.accuracy[0]:.1%} of single completions are already correct. Use harder prompts.")
-        elif self.accuracy is not None and self.accuracy[1] <= self.accuracy[0]:
-            average, majority = self.accuracy
+        found += self._majority_objections()
+        if self.greedy is not None and self.greedy.direction < 0:
             found.append(
-                f"Majority-vote accuracy ({majority:.1%}) does not exceed single-sample accuracy ({average:.1%}), so "
-                "the vote has nothing to teach. Use easier prompts (quorum data subset) or some ground-truth labels."
-            )
-        elif (check := self.majority) is not None and check.greedy is not None and check.majority <= check.greedy:
-            found.append(
-                f"Majority-vote accuracy ({check.majority:.1%}) does not exceed the accuracy of greedy decoding "
-                f"({check.greedy:.1%}), which needs no training. Raise rollout.completions_per_prompt or use some "
-                "ground-truth labels. To measure whether training helps anyway, run `quorum controls`."
-            )
-        if self.greedy is not None and self.greedy[0] - self.greedy[1] >= MIN_GAIN:
-            found.append(
-                f"Greedy accuracy fell from {self.greedy[0]:.1%} to {self.greedy[1]:.1%} during the trial. Lower "
-                "learner.learning_rate, or raise rollout.prompts_per_step."
+                f"Greedy accuracy fell from {self.greedy.before:.1%} to {self.greedy.after:.1%} during the trial. "
+                "Lower learner.learning_rate, or raise rollout.prompts_per_step."
             )
         if self.collapse_step is not None:
             found.append(
@@ -127,6 +118,32 @@ class TrialResult:
                 "it."
             )
         return found
+
+    @property
+    def _reliable_check(self) -> MajorityCheck | None:
+        """The majority check, or None if it had too few prompts to decide the verdict."""
+        return self.majority if self.majority is not None and self.majority.num_prompts >= FEW_PROMPTS else None
+
+    def _majority_objections(self) -> list[str]:
+        check = self._reliable_check
+        if (accuracy := self.accuracy if check is None else (check.sampled, check.majority)) is None:
+            return []
+        average, majority = accuracy
+        if average >= NOTHING_LEFT:
+            return [f"{average:.1%} of single completions are already correct. Use harder prompts."]
+        if majority <= average:
+            return [
+                f"Majority-vote accuracy ({majority:.1%}) does not exceed single-sample accuracy ({average:.1%}), so "
+                "the vote has nothing to teach. Use easier prompts (quorum data subset) or some ground-truth labels."
+            ]
+        has_improved = self.greedy is not None and self.greedy.direction > 0  # A measured gain outweighs a prediction.
+        if check is None or check.greedy is None or majority > check.greedy or has_improved:
+            return []
+        return [
+            f"Majority-vote accuracy ({majority:.1%}) does not exceed the accuracy of greedy decoding "
+            f"({check.greedy:.1%}), which needs no training. Raise rollout.completions_per_prompt or use some "
+            "ground-truth labels. To measure whether training helps anyway, run `quorum controls`."
+        ]
 
     def _free_text_objections(self) -> list[str]:
         if self.similarity is None:
@@ -154,7 +171,7 @@ class TrialResult:
             "majority_accuracy": majority,
             "greedy_accuracy": None if self.majority is None else self.majority.greedy,
             "majority_check": None if self.majority is None else self.majority.figures(),
-            "greedy_gain": None if self.greedy is None else self.greedy[1] - self.greedy[0],
+            "greedy_gain": None if self.greedy is None else self.greedy.after - self.greedy.before,
             "estimated_gain": self.gain,
             "collapse_step": self.collapse_step,
             "num_steps": self.num_steps,
@@ -169,7 +186,7 @@ class TrialResult:
             f"  agreement                   {self.agreement:6.1%}",
             f"  lead over the next answer   {self.margin:6.1%}",
         ]
-        if self.accuracy is not None and self.majority is None:
+        if self.accuracy is not None and self._reliable_check is None:
             lines += [
                 f"  single-sample accuracy      {self.accuracy[0]:6.1%}",
                 f"  majority-vote accuracy      {self.accuracy[1]:6.1%}",
@@ -184,8 +201,9 @@ class TrialResult:
                 f"Similarity to the ground truth went from {self.similarity[0]:.1%} to {self.similarity[1]:.1%}."
             )
         if self.greedy is not None:
-            lines.append(f"Greedy accuracy went from {self.greedy[0]:.1%} to {self.greedy[1]:.1%} during the trial.")
-        if self.majority is None and not self.is_free_text:
+            noise = "" if self.greedy.direction else ", which is within noise"
+            lines.append(f"Greedy accuracy went from {self.greedy.before:.1%} to {self.greedy.after:.1%}{noise}.")
+        if self.majority is None and self.accuracy is None and not self.is_free_text:
             lines.append(
                 "The trial cannot tell whether the majority is right or beats greedy decoding. To check both, add "
                 "ground-truth answers for a few dozen prompts."
@@ -212,8 +230,7 @@ def outlook(run: Path) -> TrialResult:
     first = scored[0] if scored and scored[0]["step"] == 0 else None
     similarities = [value for row in scored if (value := row.get("eval/reference_similarity")) is not None]
     is_free_text = answer_kind(view.config.voting) is AnswerKind.TEXT
-    enough = [row for row in scored if row.get("eval/num_prompts", 0) >= FEW_PROMPTS and not is_free_text]
-    greedy = {row["step"]: row["eval/greedy_accuracy"] for row in enough if "eval/greedy_accuracy" in row}
+    compared = None if first is None or is_free_text else compare(view)
     return TrialResult(
         answered=1.0 - before["eval/abstain_share"],
         agreement=before["eval/agreement_mean"],
@@ -225,7 +242,7 @@ def outlook(run: Path) -> TrialResult:
         thresholds=curves[0] if first is not None and curves else {},
         similarity=(similarities[0], similarities[-1]) if first is not None and similarities else None,
         is_free_text=is_free_text,
-        greedy=(greedy[0], greedy[max(greedy)]) if 0 in greedy and len(greedy) > 1 else None,
+        greedy=None if compared is None else compared.change("greedy"),
     )
 
 
@@ -309,13 +326,14 @@ def with_majority_check(
     ground truth. They can also use another temperature or number of completions than the votes in training.
 
     Args:
-        trial: the result of the finished trial. It is returned unchanged if there is no usable ground truth.
+        trial: the result of the finished trial. It is returned unchanged if there is no usable ground truth or no
+            vote, or if the evaluation fails.
         config: the trial's configuration.
         path: the trial's run directory.
         num_prompts: the maximum number of prompts to evaluate.
         live: whether to show the live display.
     """
-    if trial.is_free_text:
+    if trial.is_free_text or config.rollout.completions_per_prompt < 2 or not config.rollout.temperature:
         return trial
     config = with_defaults_of_run(config, read_config(path))
     rollout = config.rollout
@@ -330,8 +348,8 @@ def with_majority_check(
         if not len(load_references(sources, config.voting)):
             return trial
         result = measure(config, [rollout.temperature], rollout.completions_per_prompt, live, max_prompts=num_prompts)
-    except DataError as error:
+    except (ConfigError, DataError, ResourceError, StageError) as error:  # The trial still has a verdict.
         _LOG.warning(f"The majority answers could not be compared with the ground truth: {error}")
         return trial
     check, [curve] = result.checks[rollout.temperature], RunView(result.path).threshold_curves(Role.EVAL)
-    return replace(trial, majority=check, accuracy=(check.sampled, check.majority), thresholds=curve)
+    return replace(trial, majority=check, thresholds=curve)

@@ -82,7 +82,8 @@ def test_probe_finds_ground_truth_beyond_the_evaluated_prompts(task, tmp_path, m
     check = result["majority_check"]
     assert (check["num_prompts"], check["num_confidently_wrong"]) == (5, 1)
     assert check["num_completions"] == 4, "the vote has the size that it has in training"
-    assert result["majority_accuracy"] == result["greedy_accuracy"] == 0.8 and result["go"] is False
+    assert check["majority_accuracy"] == result["greedy_accuracy"] == 0.8 and result["go"] is False
+    assert result["majority_accuracy"] is None, "this key describes the first five prompts, which have no ground truth"
 
 
 @pytest.mark.all

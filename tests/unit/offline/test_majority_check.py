@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from quorum.configs.sections import changed
+from quorum.errors import RolloutError
+from quorum.offline import probe
+from quorum.offline.evaluate_model import EvaluationResult
 from quorum.offline.majority_check import MajorityCheck, WrongMajority, check_majority
 from quorum.offline.probe import TrialResult
 from quorum.orchestration.monitoring.audit.audit_scores import Interval
+from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
+from quorum.orchestration.records.run_dir import read_config
 from quorum.types import Role
 from tests.builders import make_prompt
 from tests.unit.run_builder import audit, close_step, make_run, prompt_id
@@ -70,8 +77,53 @@ def test_probe_does_not_promise_a_gain_from_a_lead_over_one_sample(greedy, low, 
     assert trial.figures()["go"] is is_go and said in trial.text()
 
 
-def test_probe_objects_if_the_trial_lowered_greedy_accuracy() -> None:
-    trial = TrialResult(0.9, 0.6, 0.4, 8, (0.4, 0.64), None, greedy=(0.67, 0.35))
-    [objection] = trial.objections
-    assert "fell from 67.0% to 35.0%" in objection
-    assert not replace(trial, greedy=(0.67, 0.88)).objections
+RISING = TrialResult(0.9, 0.6, 0.4, 8, (0.4, 0.64), None)
+BEHIND = MajorityCheck(40, 8, 0.6, 0.3, 0.7, Interval(0.3, 0.1, 0.5), Interval(-0.1, -0.3, 0.1))
+
+
+def greedy_trial(path: Path, before: int, after: int) -> TrialResult:
+    """Store a trial whose greedy answers are right on `before` and then `after` of 25 prompts, and judge it."""
+    config = make_run(path, ["7"] * 25)
+    for step, count, health in ((0, before, 0.4), (4, after, 0.64)):
+        close_step(path, config, step, {i: ["7" if i < count else "1"] for i in range(25)}, Role.GREEDY)
+        close_step(path, config, step, {i: ["7", "7", "1"] for i in range(25)}, Role.EVAL)
+        values = {"health": health, "abstain_share": 0.0, "agreement_mean": 0.67, "margin_mean": 0.33}
+        MetricsWriter(path).log(step, 0, 0, {f"eval/{name}": value for name, value in values.items()})
+    audit(path, config)
+    return probe.outlook(path)
+
+
+def test_probe_objects_only_to_a_fall_in_greedy_accuracy_beyond_noise(tmp_path: Path) -> None:
+    [objection] = greedy_trial(tmp_path / "fell", 17, 8).objections
+    assert "fell from 68.0% to 32.0%" in objection
+    noisy = greedy_trial(tmp_path / "noisy", 17, 16)
+    assert not noisy.objections and "from 68.0% to 64.0%, which is within noise" in noisy.text()
+
+
+def test_measured_greedy_gain_outweighs_a_majority_that_is_behind(tmp_path: Path) -> None:
+    assert replace(RISING, majority=BEHIND).objections
+    assert not replace(greedy_trial(tmp_path / "rose", 15, 24), majority=BEHIND).objections
+
+
+def test_a_few_prompts_with_ground_truth_do_not_decide_the_verdict() -> None:
+    assert not replace(RISING, majority=replace(BEHIND, num_prompts=3)).objections
+
+
+def test_majority_check_leaves_the_other_keys_of_the_result_line_unchanged(tmp_path: Path, monkeypatch) -> None:
+    trial, path = greedy_trial(tmp_path / "run", 17, 17), tmp_path / "run"
+    config = read_config(path)
+    (result := EvaluationResult(path, 0)).checks[config.rollout.temperature] = BEHIND
+    monkeypatch.setattr(probe, "measure", lambda *_, **__: result)
+    monkeypatch.setattr(probe.RunView, "threshold_curves", lambda *_: [trial.thresholds])
+    figures = probe.with_majority_check(trial, config, path, 25).figures()
+    assert (figures["average_accuracy"], figures["majority_accuracy"]) == (pytest.approx(2 / 3), 1.0)
+    assert figures["majority_check"]["majority_accuracy"] == 0.6
+
+
+def test_trial_keeps_its_verdict_if_the_check_fails_or_there_is_no_vote(tmp_path: Path, monkeypatch, caplog) -> None:
+    config = make_run(tmp_path / "run")
+    monkeypatch.setattr(probe, "measure", measure := mock.Mock(side_effect=RolloutError("no sampler started")))
+    single = changed(config, {"rollout.completions_per_prompt": 1})
+    assert probe.with_majority_check(RISING, single, config.run_path, 3) is RISING and not measure.called
+    assert probe.with_majority_check(RISING, config, config.run_path, 3) is RISING
+    assert "no sampler started" in caplog.text
