@@ -137,8 +137,8 @@ class RolloutSection(Section):
     completions do not vote, so the reported agreement (the majority's fraction of the votes) is a lower bound.
     """
     adaptive: AdaptiveSection | None = None
-    """Adaptive sampling, which saves most completions of prompts whose vote is unanimous and so teaches nothing. None
-    turns it off, and `{}` turns it on with its defaults.
+    """Adaptive sampling, which generates fewer completions for prompts whose answers agree. It saves tokens but makes
+    the gradient noisier. None turns it off, and `{}` turns it on with its defaults.
     """
     speculate: Literal["auto", True, False] = False
     """Speculative decoding on CPUs, with earlier completions of the same prompt as drafts. It gives the same

@@ -6,11 +6,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import cycle, islice
 from statistics import fmean
 
-from quorum.configs.rollout_sections import AdaptiveSection
 from quorum.configs.schema import RunConfig
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import StepTable
@@ -27,64 +27,95 @@ from quorum.voting.resolve import answer_key, uses_past_votes
 from quorum.voting.rules import make_rule
 from quorum.voting.sources import make_source
 
-from ..monitoring.metrics import METRICS, vote_metrics
+from ..monitoring.metrics import vote_metrics
 from ..records.group_state import Expectation, Group, LabelHistory, Visit
 from .votes import StepVote
 
 
 def adaptive_problems(config: RunConfig) -> list[str]:
     """Return an error message for each setting that cannot be combined with `rollout.adaptive`."""
-    section, voting, learner = config.rollout.adaptive, config.voting, config.learner
+    section, k = config.rollout.adaptive, config.rollout.completions_per_prompt
     if section is None or config.run.mode == "train_only":
         return []
-    k, (rule, _) = config.rollout.completions_per_prompt, make_rule(voting.rule)
-    algorithm = ALGORITHMS[learner.algorithm.name].target
+    problems = settings_that_need_full_groups(config)
+    if section.first_wave >= k:
+        problems.append(
+            f"rollout.adaptive.first_wave={section.first_wave} must be below rollout.completions_per_prompt={k}. "
+            "Lower first_wave"
+        )
+    return [f"Cannot use adaptive sampling: {problem}, or set rollout.adaptive=null." for problem in problems]
+
+
+def settings_that_need_full_groups(config: RunConfig) -> list[str]:
+    """Describe each setting that works only if every prompt gets all its completions.
+
+    Each description gives the reason and then a fix. It has no final period, so that the caller can add another fix.
+    """
+    voting, learner = config.voting, config.learner
+    rule, algorithm = make_rule(voting.rule)[0], ALGORITHMS[learner.algorithm.name].target
     functions = [term.key for term in voting.rewards if term.weight and term.key != "vote"]
-    differ = "so a unanimous group still has a training signal"
-    unfit = {
-        f"first_wave={section.first_wave} leaves no completions to save with rollout.completions_per_prompt={k}. "
-        "Lower rollout.adaptive.first_wave": section.first_wave >= k,
-        f"the reward terms {', '.join(functions)} can differ among completions with the same answer, {differ}. "
-        "Remove them from voting.rewards": bool(functions),
-        f"voting.rule={voting.rule.name} gives different rewards to completions with the same answer, {differ}. "
-        "Use another rule": rule.refine is not None or voting.rule.name == "random",
-        f"voting.labels={voting.labels.name} labels a prompt with all completions of its paraphrase, which may be "
-        "missing. Use another label source": make_source(voting.labels)[0].supply == "views",
-        f"voting.batch.keep_fraction={voting.batch.keep_fraction} ranks all prompts of a step by agreement, which is "
-        "unknown for short groups. Set it to 1": voting.batch.keep_fraction < 1,
-        "voting.prompts.flips needs the full vote of every occurrence of a prompt. Set it to null": (
+    has_signal = "completions with the same answer differently, so unanimous groups are still needed for training"
+    conflicts = {
+        f"{', '.join(functions)} in voting.rewards can reward {has_signal}. Keep only the vote's reward": functions,
+        f"voting.rule={voting.rule.name} rewards {has_signal}. Use another rule": (
+            rule.refine is not None or voting.rule.name == "random"
+        ),
+        f"voting.labels={voting.labels.name} needs all completions of each prompt's paraphrase. Use another label "
+        "source": make_source(voting.labels)[0].supply == "views",
+        f"voting.batch.keep_fraction={voting.batch.keep_fraction} ranks a step's prompts by the agreement of all their "
+        "completions. Set it to 1": voting.batch.keep_fraction < 1,
+        "voting.prompts.flips needs a full vote each time that a prompt occurs. Set it to null": (
             voting.prompts.flips is not None
         ),
-        "rollout.stop_decided aborts completions depending on timing, and needs a whole group in one request. Set it "
-        "to false": config.rollout.stop_decided,
-        f"learner.algorithm={learner.algorithm.name} standardizes advantages over all prompts of a step, including "
-        "the missing ones. Use rloo, grpo or dr_grpo": algorithm.is_standardized or algorithm.needs_critic,
-        f"learner.covariance.mode={learner.covariance.mode} ranks the tokens of all prompts of a step, including the "
-        "missing ones. Set it to off": learner.covariance.mode != "off",
+        "rollout.stop_decided needs all completions of a prompt to be generated together. Set it to false": (
+            config.rollout.stop_decided
+        ),
+        f"learner.algorithm={learner.algorithm.name} standardizes advantages over all completions of a step. Use rloo, "
+        "grpo or dr_grpo": algorithm.is_standardized or algorithm.needs_critic,
+        f"learner.covariance.mode={learner.covariance.mode} ranks the tokens of all completions of a step. Set it to "
+        "off": learner.covariance.mode != "off",
     }
-    return [f"rollout.adaptive: {why}, or set rollout.adaptive=null." for why, is_so in unfit.items() if is_so]
+    return [description for description, applies in conflicts.items() if applies]
 
 
-def note_expectation(config: RunConfig, group: Group, history: LabelHistory, step: int) -> None:
-    """Record in `group` whether its vote was expected to be unanimous, and set its sampling weight accordingly.
+def set_sampling_weight(config: RunConfig, group: Group, history: LabelHistory, step: int) -> None:
+    """Give a prompt the weight that corrects for adaptive sampling, and record any unanimous vote expected for it.
 
-    Call this once the prompt's answers are counted, or for a skipped prompt. A short or skipped group gets weight 0 and
-    its final outcome, because it is not trained on.
+    Call this once the prompt's answers are counted, or for a skipped prompt. A prompt that lacks completions gets
+    weight 0 and is marked as dropped. Nothing changes if adaptive sampling is off.
     """
-    plan, k = group.plan, config.rollout.completions_per_prompt
+    plan = group.plan
     if plan is None:
         return
-    is_short = group.tally is not None and len(group.tally.answers) < k
-    answer = group.collected_tally.answers[0] if is_short else expected_answer(config, plan, group.tally)
-    if plan.is_skipped or is_short:
-        group.loss_weight, group.end_state = 0.0, EndState.UNANIMOUS if is_short else EndState.SKIPPED
-    else:
-        group.loss_weight = sampling_weight(config, plan, group.collected_tally)
-        if answer is None or not plan.is_full_size:
-            return
-    past = history.past(group.prompt.prompt_id)
-    visit = Visit(None if past.label is None else False, answer_key(answer or "") in past.first if past.first else None)
-    group.expectation = Expectation(unanimous_vote(group.key.group_id, answer or "", k, config.voting, step), visit)
+    if plan.is_skipped:
+        group.loss_weight, group.end_state = 0.0, EndState.SKIPPED
+        _expect(config, group, expected_answer(config, plan, None), history, step)
+        return
+    tally = group.collected_tally
+    is_short = len(tally.answers) < config.rollout.completions_per_prompt
+    apply_weight(config, group, 0.0 if is_short else sampling_weight(config, plan, tally), history, step)
+    if plan.is_full_size and (answer := expected_answer(config, plan, tally)) is not None:
+        _expect(config, group, answer, history, step)
+
+
+def apply_weight(config: RunConfig, group: Group, weight: float | None, history: LabelHistory, step: int) -> None:
+    """Set the loss weight of a prompt whose answers are counted. None means that adaptive sampling was off.
+
+    Weight 0 marks the prompt as dropped, and records that its missing completions are expected to agree.
+    """
+    group.loss_weight = weight
+    if group.is_left_out:
+        group.end_state = EndState.UNANIMOUS
+        _expect(config, group, group.collected_tally.answers[0], history, step)
+
+
+def _expect(config: RunConfig, group: Group, answer: str | None, history: LabelHistory, step: int) -> None:
+    """Record in `group` the vote that would result if all its completions gave `answer`."""
+    past, k = history.past(group.prompt.prompt_id), config.rollout.completions_per_prompt
+    has_flipped = None if past.label is None else False
+    is_supported = answer_key(answer or "") in past.first if past.first else None
+    vote = unanimous_vote(group.key.group_id, answer or "", k, config.voting, step)
+    group.expectation = Expectation(vote, Visit(has_flipped, is_supported))
 
 
 def _mean_tokens(group: Group) -> float:
@@ -103,11 +134,11 @@ def _expected_tokens(config: RunConfig, group: Group) -> float:
 
 
 def set_loss_weights(config: RunConfig, vote: StepVote, step: int) -> None:
-    """Scale the sampling weights of a step's prompts to loss weights, and attach them to the prompts' rewards.
+    """Multiply the loss weights of a step's prompts by a common factor, and attach them to the prompts' rewards.
 
-    The learner divides the loss by the number of tokens or completions in its batch, which lacks the short and skipped
-    groups. The common scale replaces that divisor by an estimate of the divisor under full sampling. Without the scale,
-    the gradient would grow as more groups become unanimous.
+    The learner divides the loss by the size of its batch, in tokens or completions. Adaptive sampling shrinks the
+    batch, so the gradient would grow as more prompts become unanimous. The factor prevents that. It is the batch's
+    actual size divided by its estimated size under full sampling.
     """
     if all(group.loss_weight is None for group in vote.kept):
         return
@@ -132,8 +163,8 @@ def set_loss_weights(config: RunConfig, vote: StepVote, step: int) -> None:
 def update_history(config: RunConfig, vote: StepVote, history: LabelHistory) -> list[Visit]:
     """Add a finished step's votes to `history`, and return how each of `vote.groups` compares with its earlier votes.
 
-    With remembered labels, a missing completion counts as a vote for the expected answer. Otherwise a prompt's
-    contested votes would outweigh its unanimous ones.
+    With `voting.labels=remembered`, each completion that adaptive sampling did not generate counts as a vote for the
+    expected answer. Otherwise the steps in which a prompt's answers differed would outweigh its unanimous steps.
     """
     full_size = config.rollout.completions_per_prompt if vote.left_out else 0
     visits = history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions, full_size)
@@ -150,32 +181,45 @@ def update_history(config: RunConfig, vote: StepVote, history: LabelHistory) -> 
 
 # ---- Metrics
 
+PER_PROMPT_METRICS = (
+    *("vote/label_flip_share", "vote/supported_share", "vote/supported_noise", "vote/teacher_agreement"),
+    *("vote/distinct_answers", "vote/modal_answer_share", "vote/modal_answer_entropy"),
+    "rollout/completion_tokens_mean",
+)
+"""The metrics that need only each prompt's majority answer or mean length, which a few completions already show."""
 
-def adaptive_metrics(config: RunConfig, vote: StepVote, visits: Sequence[Visit]) -> dict[str, float]:
-    """Estimate the vote and length metrics that full sampling would give, and count what adaptive sampling saved.
 
-    The estimate starts by assuming that every expected unanimous vote came true. The full-size groups show the error of
-    that assumption for the fraction `full_share` of the prompts, and this error is scaled up to all prompts. For a mean
-    over prompts or completions, the result is unbiased until it is clipped to the metric's range.
+def with_adaptive_estimates(
+    measured: Mapping[str, float], config: RunConfig, vote: StepVote, visits: Sequence[Visit]
+) -> dict[str, float]:
+    """Return a step's metrics with the vote and length metrics replaced by estimates of their full-sampling values.
 
-    `visits` says for each of `vote.groups` how its vote compares with earlier votes on the same prompt. The result is
-    empty if adaptive sampling is off.
+    The result also counts what adaptive sampling saved. It equals `measured` if adaptive sampling is off.
+
+    The estimates rely on the *control groups*. These are the prompts that were expected to be unanimous, but were
+    randomly chosen to get all their completions. Each prompt that lacks completions is replaced by a control group, so
+    the estimates are means over real votes. If the step has no control group, the expected votes are used instead.
+
+    Args:
+        measured: the metrics of the completions that were generated.
+        visits: for each of `vote.groups`, how its vote compares with earlier votes on the same prompt.
     """
-    section, groups = config.rollout.adaptive, [*vote.groups, *vote.skipped]
-    if section is None or not groups or groups[0].plan is None:
-        return {}
-    seen = dict(zip(vote.groups, visits, strict=True))
-    assumed = _measure(config, groups, {group: visit for group, visit in seen.items() if group.expectation is None})
-    values = _measure(config, groups, {group: visit for group, visit in seen.items() if not group.is_left_out})
-    for name in values.keys() & assumed.keys() - {"vote/supported_noise"}:
-        estimate, unit = assumed[name] + (values[name] - assumed[name]) / section.full_share, METRICS[name].unit
-        values[name] = min(max(estimate, -math.inf if unit == "value" else 0.0), 1.0 if unit == "share" else math.inf)
-    if "vote/supported_noise" in values:
-        values["vote/supported_noise"] = math.hypot(values["vote/supported_noise"], _added_noise(vote, seen, section))
+    groups = [*vote.groups, *vote.skipped]
+    if not groups or groups[0].plan is None:
+        return dict(measured)
+    full = {group: visit for group, visit in zip(vote.groups, visits, strict=True) if not group.is_left_out}
+    controls = [group for group in full if group.expectation is not None]
+    substitutes = islice(cycle(controls or vote.left_out), len(vote.left_out))
+    estimates = _measure(config, [*full, *substitutes], full)
+    values = {name: value for name, value in measured.items() if name not in PER_PROMPT_METRICS}
+    values |= {name: one for name, one in estimates.items() if name not in PER_PROMPT_METRICS and "/num_" not in name}
+    if vote.left_out and not controls:  # Counting all expected votes as unanimous would overstate this metric.
+        del values["vote/unanimous_share"]
     k = config.rollout.completions_per_prompt
     missing = {group: k - (len(group.tally.answers) if group.tally else 0) for group in vote.left_out}
-    return {name: value for name, value in values.items() if "/num_" not in name} | {
-        "rollout/num_generated_tokens": float(sum(group.receipt.num_tokens for group in groups if group.receipt)),
+    return {
+        **values,
+        **_per_prompt_metrics(config, vote, full),
         "rollout/num_saved_tokens": math.fsum(n * _expected_tokens(config, group) for group, n in missing.items()),
         "rollout/num_saved_completions": float(sum(missing.values())),
         "rollout/num_short_groups": float(len(missing) - len(vote.skipped)),
@@ -183,17 +227,35 @@ def adaptive_metrics(config: RunConfig, vote: StepVote, visits: Sequence[Visit])
     }
 
 
-def _added_noise(vote: StepVote, seen: dict[Group, Visit], section: AdaptiveSection) -> float:
-    """Return the standard error that scaling up the full-size groups adds to the metric `vote/supported_share`.
+def _per_prompt_metrics(config: RunConfig, vote: StepVote, full: dict[Group, Visit]) -> dict[str, float]:
+    """Estimate `PER_PROMPT_METRICS`. `full` maps each prompt with all its completions to its change from earlier votes.
 
-    The collapse guard needs it to tell a real decline from noise. `seen` compares each generated group with its
-    prompt's earlier votes.
+    A prompt with only a first wave counts with that wave. A skipped prompt counts with its previous answer and length.
+    That would hide a collapse, so the function measures how far the prompts that were generated *instead* of being
+    skipped have moved each metric, and assumes that the skipped prompts have moved it likewise.
     """
-    expected = {group: group.expectation.visit for group in (*vote.groups, *vote.skipped) if group.expectation}
-    real = {group: visit for group, visit in seen.items() if not group.is_left_out}
-    num_known = sum(visit.is_supported is not None for visit in (expected | real).values())
-    pairs = [{visit.is_supported, real[group].is_supported} for group, visit in expected.items() if group in real]
-    return math.sqrt(pairs.count({True, False}) * (1 - section.full_share)) / section.full_share / num_known
+    groups = [*vote.groups, *vote.skipped]
+    values = {name: value for name, value in _measure(config, groups, full).items() if name in PER_PROMPT_METRICS}
+    unskipped = {group: visit for group, visit in full.items() if group.plan and group.plan.is_predictable}
+    if not vote.skipped or not unskipped:
+        return values
+    unchanged = _measure(config, groups, {group: visit for group, visit in full.items() if group not in unskipped})
+    ratio = len(vote.skipped) / len(unskipped)
+    for name in values.keys() & unchanged.keys() - {"vote/supported_noise"}:
+        least, most = {
+            "vote/distinct_answers": (1, len(groups)),
+            "vote/modal_answer_share": (1 / len(groups), 1),
+            "vote/modal_answer_entropy": (0, math.log(len(groups))),
+            "rollout/completion_tokens_mean": (1, math.inf),
+        }.get(name, (0, 1))
+        values[name] = float(min(max(values[name] + ratio * (values[name] - unchanged[name]), least), most))
+    if "vote/supported_noise" in values:  # The collapse guard must know the noise that this extrapolation adds.
+        expected = {group: group.expectation.visit for group in groups if group.expectation}
+        num_known = sum(visit.is_supported is not None for visit in (expected | full).values())
+        num_changed = sum({expected[one].is_supported, full[one].is_supported} == {True, False} for one in unskipped)
+        added = math.sqrt(num_changed * ratio * (1 + ratio)) / num_known
+        values["vote/supported_noise"] = min(1.0, math.hypot(values["vote/supported_noise"], added))
+    return values
 
 
 def _measure(config: RunConfig, groups: Sequence[Group], observed: dict[Group, Visit]) -> dict[str, float]:

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from quorum.errors import StageError
-from quorum.types import EndState, GroupKey, TrainingBatch, UpdateStats
+from quorum.types import GroupKey, TrainingBatch, UpdateStats
 from quorum.voting.resolve import StepContext, add_past_votes, resolve, uses_past_votes
 
 from ..monitoring.trace import Tracer
@@ -25,7 +25,7 @@ from ..records.jsonl import Ledger
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.run_dir import first_comparable_attempt
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
-from .adaptive import note_expectation, set_loss_weights, update_history
+from .adaptive import apply_weight, set_loss_weights, set_sampling_weight, update_history
 from .buffer import Buffer
 from .evaluation import Evaluator
 from .guard_actions import GuardActions
@@ -176,7 +176,7 @@ class TrainingLoop:
                 self.run.display.phase("vote", "selecting pseudo-labels and computing rewards")
                 self._select_labels_and_reward(drawn)
             for group in (group for group in groups if group.is_skipped):
-                note_expectation(self.config, group, self.history, step)
+                set_sampling_weight(self.config, group, self.history, step)
                 vote.skipped.append(group)
             vote.groups += drawn
             vote.quarantined += [group for group in groups if group.is_quarantined]
@@ -223,11 +223,9 @@ class TrainingLoop:
         """Give a voted group its weight from adaptive sampling. In `train_only` mode, the stored weight is used."""
         source = self.run.checked.source
         if source is None:
-            note_expectation(self.config, group, self.history, self.state.step)
-            return
-        group.loss_weight = source.loss_weights[group.key.group_id]
-        if group.is_left_out:
-            group.end_state = EndState.UNANIMOUS
+            set_sampling_weight(self.config, group, self.history, self.state.step)
+        else:
+            apply_weight(self.config, group, source.loss_weights[group.key.group_id], self.history, self.state.step)
 
     def _abort_if_answers_unparsed(self, vote: StepVote) -> None:
         """Raise `NothingToLearn` if almost no completion of the run's first step has an extractable answer.

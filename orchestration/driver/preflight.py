@@ -520,6 +520,11 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
     if (warning := rounding_warning(config)) is not None:
         notes.append(warning)
     notes += _text_notes(config) + instruction_notes(config)
+    if config.rollout.adaptive and config.run.mode != "train_only":
+        notes.append(
+            "Adaptive sampling is on. The planned numbers of completions and tokens assume that every prompt gets all "
+            "its completions. The run generates fewer, but its steps are not always faster."
+        )
     if num_prompts < wanted:
         notes.append(
             f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step."

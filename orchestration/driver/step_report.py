@@ -32,7 +32,7 @@ from ..records.group_log import RECOVERED
 from ..records.group_state import Group, Visit
 from ..records.jsonl import Ledger, LedgerRow
 from ..records.log_client import WriteAheadLog
-from .adaptive import adaptive_metrics
+from .adaptive import with_adaptive_estimates
 from .guard_actions import GuardActions
 from .rollout_manager import RolloutManager
 from .run import Run
@@ -163,7 +163,7 @@ class StepReporter:
         )
         values = with_reward_terms(values, vote.tallies, vote.receipts)
         values |= rollout_metrics(drawn, generating) | self._sampler_metrics(step, vote, drawn, times)
-        values |= adaptive_metrics(self._config, vote, visits)
+        values = with_adaptive_estimates(values, self._config, vote, visits)
         values |= learn_metrics(stats, needs_reference(self._config.learner.kl)) | times
         needed = self._peak_seconds_per_token and self._peak_seconds_per_token * trained_tokens(
             self._config, vote.receipts
@@ -305,7 +305,7 @@ def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[st
     `drawn` holds the generation metadata of each prompt, even if a filter dropped it. `seconds` is the generation time.
     """
     if not drawn:
-        return {"rollout/num_groups": 0.0}
+        return {"rollout/num_groups": 0.0, "rollout/num_generated_tokens": 0.0}
     num_completions, num_tokens = _num_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
     recovered = [receipt for receipt in drawn if receipt.sampler_id == RECOVERED]
     fresh = num_tokens - sum(receipt.num_tokens for receipt in recovered)
@@ -313,6 +313,7 @@ def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[st
         "rollout/completion_tokens_mean": num_tokens / num_completions,
         "rollout/truncated_share": sum(r.finish_counts.get("length", 0) for r in drawn) / num_completions,
         "rollout/num_groups": float(len(drawn)),
+        "rollout/num_generated_tokens": float(num_tokens),
         "rollout/num_recovered": float(len(recovered)),
         "rollout/prefilled_ratio": sum(r.num_prefilled_tokens for r in drawn) / sum(r.num_prompt_tokens for r in drawn),
         **({"rollout/tokens_per_second": fresh / seconds} if fresh and seconds > 0 else {}),

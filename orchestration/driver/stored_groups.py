@@ -6,9 +6,11 @@ tokens. The stored votes are ignored, and every group is voted on again. No grou
 
 from __future__ import annotations
 
-from collections import ChainMap
+from collections import ChainMap, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from heapq import merge
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -21,14 +23,16 @@ from quorum.data.prompts import PromptSet
 from quorum.data.render import RenderedText, Renderer
 from quorum.data.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, DataError
-from quorum.types import GroupKey, Prompt, Role, RolloutGroup, RolloutMetadata
+from quorum.types import EndState, GroupKey, Prompt, Role, RolloutGroup, RolloutMetadata
 
 from ..records.group_log import RECOVERED, on_this_node
 from ..records.group_table import closed_files, group_at, read_file
+from ..records.jsonl import FILE_NAME, stream_rows
 from ..records.log_client import RecoveredGroup, RecoveredGroups
 from ..records.run_dir import read_config
+from .adaptive import settings_that_need_full_groups
 
-_COLUMNS = ("prompt_id", "data_source", "prompt_text", "prompt_token_ids")
+_COLUMNS = ("group_id", "prompt_id", "data_source", "prompt_text", "prompt_token_ids", "loss_weight")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,22 +63,24 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
     Raises:
         DataError: there are no groups, a file cannot be read, or another tokenizer produced the tokens.
         ConfigError: there are too few groups for run.num_steps, or they were generated with other sampling settings.
+            It is also raised if a setting needs completions that adaptive sampling did not generate.
     """
     path = _folder(config.data.groups or "")
-    extractors, columns = extractors_by_prompt(config), columns_by_prompt(config)
+    columns = columns_by_prompt(config)
     places: list[tuple[str, int]] = []
     prompts: list[Prompt] = []
     weights: list[float | None] = []
-    for _, file in sorted(closed_files(path).items()):
-        weights += read_file(file.path, ("group_id", "loss_weight"))["loss_weight"].to_pylist()
-        for row, prompt in enumerate(_prompts(file.path, extractors)):
-            places.append((str(file.path.absolute()), row))
-            if columns and prompt.prompt_id not in columns:
-                raise DataError(
-                    f"Cannot read voting.columns for the stored prompt {prompt.prompt_id}, because data.train does not "
-                    f"contain that prompt. Set data.train to the data that the run {path} used."
-                )
-            prompts.append(replace(prompt, columns=columns[prompt.prompt_id]) if columns else prompt)
+    for place, prompt, weight in _stored_groups(path, extractors_by_prompt(config)):
+        if columns and prompt.prompt_id not in columns:
+            raise DataError(
+                f"Cannot read voting.columns for the stored prompt {prompt.prompt_id}, because data.train does not "
+                f"contain that prompt. Set data.train to the data that the run {path} used."
+            )
+        places.append(place)
+        prompts.append(replace(prompt, columns=columns[prompt.prompt_id]) if columns else prompt)
+        weights.append(weight)
+    if 0 in weights and (problems := settings_that_need_full_groups(config)):
+        raise ConfigError([f"The run {path} used adaptive sampling, but {problem}." for problem in problems])
     if not places:
         raise DataError(
             f"data.groups={config.data.groups}: {path} has no completed training step. Use a run that has one."
@@ -98,15 +104,32 @@ def _folder(name: str) -> Path:
     raise DataError(f"data.groups={name} is not a run. Give a directory that contains groups/, or a name under runs/.")
 
 
-def _prompts(path: Path, extractors: Mapping[str, str]) -> Iterator[Prompt]:
-    for row in read_file(path, _COLUMNS).to_pylist():
-        yield Prompt(
-            prompt_id=row["prompt_id"],
-            data_source=row["data_source"],
-            token_ids=np.asarray(row["prompt_token_ids"], dtype=np.int32),
-            text=row["prompt_text"],
-            extractor=extractors.get(row["prompt_id"]),
-        )
+def _stored_groups(path: Path, extractors: Mapping[str, str]) -> Iterator[tuple[tuple[str, int], Prompt, float | None]]:
+    """Yield (file path and row number, prompt, loss weight) for each prompt of each completed step of a run.
+
+    A prompt that adaptive sampling skipped has no stored completions. Its latest earlier completions are yielded with
+    weight 0, so that the following prompts stay in their original steps.
+    """
+    skipped = defaultdict(list)
+    for fields in stream_rows(path / FILE_NAME, EndState.SKIPPED):
+        if fields["end_state"] == EndState.SKIPPED:
+            skipped[fields["step"], fields["branch"], fields["incarnation"]].append(fields)
+    latest: dict[str, tuple[tuple[str, int], Prompt]] = {}
+    for _, file in sorted(closed_files(path).items()):
+        found = []
+        for number, row in enumerate(read_file(file.path, _COLUMNS).to_pylist()):
+            prompt = Prompt(
+                prompt_id=row["prompt_id"],
+                data_source=row["data_source"],
+                token_ids=np.asarray(row["prompt_token_ids"], dtype=np.int32),
+                text=row["prompt_text"],
+                extractor=extractors.get(row["prompt_id"]),
+            )
+            found.append((row["group_id"], (str(file.path.absolute()), number), prompt, row["loss_weight"]))
+        missing = [one for one in skipped[file.step, file.branch, file.incarnation] if one["prompt_id"] in latest]
+        stand_ins = [(one["group_id"], *latest[one["prompt_id"]], 0.0) for one in missing]
+        latest |= {prompt.prompt_id: (place, prompt) for _, place, prompt, _ in found}
+        yield from (entry[1:] for entry in merge(found, stand_ins, key=itemgetter(0)))
 
 
 def _check_origin(config: RunConfig, path: Path, prompt: Prompt, tokenizer: Any) -> None:

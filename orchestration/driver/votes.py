@@ -290,7 +290,8 @@ def explain_empty_step(vote: StepVote, stats: UpdateStats) -> str:
             "had no group at all, because the samplers crashed on every group or rejected it. Fix the sampler errors "
             "logged above."
         )
-    ends = ", ".join(sorted({str(made.end_state) for made in vote.resolutions if made.end_state}))
+    states = [*(made.end_state for made in vote.resolutions), *(group.end_state for group in vote.skipped)]
+    ends = ", ".join(sorted({str(state) for state in states if state}))
     return (
         f"had no trainable group, because the vote dropped every group (last step: {ends}). Check voting.extractor "
         "against the completions in the run's groups/ directory."

@@ -44,8 +44,7 @@ rollout/prefilled_ratio | ratio | Prefilled tokens divided by prompt tokens; nea
 only once
 rollout/num_groups | count | Number of groups in the step
 rollout/num_recovered | count | Number of groups recovered from the write-ahead log instead of being generated
-rollout/num_generated_tokens | tokens | Number of completion tokens generated for the step; logged only with \
-rollout.adaptive
+rollout/num_generated_tokens | tokens | Number of completion tokens that the policy generated for the step
 rollout/num_saved_tokens | tokens | Estimated number of completion tokens that adaptive sampling did not generate
 rollout/num_saved_completions | count | Number of completions that adaptive sampling did not generate
 rollout/num_short_groups | count | Number of groups that adaptive sampling stopped after an agreeing first wave

@@ -122,6 +122,11 @@ def distill(
     began = time.monotonic()
     _check(out, options)
     config = read_config(path)
+    if config.rollout.adaptive:
+        say(
+            "Note: the run used adaptive sampling, so it stored fewer completions for prompts whose answers agreed. "
+            "Those prompts give fewer training examples than they would in an ordinary run."
+        )
     section = _model(config, options)
     check_model_dir(section)
     check_trainable(section)

@@ -76,7 +76,7 @@ def label(
     """
     words = [f"rollout.completions_per_prompt={num_completions}", f"rollout.temperature={temperature}"]
     # Labeling always uses the model's own vote over all completions, whatever the preset uses for training.
-    here = ["voting.labels=vote", "voting.train={}", "rollout.stop_decided=false"]
+    here = ["voting.labels=vote", "voting.train={}", "rollout.stop_decided=false", "rollout.adaptive=null"]
     config = config_for(model, data, out, preset, [*words, *overrides, *here])
     if needs_scores(config):
         raise ConfigError(

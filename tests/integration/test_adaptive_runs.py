@@ -13,10 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from quorum.analysis.report.run_view import RunView
+from quorum.analysis.report.summary import _describe_training
 from quorum.api import train
 from quorum.configs.load import load_config
-from quorum.errors import Interrupted
+from quorum.errors import ConfigError, Interrupted, StageError
+from quorum.offline.distill import DistillOptions, distill
 from quorum.offline.replay import batch_of, read_step, vote_on
+from quorum.orchestration.driver.preflight import setting_notes
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.checkpoint import latest_checkpoint, read_labels
 from quorum.orchestration.records.group_table import read_groups
@@ -26,7 +30,7 @@ from quorum.rollout.engines.fake import FakeOptions
 from quorum.types import EndState, Role
 from quorum.voting import Voting
 from tests.integration.test_simulated_gpu import NO_GUARD, SMALL, node_of, overrides_for
-from tests.simulation.gpu_node import SimulatedEngine, SimulatedModels, SimulatedRank
+from tests.simulation.gpu_node import SimulatedEngine, SimulatedModels, SimulatedRank, SimulatedSampler
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
@@ -40,16 +44,19 @@ class Simulation:
     def __init__(self, monkeypatch) -> None:
         self.requests, self.weights, self.delay_seed = [], {}, 0
         self.before_generating = self.after_update = None
+        self.contested_weights = (3, 2)
         create, generate, update = SimulatedEngine._create_completion, SimulatedEngine.generate, SimulatedModels.run
 
         def create_for_prompt(engine, request, index, version):
-            weights = (1, 0) if int(request.prompt.text.partition("train ")[2][:1] or 0) % 2 else (3, 2)
+            is_odd = int(request.prompt.text.partition("train ")[2][:1] or 0) % 2
+            weights = (1, 0) if is_odd else self.contested_weights
             engine._options = FakeOptions(answers=("\\boxed{1}", "\\boxed{2}"), weights=weights)
             return create(engine, request, index, version)
 
         async def generate_after_delay(engine, request, *arguments):
             if request.key.role is Role.TRAIN:
                 self.requests.append((request.key.group_id, request.drawn))
+                self.engine = engine
                 if self.before_generating:
                     await self.before_generating(request)
             await asyncio.sleep(0.02 * random.Random(f"{self.delay_seed}{request.key}{request.drawn}").random())
@@ -163,8 +170,13 @@ def test_stored_groups_match_full_sampling_and_train_the_same_again(tmp_path, si
         assert own == all_k[: WAVE if row["end_state"] == EndState.UNANIMOUS else K]
     num_generated = sum(len(drawn) for _, drawn in simulation.requests)
     assert sum(metrics["rollout/num_saved_completions"].to_pylist()) == len(rows) * K - num_generated > 0
-    num_tokens = sum(len(one["token_ids"]) for row in rows for one in row["completions"])
-    assert sum(metrics["rollout/num_generated_tokens"].to_pylist()) == num_tokens
+    for one_run in (run, full):
+        stored = [one for group in read_groups(one_run)["completions"].to_pylist() for one in group]
+        num_tokens = sum(read_metrics(one_run)["rollout/num_generated_tokens"].to_pylist())
+        assert num_tokens == sum(len(one["token_ids"]) for one in stored)
+        has_note = any("Adaptive sampling is on" in note for note in setting_notes(read_config(one_run), NUM_PROMPTS))
+        assert has_note == (one_run == run)
+    assert f"x up to {K} completions per step. It generated {num_generated} " in _describe_training(RunView(run))
 
     assert len({weight for used in weights.values() for weight in used.values()}) > 3
     with Voting(read_config(run).voting) as voting:
@@ -172,6 +184,57 @@ def test_stored_groups_match_full_sampling_and_train_the_same_again(tmp_path, si
             stored = read_step(run, step)
             replayed = batch_of(stored, vote_on(stored, voting, {})).receipts
             assert {receipt.group_id: receipt.loss_weight for receipt in replayed} == used
-    simulation.weights = {}
-    simulation.run(tmp_path / "again", "run.num_steps=4", "run.mode=train_only", f"data.groups={run}")
+
+
+def test_train_only_repeats_the_batches_of_a_run_with_skipped_prompts(tmp_path, simulation):
+    settings = ("voting.labels=remembered", "voting.batch.max_rounds=2")
+    run = simulation.run(tmp_path / "adaptive", *settings)
+    assert any(row.end_state is EndState.SKIPPED and row.step < NUM_STEPS - 2 for row in read_ledger(run))
+    weights, simulation.weights = simulation.weights, {}
+    settings += ("run.mode=train_only", f"data.groups={run}")
+    again = simulation.run(tmp_path / "again", *settings)
     assert simulation.weights == weights
+    before, after = ([(row.step, row.prompt_id, row.reward_hash) for row in read_ledger(one)] for one in (run, again))
+    assert before == after
+    with pytest.raises(ConfigError, match=r"used adaptive sampling, but voting\.batch\.keep_fraction=0\.5"):
+        simulation.run(tmp_path / "refused", *settings, "voting.batch.max_rounds=1", "voting.batch.keep_fraction=0.5")
+
+
+def test_sampler_failure_in_a_second_wave_changes_no_result(tmp_path, simulation):
+    settings = ("run.num_steps=2", "rollout.num_samplers=2", "learner.num_ranks=2")
+    calm = simulation.run(tmp_path / "calm", *settings)
+
+    async def kill_sampler(request):
+        if request.drawn[0] == WAVE:
+            simulation.before_generating = None
+            simulation.node.kill(
+                lambda actor: isinstance(actor, SimulatedSampler) and actor._engine is simulation.engine
+            )
+
+    simulation.before_generating = kill_sampler
+    faulty = simulation.run(tmp_path / "faulty", *settings)
+    assert sum(read_metrics(faulty)["rollout/num_requeued"].to_pylist()) > 0
+    assert results(faulty) == results(calm)
+
+
+def test_run_whose_prompts_are_all_unanimous_ends(tmp_path, simulation):
+    """A step that skips every prompt is no error. A filter that drops every prompt is one, as with full sampling."""
+    simulation.contested_weights = (1, 0)
+    settings = ("rollout.adaptive={skip_after: 2, full_share: 0.0001}", "run.num_steps=5", "run.max_empty_steps=2")
+    metrics = read_metrics(simulation.run(tmp_path / "kept", *settings)).to_pylist()
+    assert [(row["rollout/num_skipped_groups"], row["rollout/num_generated_tokens"]) for row in metrics[-2:]] == [
+        (NUM_PROMPTS, 0)
+    ] * 2
+    with pytest.raises(StageError, match=r"2 steps in a row had no trainable group.*last step: .*dropped:skipped"):
+        simulation.run(tmp_path / "dropped", *settings, "voting.batch={no_signal: drop, max_rounds: 3}")
+
+
+def test_distill_first_tells_that_the_run_lacks_completions(tmp_path, simulation):
+    pytest.importorskip("trl")
+
+    def stop(message: str) -> None:
+        raise LookupError(message)
+
+    run = simulation.run(tmp_path / "adaptive", "run.num_steps=1")
+    with pytest.raises(LookupError, match="the run used adaptive sampling"):
+        distill(run, tmp_path / "out", DistillOptions(method="sft"), say=stop)

@@ -98,9 +98,10 @@ def _describe_training(view: RunView) -> str:
         )
     labels = config.voting.labels.name
     on = "without labels" if labels == "vote" else f"with voting.labels={labels}"
+    size = f"{'up to ' if config.rollout.adaptive else ''}{config.rollout.completions_per_prompt}"
     return (
         f"{config.model.path} was trained for {steps} of {config.run.num_steps} steps {on}, using "
-        f"{config.rollout.prompts_per_step} prompts x {config.rollout.completions_per_prompt} completions per step. "
+        f"{config.rollout.prompts_per_step} prompts x {size} completions per step. "
         f"{completions}.{status}"
     )
 

@@ -146,13 +146,14 @@ def test_label_rejects_a_rule_that_needs_learner_scores(tmp_path: Path) -> None:
 
 
 def test_label_ignores_training_only_settings_of_a_preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def opened(config: object, live: object) -> None:
+    def opened(config: RunConfig, live: object) -> None:
+        assert config.rollout.adaptive is None
         raise LookupError
 
     monkeypatch.setattr(label_model, "open_session", opened)
     preset = tmp_path / "mine.yaml"
     preset.write_text(
-        "extends: srt\nvoting: {train: {entropy_iqr: 0.75, num_completions: 8}}\nrollout: {stop_decided: true}\n"
+        "extends: adaptive\nvoting: {train: {entropy_iqr: 0.75, num_completions: 8}}\nrollout: {stop_decided: true}\n"
         "data: {train: [{path: p.jsonl, share: 0.3}, {path: q.jsonl}]}\n"
     )
     with pytest.raises(LookupError):

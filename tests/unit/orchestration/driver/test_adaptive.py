@@ -1,4 +1,4 @@
-"""Adaptive sampling is unbiased. The tests enumerate every outcome of one prompt, so the expectations are exact."""
+"""Adaptive sampling keeps the gradient unbiased, and keeps the metrics and the collapse guard valid."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from types import SimpleNamespace
 
@@ -13,25 +14,35 @@ import numpy as np
 import pytest
 
 from quorum.configs.load import load_config
+from quorum.configs.schema import Plugin
 from quorum.learner.batching import plan_step, token_weights
 from quorum.orchestration.driver.adaptive import (
-    adaptive_metrics,
     adaptive_problems,
-    note_expectation,
     set_loss_weights,
+    set_sampling_weight,
     update_history,
+    with_adaptive_estimates,
 )
 from quorum.orchestration.driver.votes import StepVote
+from quorum.orchestration.guard.guard import Guard
 from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, label_metrics
 from quorum.orchestration.monitoring.metrics import fraction_standard_error, vote_metrics
-from quorum.orchestration.records.group_state import Group, LabelHistory, Visit
+from quorum.orchestration.records.group_state import Group, LabelHistory
 from quorum.types import GroupKey, Role, RolloutMetadata, TrainingBatch
-from quorum.voting.adaptive import SamplingPlan, expected_answer, plan_group, sampling_weight, updated_streaks
+from quorum.voting.adaptive import (
+    SamplingPlan,
+    expected_answer,
+    plan_group,
+    sampling_weight,
+    unanimous_vote,
+    updated_streaks,
+)
 from quorum.voting.api import group_of_texts
 from quorum.voting.equivalence import Raw
 from quorum.voting.job_runner import finish
 from quorum.voting.resolve import Streak, resolve
 from quorum.voting.rewards import reward, summarize_scores
+from quorum.voting.rules import VOTE_RULES
 from quorum.voting.tally import cluster
 
 K, WAVE, SHARE = 4, 2, 0.25
@@ -49,9 +60,10 @@ def tally_of(answers, jury=(), group_id=0):
     return finish(cluster(group_id, [*answers, *jury], Raw(), num_own=len(answers), jury_provenance="x" * bool(jury)))
 
 
-def voted(config, answers, plan, jury=(), history=None) -> Group:
+def voted(config, answers, plan, jury=(), history=None, name="p") -> Group:
     """Return the driver's record of a prompt with one-token completions. A `plan` of None means full sampling."""
-    group = Group(GroupKey(0, Role.TRAIN, 0), request=SimpleNamespace(prompt=SimpleNamespace(prompt_id="p")), plan=plan)
+    request = SimpleNamespace(prompt=SimpleNamespace(prompt_id=name))
+    group = Group(GroupKey(0, Role.TRAIN, 0), request=request, plan=plan)
     if not group.is_skipped:
         if plan and not plan.is_full_size and expected_answer(config, plan, tally_of(answers[:WAVE], jury)):
             answers = answers[:WAVE]
@@ -62,7 +74,7 @@ def voted(config, answers, plan, jury=(), history=None) -> Group:
         group.tally = tally_of(answers, jury)
         [group.resolution] = resolve([group.tally], config.voting)
         group.end_state = group.resolution.end_state
-    note_expectation(config, group, history or LabelHistory(), 0)
+    set_sampling_weight(config, group, history or LabelHistory(), 0)
     if group.end_state is None:
         group.rewards = summarize_scores(finish(reward(rollout, group.tally, group.resolution, config.voting)))
     return group
@@ -111,24 +123,95 @@ CASES = {
 
 
 @pytest.mark.parametrize(("overrides", "streak", "jury"), CASES.values(), ids=CASES)
-def test_gradient_and_metrics_have_the_expectation_of_full_sampling(overrides, streak, jury):
+def test_gradient_has_the_expectation_of_full_sampling(overrides, streak, jury):
+    """The test enumerates every outcome of one prompt, so the expectations are exact."""
     config = config_of(*overrides)
-    names = ["vote/agreement_mean", "vote/unanimous_share", "vote/abstain_share", "vote/reward_mean"]
-    names += ["vote/distinct_answers_per_prompt", "vote/no_label_share"]
     rest, adaptive_rest = others(config, jury, is_adaptive=False), others(config, jury, is_adaptive=True)
-    full, adaptive, left_out = np.zeros(3 + len(names)), np.zeros(3 + len(names)), 0.0
+    full, adaptive, left_out = np.zeros(3), np.zeros(3), 0.0
     for answers, probability in outcomes():
-        vote = step_of(config, [voted(config, answers, None, jury), *rest])
-        values = vote_metrics(vote.tallies, vote.resolutions, vote.receipts)
-        full += probability * np.array([*first_gradient(config, vote), *map(values.get, names)])
+        full += probability * first_gradient(config, step_of(config, [voted(config, answers, None, jury), *rest]))
         for is_full_size, chance in ((True, SHARE), (False, 1 - SHARE)):
             group = voted(config, answers, SamplingPlan(is_full_size, streak, bool(streak and streak.length)), jury)
-            vote = step_of(config, [group, *adaptive_rest])
-            values = adaptive_metrics(config, vote, [Visit(None, None)] * len(vote.groups))
-            adaptive += probability * chance * np.array([*first_gradient(config, vote), *map(values.get, names)])
+            adaptive += probability * chance * first_gradient(config, step_of(config, [group, *adaptive_rest]))
             left_out += probability * chance * group.is_left_out
-    assert left_out > 0.05 and np.abs(full[:3]).max() > 1e-3
+    assert left_out > 0.05 and np.abs(full).max() > 1e-3
     np.testing.assert_allclose(adaptive, full, rtol=1e-9)
+
+
+def metrics_of(config, groups, history=None) -> dict[str, float]:
+    """Return a step's vote metrics as the driver computes them, and add the step to `history`."""
+    vote = step_of(config, groups)
+    visits = update_history(config, vote, history or LabelHistory())
+    flips, supported = [one.has_flipped for one in visits], [one.is_supported for one in visits]
+    values = vote_metrics(
+        vote.tallies,
+        vote.resolutions,
+        vote.receipts,
+        prompt_ids=vote.prompt_ids,
+        label_flips=flips,
+        supported=supported,
+    )
+    return with_adaptive_estimates(values, config, vote, visits)
+
+
+@pytest.mark.parametrize("streak", [None, Streak(0, "a", 99, 1.0)], ids=["first waves", "skipped"])
+def test_metrics_stay_in_range_and_average_to_those_of_full_sampling(streak):
+    """Eight prompts are expected to be unanimous. The average is over the four choices of full-size groups."""
+    config = config_of()
+    expected = ["aaaa", "aaab", "aabc", ("a", "a", None, None), "aaab", "aaaa", "aaac", "aabb"]
+    contested = [voted(config, "abcc", SamplingPlan(False))]
+    names = ["vote/agreement_mean", "vote/unanimous_share", "vote/abstain_share", "vote/reward_mean"]
+    names += ["vote/distinct_answers_per_prompt", "vote/no_label_share"]
+    full = metrics_of(config, [voted(config, answers, None) for answers in [*expected, "abcc"]])
+    steps = []
+    for offset in range(4):
+        plans = [SamplingPlan(n % 4 == offset, streak, bool(streak)) for n in range(8)]
+        steps.append(metrics_of(config, [*map(partial(voted, config), expected, plans), *contested]))
+    for name in names:
+        assert np.mean([step[name] for step in steps]) == pytest.approx(full[name], rel=1e-9)
+    assert all(0 <= step[name] <= 1 for step in steps for name in names[:4])
+
+
+def test_mean_reward_stays_in_range_if_a_filter_drops_unanimous_groups():
+    config = config_of("voting.batch={no_signal: drop, unlabeled: drop}")
+    groups = [("abcc", False), ("aaab", True), *9 * [("aaaa", False)]]
+    values = metrics_of(config, [voted(config, answers, SamplingPlan(is_full)) for answers, is_full in groups])
+    assert values["vote/reward_mean"] == pytest.approx((0.5 + 10 * 0.75) / 11)
+
+
+def test_unanimous_share_is_omitted_if_no_expected_vote_was_checked():
+    config = config_of()
+    values = metrics_of(config, [voted(config, answers, SamplingPlan(False)) for answers in ("aabc", "abcc")])
+    assert "vote/unanimous_share" not in values and values["rollout/num_saved_completions"] == K - WAVE
+
+
+def test_one_surprising_full_group_does_not_look_like_a_collapse():
+    """Among 8 prompts, the majority of one control group differs from its first wave and matches another prompt's."""
+    config = config_of("rollout.completions_per_prompt=8")
+    groups = [("aabbbbbb", True), ("b" * 8, True), *((letter * 8, False) for letter in "cdefgh")]
+    values = metrics_of(config, [voted(config, one, SamplingPlan(is_full), name=one) for one, is_full in groups])
+    assert (values["vote/modal_answer_share"], values["vote/distinct_answers"]) == (2 / 8, 7)
+
+
+def test_guard_raises_an_alarm_within_two_steps_if_skipped_prompts_collapse():
+    config, history, guard = config_of("rollout.prompts_per_step=16"), LabelHistory(), Guard()
+    alarms, num_skipped = [], []
+    for step in range(22):
+        groups = []
+        for n in range(16):
+            name, key = str(n), GroupKey(0, Role.TRAIN, 16 * (step + 2) + n)
+            plan = plan_group(config, key, history.past(name).streaks)
+            groups.append(voted(config, [name if step < 20 else "same"] * K, plan, (), history, name))
+        values = metrics_of(config, groups, history)
+        alarms.append(guard.update(values, step).is_alarmed)
+        num_skipped.append(values["rollout/num_skipped_groups"])
+    assert num_skipped[20] == 12 and alarms[-1] and not any(alarms[:20])
+
+
+@pytest.mark.parametrize("rule", sorted(VOTE_RULES.keys() - {"novelty", "random"}))
+def test_every_allowed_rule_can_score_an_expected_vote(rule):
+    voting = config_of().voting.model_copy(update={"rule": Plugin(name=rule)})
+    assert len(set(unanimous_vote(0, "a", K, voting).receipt.rewards)) == 1
 
 
 def test_weight_is_the_same_for_every_order_of_the_answers():
@@ -191,16 +274,16 @@ def test_guard_compares_with_the_first_full_group_and_learns_of_the_added_noise(
     config, history = config_of("rollout.completions_per_prompt=8"), LabelHistory()
 
     def metrics(*groups):
-        vote = step_of(config, [voted(config, answers, SamplingPlan(full), (), history) for answers, full in groups])
-        return adaptive_metrics(config, vote, update_history(config, vote, history))
+        return metrics_of(config, [voted(config, answers, plan, (), history) for answers, plan in groups], history)
 
-    metrics(("aaaaaaab", False))
+    metrics(("aaaaaaab", SamplingPlan(False)))
     assert not history.past("p").first
-    metrics(("abaaaaaa", False))
-    assert metrics(("abbbbbbb", False))["vote/supported_share"] == 1
-    values = metrics(("aaaccccc", True), *9 * [("aaaaaaaa", False)])
-    assert values["vote/supported_share"] == pytest.approx(1 - 0.1 / SHARE)
-    assert values["vote/supported_noise"] == pytest.approx(math.hypot(fraction_standard_error(9, 10), 12**0.5 / 10))
+    metrics(("abaaaaaa", SamplingPlan(False)))
+    assert metrics(("abbbbbbb", SamplingPlan(False)))["vote/supported_share"] == 1
+    skipped, generated = (SamplingPlan(is_full, Streak(0, "a", 99, 1.0), True) for is_full in (False, True))
+    values = metrics(("aaaccccc", generated), ("a" * 8, generated), *6 * [("", skipped)])
+    assert values["vote/supported_share"] == pytest.approx(0.5)
+    assert values["vote/supported_noise"] == pytest.approx(math.hypot(fraction_standard_error(7, 8), 12**0.5 / 8))
 
 
 def test_audit_weights_prompts_by_their_stored_loss_weight():
