@@ -103,7 +103,8 @@ def main(arguments: Sequence[str]) -> None:
         "review_width_ratio_worst": max(ratios),
     }
     if options.publish:
-        command = shlex.join(["python", "-m", "scripts.benchmarks.review_coverage", *options.runs])
+        words = [*options.runs, f"--reviews={options.reviews}", f"--seed={options.seed}"]
+        command = shlex.join(["python", "-m", "scripts.benchmarks.review_coverage", *words])
         origin = {"command": command, "commit": commit(), "seed": options.seed, "reviews_per_run": options.reviews}
         print(f"Wrote {update_summary(options.results, 'review', {'figures': figures, **origin, 'runs': rows})}")
     print_result_line("review_coverage", figures, seed=options.seed, repeats=options.reviews * len(rows))
