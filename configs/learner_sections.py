@@ -127,9 +127,9 @@ class SkipSection(Section):
     the whole batch. With 1, these metrics are exact.
     """
     min_sample: Annotated[int, Field(ge=1)] = 64
-    """Smallest sample of an update's skipped completions that is used to estimate metrics such as entropy and KL. If no
-    more distinct completions than this are skipped, the metrics are exact. A lower value saves forward passes, but
-    the noisier metrics can hide a collapse from the collapse guard.
+    """Minimum number of an update's skipped completions from which metrics such as entropy and KL are estimated. The
+    metrics are exact if the update skips at most this many distinct completions. A lower value saves forward passes,
+    but the noisier metrics can hide a collapse from the collapse guard.
     """
     waive_regularizers: bool = False
     """Whether to skip a prompt whose completions all have zero advantage even if a KL penalty or an entropy bonus

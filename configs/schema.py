@@ -272,7 +272,7 @@ class EvaluationSection(Section):
     same majority answer at both temperatures. None evaluates once.
     """
     greedy: Literal["first_and_last", "always", "never"] = "first_and_last"
-    """Which evaluations also generate one greedy completion per prompt, for `eval/greedy_accuracy` and the summary.
+    """The evaluations that also generate one greedy completion per prompt, for `eval/greedy_accuracy` and the summary.
     If the collapse guard may stop the run, any evaluation can be the last, so `first_and_last` acts like `always`. With
     `temperature: 0`, the evaluation is already greedy and this setting has no effect.
     """

@@ -551,7 +551,7 @@ def _sample_for_metrics(
 
     The function raises the chosen sequences' `table.metric_weights`, so that a weighted sum over them is an unbiased
     estimate of the sum over all of `skipped`. It uses systematic sampling: the skipped tokens are laid end to end, and
-    the draws are equally spaced from a random offset.
+    a sequence is chosen wherever one of several equally spaced points falls. The first point is random.
     """
     count = max(section.skip.min_sample, math.ceil(section.skip.sample_share * len(skipped)))
     # An adaptive KL coefficient depends on the measured KL, so an estimate would change later gradients.

@@ -34,7 +34,7 @@ from .subset import choose_trained
 
 @dataclass(frozen=True, slots=True)
 class SamplingPlan:
-    """What adaptive sampling has decided about one prompt before any of its completions is generated."""
+    """The decision to skip a prompt, to generate all its completions, or to start with a first wave."""
 
     is_full_size: bool
     """Whether the prompt was randomly chosen to get all its completions, even if a unanimous vote is expected."""

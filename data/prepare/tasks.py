@@ -42,15 +42,15 @@ def record_example(rng: random.Random) -> Example:
     (name, other_name), (city, other_city) = rng.sample(NAMES, 2), rng.sample(CITIES, 2)
     person = {"name": name, "age": rng.randint(21, 69), "city": city}
     text = rng.choice(SENTENCES).format(**person, other_name=other_name, other_city=other_city, job=rng.choice(JOBS))
-    return f'Text: {text}\n\nWrite the person as one line of JSON with the keys "name", "age", "city".', json.dumps(
-        person
-    )
+    prompt = f'Text: {text}\n\nWrite the person as one line of JSON with the keys "name", "age", "city".'
+    return prompt, json.dumps(person)
 
 
 def is_grounded(prompts: list[str], completions: list[str], answer: list[str]) -> list[float]:
     """Score each extracted record with 1 if all of its values occur as words in the prompt, and with 0 otherwise.
 
-    This verifier needs no ground truth. It rejects invented values, but accepts the name of the wrong person.
+    As a verifier, the function receives each completion's extracted record in `answer`. It needs no ground truth. It
+    rejects invented values, but accepts the name of the wrong person.
     """
     return [
         float(all(re.search(rf"\b{re.escape(str(value))}\b", prompt) for value in json.loads(record).values()))
@@ -85,9 +85,10 @@ VERDICTS = {
 
 def sentiment_example(rng: random.Random) -> Example:
     """Create a prompt that asks whether a product review is positive or negative."""
-    sentiment, of_detail = rng.choice(list(VERDICTS)), rng.choice(list(DETAILS))
-    link = "and" if sentiment == of_detail else "but"
-    review = f"The {rng.choice(PRODUCTS)} {rng.choice(DETAILS[of_detail])}, {link} {rng.choice(VERDICTS[sentiment])}."
+    sentiment, detail_sentiment = rng.choice(list(VERDICTS)), rng.choice(list(DETAILS))
+    link = "and" if sentiment == detail_sentiment else "but"
+    product, detail = rng.choice(PRODUCTS), rng.choice(DETAILS[detail_sentiment])
+    review = f"The {product} {detail}, {link} {rng.choice(VERDICTS[sentiment])}."
     return f"Review: {review}\n\nIs this review positive or negative? Answer with one word.", sentiment
 
 

@@ -230,9 +230,9 @@ def with_adaptive_estimates(
 def _per_prompt_metrics(config: RunConfig, vote: StepVote, full: dict[Group, Visit]) -> dict[str, float]:
     """Estimate `PER_PROMPT_METRICS`. `full` maps each prompt with all its completions to its change from earlier votes.
 
-    A prompt with only a first wave counts with that wave. A skipped prompt counts with its previous answer and length.
-    That would hide a collapse, so the function measures how far the prompts that were generated *instead* of being
-    skipped have moved each metric, and assumes that the skipped prompts have moved it likewise.
+    A prompt with only a first wave counts with that wave. A skipped prompt counts with its previous answer and length,
+    which alone would hide a collapse. However, a random fraction of the prompts that could be skipped is generated in
+    full. The function measures how much those prompts change each metric, and extrapolates that to the skipped ones.
     """
     groups = [*vote.groups, *vote.skipped]
     values = {name: value for name, value in _measure(config, groups, full).items() if name in PER_PROMPT_METRICS}

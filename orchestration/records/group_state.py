@@ -97,7 +97,7 @@ class Group:
     age: int = 0
     """The staleness of the completions: how many policy versions old their oldest token is when they are trained on."""
     plan: SamplingPlan | None = None
-    """What adaptive sampling decided before generation, or None if it is off."""
+    """The decision on how many completions to generate first, or None if adaptive sampling is off."""
     expectation: Expectation | None = None
     """The unanimous vote that adaptive sampling expected, or None if it considered the vote open."""
     loss_weight: float | None = None

@@ -178,7 +178,7 @@ class Comparison:
     sources: Mapping[str, str]
     """The data source of each scored prompt, by prompt ID."""
     measure: str = "accuracy"
-    """What the scores measure: "accuracy", or "similarity" to the ground truth if answers are free text."""
+    """The kind of score: "accuracy", or "similarity" to the ground truth if answers are free text."""
     notes: Sequence[str] = ()
     """Remarks that limit what the results mean, such as a run that was stopped early."""
 

@@ -122,7 +122,7 @@ class EvaluationResult:
     Each value is a row of `audit/eval.jsonl`, whose fields docs/reference/formats.md describes.
     """
     checks: dict[float, MajorityCheck] = field(default_factory=dict)
-    """For each sampling temperature, how the majority answer compares with one sample and with greedy decoding.
+    """Maps each sampling temperature to a comparison of the majority answer with one sample and greedy decoding.
 
     There is no entry for temperature 0, for a single completion per prompt, or if the answers are free text.
     """

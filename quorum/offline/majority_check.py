@@ -25,7 +25,7 @@ vote.
 CONFIDENT_VOTES = 3
 """The fewest votes of a confident majority. It keeps a lone answer among failed completions from counting."""
 FEW_PROMPTS = 20
-"""With fewer ground-truth answers than this, a measured accuracy is considered too uncertain to rely on."""
+"""The fewest prompts with ground truth from which a measured accuracy is considered reliable."""
 NUM_EXAMPLES = 2
 """The number of confidently wrong answers that are shown to the user."""
 _MAX_CHARACTERS = 240

@@ -4,9 +4,9 @@
 
 Start the script in the directory in which the runs were trained, so that it finds their data. It stores no judgements.
 
-A run's held-out prompts serve as the population, so the true change in accuracy is known. Each simulated review draws
-as many prompts from that population with replacement, and judges the selected ones with the ground truth. The baseline
-judges the same number of uniformly chosen prompts, and computes the same kind of interval from only those prompts.
+A run's held-out prompts serve as the population, so the true change in accuracy is known. Each simulated review
+resamples that population with replacement, and judges the selected prompts with the ground truth. The baseline judges
+50 uniformly chosen prompts, and computes the same kind of interval from only those prompts.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def resample(items: Sequence[Item], truth: Judgements, step: int, reviews: int, 
     true_change = mean(int(bool(after)) - int(bool(before)) for before, after in map(outcome, items))
     generator, covered, widths, uniform_widths = random.Random(seed), 0, [], []
     for _ in range(reviews):
-        # A prompt that is drawn twice gets two keys, and is judged twice.
+        # A prompt that is sampled twice gets two keys, and is judged twice.
         originals = {str(place): item for place, item in enumerate(generator.choices(items, k=len(items)))}
         drawn, judgements = [replace(item, key=key) for key, item in originals.items()], Judgements()
         for item in select(drawn, DEFAULT_COUNT):

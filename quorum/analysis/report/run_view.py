@@ -117,7 +117,7 @@ class RunView(RunReader):
 
     @cached_property
     def _rollbacks(self) -> list[tuple[int, int]]:
-        """For each rollback, the number of rollbacks before it and the step that it returned to."""
+        """The run's rollbacks, each as (number of earlier rollbacks, step to which the run returned)."""
         return [(row.branch, row.rollback_to) for row in GuardRecord(self.path).rows if row.rollback_to is not None]
 
     def _is_rolled_back(self, step: int, branch: int) -> bool:

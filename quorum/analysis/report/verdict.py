@@ -28,7 +28,7 @@ MANY_CUT_OFF = 0.1
 NEARLY_ALL = 0.9
 """The summary warns if the model gives the same answer to more than this fraction of the prompts."""
 MIN_PROMPTS_FOR_SAME_ANSWER = 10
-"""With fewer held-out prompts than this, equal answers can be a coincidence and cause no warning."""
+"""The fewest held-out prompts for a warning that the model always gives one answer. Fewer could agree by chance."""
 _MAX_ANSWER_CHARACTERS = 40
 
 

@@ -70,7 +70,7 @@ class Item:
     answers: tuple[tuple[Reply, ...], ...]
     """The distinct answers in random order. Each entry lists equivalent spellings, of which the first is shown."""
     chosen: Mapping[int, int | None]
-    """For the model at each training step, the index of its answer in `answers`, or None if it gave no answer."""
+    """Maps a model's training step to the index of its answer in `answers`, or to None if it gave no answer."""
 
     def differs(self, step: int) -> bool:
         """Return whether the model at training step `step` answers differently from the base model."""

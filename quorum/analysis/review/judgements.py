@@ -63,7 +63,7 @@ class Judgements:
             self._by_answer[key, answer] = new
 
     def find(self, item: Item, answer: int) -> Judgement | None:
-        """Return the judgement that applies to `item.answers[answer]`, or None if nobody has judged that answer."""
+        """Return the judgement that applies to `item.answers[answer]`, or None if that answer is unjudged."""
         found = (self._by_answer.get((item.key, reply.canonical)) for reply in item.answers[answer])
         return max(filter(None, found), key=lambda judgement: judgement.priority, default=None)
 

@@ -102,7 +102,7 @@ class ReviewServer(LocalServer):
             f'</header><progress max="{total}" value="{done}" aria-label="Judged prompts"></progress>'
             f'<div class="card prompt"><span>{parts[0]}</span>{parts[1]}<span>{parts[2]}</span></div>{form}'
             '<p class="note">The answers come from the base model and from checkpoints, in random order. Each '
-            "judgement is saved at once, so you can stop and continue later.</p>"
+            "judgement is saved immediately, so you can stop and continue later.</p>"
         )
         return document(f"Review: prompt {index + 1} of {total}", body)
 

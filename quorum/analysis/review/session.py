@@ -21,7 +21,7 @@ FOLDER = "review"
 class Review:
     """Compares a run's checkpoints with its base model. Create it with `quorum.review`, judge, and call `compare`.
 
-    Every judgement is stored in the run directory at once, and later reviews of the run reuse it.
+    Every judgement is stored immediately in the run directory, and later reviews of the run reuse it.
     """
 
     def __init__(
