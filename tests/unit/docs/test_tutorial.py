@@ -42,7 +42,7 @@ def run(folder: Path, lines: list[str], seconds: float) -> str:
         ["bash", "-exc", script], cwd=folder, env=environment, capture_output=True, text=True, timeout=seconds
     )
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-3000:]
-    return done.stdout
+    return done.stdout + done.stderr  # The line for each step goes to standard error.
 
 
 def assert_output_is_current(text: str, output: str) -> None:
