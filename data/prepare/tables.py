@@ -1,8 +1,8 @@
 """Write arithmetic prompt files: `python -m quorum.data.prepare.tables [runs/tables]`.
 
-Times-table questions go into the given directory. Equations to complete go into its subdirectories `sums/` and
-`products/`. No pair of operands in a `test.jsonl` occurs in the matching `train.jsonl`, in either order. The column
-`other` holds a paraphrase of the prompt.
+Times-table questions go into the given directory. Equations to complete go into the subdirectories that `EQUATIONS`
+names. No pair of operands in a `test.jsonl` occurs in the matching `train.jsonl`, in either order. The column `other`
+holds a paraphrase of the prompt.
 """
 
 from __future__ import annotations
@@ -14,11 +14,31 @@ import sys
 from collections.abc import Callable, Iterable
 from itertools import combinations, combinations_with_replacement
 from pathlib import Path
+from typing import NamedTuple
 
 HELD_OUT = 16
 """The number of multiplications, such as 7 x 8, that are held out for testing. Both orders count as one."""
 NUM_TEST, NUM_TRAIN = 64, 96
-"""Numbers of test and training equations for each operation."""
+"""The default numbers of test and training equations."""
+
+
+class Equations(NamedTuple):
+    """A task whose prompts are equations with two different operands and a missing result."""
+
+    template: str
+    operands: range
+    result: Callable[[int, int], int]
+    num_test: int = NUM_TEST
+    num_train: int = NUM_TRAIN
+
+
+EQUATIONS = {
+    "sums": Equations("{} + {} =", range(10, 100), operator.add),
+    "products": Equations("{} * {} =", range(2, 21), operator.mul),
+    "sums-large": Equations("{} + {} =", range(10, 100), operator.add, num_test=200, num_train=2048),
+    "sums-in-words": Equations("{} plus {} equals", range(10, 50), operator.add, num_test=200, num_train=576),
+}
+"""The equation tasks, by the name of their subdirectory."""
 
 
 def write_tables(directory: Path) -> None:
@@ -28,16 +48,18 @@ def write_tables(directory: Path) -> None:
     for name, some in (("test", pairs[:HELD_OUT]), ("train", pairs[HELD_OUT:])):
         both = (pair for a, b in some for pair in dict.fromkeys(((a, b), (b, a))))
         _write(directory, name, ((f"What is {a} times {b}?", f"Compute {b} * {a}.", a * b) for a, b in both))
-    _write_equations(directory / "sums", range(10, 100), "+", operator.add)
-    _write_equations(directory / "products", range(2, 21), "*", operator.mul)
+    for name, task in EQUATIONS.items():
+        _write_equations(directory / name, task)
 
 
-def _write_equations(directory: Path, numbers: range, sign: str, result: Callable[[int, int], int]) -> None:
-    pairs, rng = list(combinations(numbers, 2)), random.Random(0)
+def _write_equations(directory: Path, task: Equations) -> None:
+    pairs, rng = list(combinations(task.operands, 2)), random.Random(0)
     rng.shuffle(pairs)
     pairs = [(a, b) if rng.random() < 0.5 else (b, a) for a, b in pairs]
-    for name, some in (("test", pairs[:NUM_TEST]), ("train", pairs[NUM_TEST : NUM_TEST + NUM_TRAIN])):
-        _write(directory, name, ((f"{a} {sign} {b} =", f"{b} {sign} {a} =", result(a, b)) for a, b in some))
+    test, train = pairs[: task.num_test], pairs[task.num_test : task.num_test + task.num_train]
+    prompt = task.template.format
+    for name, some in (("test", test), ("train", train)):
+        _write(directory, name, ((prompt(a, b), prompt(b, a), task.result(a, b)) for a, b in some))
 
 
 def _write(directory: Path, name: str, rows: Iterable[tuple[str, str, int]]) -> None:
