@@ -51,6 +51,15 @@ def gc_paused() -> Iterator[None]:
 _LIMITS = (("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes"))
 
 
+def copy_environment() -> dict[str, str]:
+    """Return a copy of the environment variables for a child process, even while another thread changes them.
+
+    Pass the copy as `env`. Otherwise `subprocess` lets the child read this process's live environment, and a change by
+    another thread can make the start fail with "Bad address".
+    """
+    return {name: value for name in list(os.environ) if (value := os.environ.get(name)) is not None}
+
+
 def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
     """Return (total, available) memory in bytes, respecting the limits of every cgroup that this process is in.
 

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import VotingError
+from quorum.machine import copy_environment
 
 from .job_runner import Budget, JobResult, JobStatus, Lane
 from .worker_server import CONTROL, DONE, FORK, REAP, REPLY, encode_line
@@ -84,6 +85,7 @@ class Server:
                 command + arguments,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
+                env=copy_environment(),
                 pass_fds=[remote.fileno()],
                 start_new_session=True,
             )

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Literal
 
 import quorum
 from quorum.errors import ResourceError
-from quorum.machine import memory_bytes
+from quorum.machine import copy_environment, memory_bytes
 from quorum.stack_install import pins
 
 from .running_cluster import ask_cluster
@@ -277,7 +277,9 @@ def _query_nvidia_smi(*fields: str) -> list[list[str]]:
         return []
     query = [program, f"--query-gpu={','.join(fields)}", "--format=csv,noheader"]
     try:
-        done = subprocess.run(query, capture_output=True, text=True, timeout=_NVIDIA_SMI_SECONDS, check=True)
+        done = subprocess.run(
+            query, capture_output=True, text=True, env=copy_environment(), timeout=_NVIDIA_SMI_SECONDS, check=True
+        )
     except (subprocess.SubprocessError, OSError):
         return []
     rows = [[value.strip() for value in line.split(",")] for line in done.stdout.splitlines()]

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from quorum.errors import ResourceError
+from quorum.machine import copy_environment
 
 
 def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
@@ -35,7 +36,7 @@ def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
     )
     try:
         command = [sys.executable, "-P", "-c", code, address]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=seconds)
+        done = subprocess.run(command, capture_output=True, text=True, env=copy_environment(), timeout=seconds)
     except subprocess.TimeoutExpired as error:
         raise ResourceError(
             f"The Ray cluster at {address} did not answer in {seconds:g} s. Check the address and the head node."

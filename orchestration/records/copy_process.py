@@ -23,6 +23,7 @@ from pathlib import Path
 import quorum
 from quorum.configs.schema import RunConfig
 from quorum.errors import StorageError, first_line
+from quorum.machine import copy_environment
 from quorum.signals import signals_blocked_in_children
 from quorum.storage import storage_errors
 from quorum.terminal import shell_quote
@@ -86,7 +87,7 @@ class CopyProcess:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                env={**os.environ, "PYTHONPATH": paths},
+                env={**copy_environment(), "PYTHONPATH": paths},
                 start_new_session=True,
             )
 

@@ -33,7 +33,7 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.machine import SUBMITTED_AS
+from quorum.machine import SUBMITTED_AS, copy_environment
 from quorum.storage import storage_errors, write_atomic
 from quorum.terminal import shell_quote
 from quorum.types import Prompt
@@ -370,7 +370,9 @@ def commit() -> str:
     root = Path(__file__).parents[1]
     try:
         words = ["git", "-C", str(root), "describe", "--always", "--abbrev=40", "--dirty", "--exclude=*"]
-        done = subprocess.run(words, capture_output=True, text=True, timeout=_GIT_SECONDS, check=True)
+        done = subprocess.run(
+            words, capture_output=True, text=True, env=copy_environment(), timeout=_GIT_SECONDS, check=True
+        )
     except (OSError, subprocess.SubprocessError):
         return "unknown"
     return done.stdout.strip()

@@ -245,6 +245,20 @@ def test_wait_with_a_timeout_is_accepted(snippet: str) -> None:
     assert rules.endless_waits(ast.parse(snippet)) == []
 
 
+def test_child_processes_of_a_run_get_a_copy_of_the_environment() -> None:
+    """Without `env`, starting a child can fail with "Bad address" while another thread sets a variable."""
+    folders = ("data", "rollout", "voting", "learner", "orchestration")
+    starts = {
+        f"{name(path)}:{node.lineno}": {keyword.arg for keyword in node.keywords}
+        for folder in folders
+        for path in (ROOT / folder).rglob("*.py")
+        for node in ast.walk(rules.parse(path))
+        if isinstance(node, ast.Call)
+        and re.fullmatch(r"subprocess\.(Popen|run|call|check_\w+)", ast.unparse(node.func))
+    }
+    assert starts and [place for place, keywords in starts.items() if "env" not in keywords] == []
+
+
 def test_no_error_is_swallowed() -> None:
     assert [line for path in rules.sources() for line in report(path, rules.swallowed_errors(rules.parse(path)))] == []
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import quorum
+from quorum.machine import copy_environment
 from quorum.storage import storage_errors
 from quorum.types import Role
 
@@ -88,7 +89,7 @@ class AuditProcess:
                     stdin=subprocess.PIPE,
                     stdout=output,
                     stderr=output,
-                    env={"OMP_NUM_THREADS": "1", **os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+                    env={"OMP_NUM_THREADS": "1", **copy_environment(), "PYTHONPATH": os.pathsep.join(paths)},
                     start_new_session=True,
                 )
         return cls(run_dir, process, log_start)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import mmap
+import os
 import socket
+import subprocess
+import threading
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from quorum import machine
-from quorum.machine import interface_of, memory_bytes, own_address, release_pages
+from quorum.machine import copy_environment, interface_of, memory_bytes, own_address, release_pages
 
 MIB = 1 << 20
 
@@ -87,3 +90,25 @@ def test_local_process_is_reached_through_loopback() -> None:
 def test_own_address_of_a_local_address_is_that_address() -> None:
     there = [one.address for found in psutil.net_if_addrs().values() for one in found if one.family == socket.AF_INET]
     assert there and [own_address(address) for address in there] == there
+
+
+def test_a_child_gets_the_environment_while_another_thread_changes_it(monkeypatch):
+    monkeypatch.setenv("QUORUM_TEST_KEPT", "yes")
+    is_done = threading.Event()
+
+    def change():
+        while not is_done.wait(0.0001):
+            names = [f"QUORUM_TEST_{index}" for index in range(200)]
+            os.environ.update(dict.fromkeys(names, "1"))
+            for name in names:
+                del os.environ[name]
+
+    thread = threading.Thread(target=change)
+    thread.start()
+    try:
+        command = ["printenv", "QUORUM_TEST_KEPT"]
+        printed = {subprocess.check_output(command, env=copy_environment(), timeout=60) for _ in range(100)}
+    finally:
+        is_done.set()
+        thread.join(60)
+    assert printed == {b"yes\n"}
