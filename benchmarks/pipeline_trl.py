@@ -4,7 +4,8 @@ Both trainers use the same model, prompt order, group size, length limit, temper
 (AdamW in float32) and CPU cores. Each trainer generates its own completions, so the times are compared only if the mean
 completion lengths agree. The benchmark first tries several TRL settings and then uses the fastest.
 
-The preset `bench` turns `learner.skip` off, so that Quorum computes every completion, as TRL does.
+The preset `bench` turns `learner.skip` off, so that Quorum computes every completion, as TRL does. Only the workload
+`pretrained-adaptive` lets Quorum skip work. The pretrained workloads also compare the time to reach the same accuracy.
 
 On a GPU, both trainers generate with a colocated vLLM engine. That case has not been run. On CPUs, TRL generates with
 transformers instead, because vLLM's CPU build does not support TRL's way of updating the weights.
@@ -17,15 +18,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import mean
 from typing import Any
 
 from quorum.errors import ConfigError, StageError
+from quorum.experiments.costs import cost_curve, cost_ratio
 from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
 from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.planning.shape import Sizes
 
 from .harness import (
@@ -38,6 +41,7 @@ from .harness import (
     training_loop,
 )
 from .models import SHAPES, prepare, small
+from .pretrained import Task, greedy_completions, prepare_task
 from .results import Figures, Median
 from .trl_side import TrlWork, serve_trl
 
@@ -51,7 +55,8 @@ SAME_LENGTH = 0.1
 class Workload:
     """The model size and batch size on which Quorum and TRL are compared."""
 
-    sizes: Sizes
+    sizes: Sizes | None
+    """The shape of a model with random weights, or None for the pretrained model."""
     prompts: int
     k: int
     max_tokens: int
@@ -65,12 +70,21 @@ class Workload:
     If so, the two trainers run one after the other, and all completions run to the length limit.
     """
 
+    @property
+    def is_toy(self) -> bool:
+        """Whether the model is a small one with random weights."""
+        return self.sizes is not None and not self.is_large
+
 
 _ONE_OF_EACH = ("rollout.num_samplers=1", "learner.num_ranks=1", "learner.max_tokens_per_micro_batch=16384")
+_PRETRAINED = Workload(None, 32, 8, 3, (32, 64), _ONE_OF_EACH)
+_SKIPPING = ("learner.skip.enabled=true", "rollout.adaptive.first_wave=2")
 WORKLOADS = {
     "spread": Workload(small(256, 4), 32, 16, 192, (16, 64)),
     "short": Workload(small(128, 3), 64, 16, 4, (256, 1024), ("learner.max_tokens_per_micro_batch=8192",)),
     "real": Workload(SHAPES["qwen2.5-0.5b"], 2, 4, 48, (8,), _ONE_OF_EACH, is_large=True),
+    "pretrained": _PRETRAINED,
+    "pretrained-adaptive": replace(_PRETRAINED, ours=(*_ONE_OF_EACH, *_SKIPPING)),
 }
 """The model and batch sizes that the option `--workload` can select, by name.
 
@@ -102,14 +116,20 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
     """
     dtype = "bfloat16" if device == "cuda" or not work.is_large else "float32"
     num_prompts = work.prompts * (repeats + 2)
-    words = prepare(root, work.sizes, num_prompts, seed, dtype=dtype, ends=not work.is_large, device=device)
+    if work.sizes is None:
+        task = prepare_task(root, num_prompts, seed)
+        words = list(task.overrides)
+    else:
+        task = None
+        words = prepare(root, work.sizes, num_prompts, seed, dtype=dtype, ends=not work.is_large, device=device)
     config = load_run_config("bench", [*quorum_overrides(work, device), *words, f"run.dir={root / 'run'}"])
     data, rate = str(config.data.train[0].path), config.learner.learning_rate
-    trl_work = TrlWork(config.model.path, work.prompts, work.k, rate, data, work.max_tokens, device)
+    trl_work = TrlWork(config.model.path, work.prompts, work.k, rate, data, work.max_tokens, device, seed=seed)
     env = {"ACCELERATE_USE_CPU": "true"} if device == "cpu" else {}
-    memory: dict[str, object] = {}
+    extra: Figures = {}
     report_progress("starting TRL and trying its settings to find the fastest")
-    with BenchProcess("TRL", serve_trl, trl_work, candidates(work, device), env=env) as trl:
+    trial = trl_work if task is None else replace(trl_work, prompts=max(1, max(work.rows) // work.k))
+    with BenchProcess("TRL", serve_trl, trl_work, candidates(work, device), trial, env=env) as trl:
         best, tried = trl.wait_for_reply(TRY_SECONDS)
         report_progress(f"TRL will use the settings {best!r}. Seconds per step with each candidate: {tried}")
         if work.is_large:
@@ -117,16 +137,56 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
                 theirs = run_alternating(repeats, trl.ask)
         else:
             with training_loop(config) as loop:
-                steps = run_alternating(repeats, partial(take_step, loop), trl.ask)
+                if task is None:
+                    steps = run_alternating(repeats, partial(take_step, loop), trl.ask)
+                else:
+                    steps, extra = _train_and_evaluate(task, loop, trl, repeats)
     if work.is_large:
         with sample_memory(os.getpid()) as held, training_loop(config) as loop:
             ours = run_alternating(repeats, partial(take_step, loop))
         steps = [(*mine, *other) for mine, other in zip(ours, theirs, strict=True)]
-        memory = {"peak_gib": max(held), "trl_peak_gib": max(held_by_trl)}
-    return {**figures(work, steps), **memory, "trl_tried_seconds": tried[best], "trl_settings": best}
+        extra = {"peak_gib": max(held), "trl_peak_gib": max(held_by_trl)}
+    return {**figures(steps), **extra, "trl_tried_seconds": tried[best], "trl_settings": best}
 
 
-def figures(work: Workload, steps: Sequence[tuple[Any, ...]]) -> Figures:
+def _train_and_evaluate(
+    task: Task, loop: TrainingLoop, trl: BenchProcess, repeats: int
+) -> tuple[list[tuple[Any, ...]], Figures]:
+    """Let Quorum and TRL take steps in turn, and measure both models' greedy accuracy around every step.
+
+    Returns:
+        One pair (Quorum's metrics, TRL's metrics) for each step after the warm-up, and the `accuracy_figures`.
+    """
+    ours, theirs = [task.accuracy(greedy_completions(loop))], [task.accuracy(trl.ask(task.test_prompts))]
+
+    def quorum_step() -> Any:
+        metrics = take_step(loop)
+        ours.append(task.accuracy(greedy_completions(loop)))
+        return metrics
+
+    def trl_step() -> Any:
+        metrics = trl.ask()
+        theirs.append(task.accuracy(trl.ask(task.test_prompts)))
+        return metrics
+
+    steps = run_alternating(1 + repeats, quorum_step, trl_step, warm_up=0)  # The warm-up step also trains the models.
+    return steps[1:], accuracy_figures(steps, ours, theirs)
+
+
+def accuracy_figures(steps: Sequence[tuple[Any, ...]], ours: Sequence[float], theirs: Sequence[float]) -> Figures:
+    """Compare how soon Quorum and TRL reach TRL's final accuracy. Evaluations do not count toward the times.
+
+    `ours` and `theirs` hold the accuracy before the first step and after each step. The speedup `to_accuracy_over_trl`
+    is omitted if TRL did not improve or if Quorum never reached its accuracy.
+    """
+    curve = cost_curve(dict(enumerate(ours)), dict(enumerate(own["time/step_seconds"] for own, _ in steps)))
+    trl_curve = cost_curve(dict(enumerate(theirs)), dict(enumerate(trl["seconds"] for _, trl in steps)))
+    ratio = cost_ratio(curve, trl_curve)
+    accuracies = {"base_accuracy": ours[0], "final_accuracy": ours[-1], "trl_final_accuracy": theirs[-1]}
+    return accuracies if ratio is None else {"to_accuracy_over_trl": ratio, **accuracies}
+
+
+def figures(steps: Sequence[tuple[Any, ...]]) -> Figures:
     """Compute the median step time, completion length and reward of Quorum and of TRL, and Quorum's speedup.
 
     `steps` holds one pair (Quorum's metrics, TRL's metrics) for each step.
@@ -134,7 +194,7 @@ def figures(work: Workload, steps: Sequence[tuple[Any, ...]]) -> Figures:
     Raises:
         StageError: The mean completion lengths differ too much for the times to be compared.
     """
-    tokens = [ours["learn/num_tokens"] / (work.prompts * work.k) for ours, _ in steps]
+    tokens = [ours["rollout/completion_tokens_mean"] for ours, _ in steps]
     trl_tokens = [trl["completions/mean_length"] for _, trl in steps]
     if abs(mean(tokens) - mean(trl_tokens)) > SAME_LENGTH * mean(trl_tokens):
         raise StageError(
@@ -157,7 +217,7 @@ def quorum_overrides(work: Workload, device: str) -> list[str]:
 
     For a fair comparison, Quorum's generation and its update may each use as many CPU cores as TRL does.
     """
-    cores = usable_cores() if work.is_large else max(1, usable_cores() // 2)
+    cores = max(1, usable_cores() // 2) if work.is_toy else usable_cores()
     return [
         f"cluster.cpus_per_sampler={cores}",
         f"cluster.cpus_per_rank={cores}",
@@ -177,7 +237,7 @@ def candidates(work: Workload, device: str) -> dict[str, dict[str, Any]]:
         vllm = {"use_vllm": True, "vllm_mode": "colocate", "vllm_gpu_memory_utilization": 0.3, "bf16": work.is_large}
         return {f"vllm, {rows} rows": {"rows": rows, **vllm} for rows in work.rows}
     plain: dict[str, dict[str, Any]] = {f"generate, {rows} rows": {"rows": rows} for rows in work.rows}
-    if work.is_large:
-        return plain
-    rows = max(work.rows)
-    return plain | {f"continuous batching, {rows} rows": {"rows": rows, "use_transformers_continuous_batching": True}}
+    if work.is_toy:  # With the larger models, continuous batching takes most of the machine's memory.
+        rows = max(work.rows)
+        plain[f"continuous batching, {rows} rows"] = {"rows": rows, "use_transformers_continuous_batching": True}
+    return plain

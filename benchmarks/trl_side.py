@@ -8,7 +8,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -43,6 +42,7 @@ class TrlWork:
     device: str = "cpu"
     given: SyntheticBatch | None = None
     """Synthetic completions and rewards to train on. If set, TRL generates nothing."""
+    seed: int = 0
 
 
 def serve_trl(
@@ -52,7 +52,7 @@ def serve_trl(
 
     `candidates` maps names to TRL settings. Each candidate is timed on the workload `trial`, or on `work` if `trial` is
     None. The first reply through `pipe` holds the name of the fastest candidate, and each candidate's step time or
-    error.
+    error. A request that holds prompts gets their greedy completions in reply, instead of a training step.
     """
     import torch
 
@@ -64,11 +64,21 @@ def serve_trl(
     best = min(able, key=able.__getitem__)
     memory = PeakMemory()
     trainer = make_trainer(work, candidates[best], max_steps=10**6)
-    trainer.add_callback(
-        _stepper(partial(next_request, pipe), lambda step: pipe.send(step | {"peak_mib": memory.mib()}))
-    )
+
+    def wait_for_step() -> None:
+        while prompts := next_request(pipe):
+            pipe.send(_greedy_completions(trainer, prompts, work.max_tokens))
+
+    trainer.add_callback(_stepper(wait_for_step, lambda step: pipe.send(step | {"peak_mib": memory.mib()})))
     pipe.send((best, tried))
     trainer.train()
+
+
+def _greedy_completions(trainer: Any, prompts: Sequence[str], max_tokens: int) -> list[str]:
+    tokenizer, model = trainer.processing_class, trainer.model
+    batch = tokenizer(list(prompts), padding=True, padding_side="left", return_tensors="pt").to(model.device)
+    tokens = model.generate(**batch, max_new_tokens=max_tokens, do_sample=False, use_cache=True)
+    return tokenizer.batch_decode(tokens[:, batch.input_ids.shape[1] :], skip_special_tokens=True)
 
 
 def _try_all(work: TrlWork, candidates: Mapping[str, Mapping[str, Any]]) -> dict[str, float | str]:
@@ -116,7 +126,8 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
     others = dict(settings)
     rows = min(others.pop("rows"), num_rows)
     usual: dict[str, Any] = dict(
-        output_dir=f"{work.model}-trl",
+        output_dir=f"{work.data or work.model}-trl",
+        seed=work.seed,
         use_cpu=work.device == "cpu",
         bf16=False,
         per_device_train_batch_size=rows,
@@ -133,6 +144,7 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
         max_grad_norm=1.0,
         beta=0.0,
         loss_type="dapo",
+        scale_rewards="none",
         gradient_checkpointing=False,
         shuffle_dataset=False,
         logging_steps=1,

@@ -129,7 +129,10 @@ def bench(
     ] = None,
     workload: Annotated[
         str | None,
-        typer.Option(help="With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B)."),
+        typer.Option(
+            help="With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B), "
+            "`pretrained` or `pretrained-adaptive` (both SmolLM2-135M-Instruct)."
+        ),
     ] = None,
     model: Annotated[
         str | None,

@@ -35,6 +35,7 @@ from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from ..errors import ConfigError
 from ..registry import Entry, Options, Registry
 from ..types import Role
+from .costs import COST_METRICS, Cost, CostCurve, cost_curve, cost_ratio
 
 # ---- The per-step measurements of finished and unfinished runs.
 
@@ -240,6 +241,11 @@ class LongerOptions(RunOptions):
     """The arms (configurations of the experiment) that serve as the baseline of the comparison."""
 
 
+class CheaperOptions(LongerOptions):
+    cost: Cost
+    """What to compare: the generated tokens or the seconds of the training steps."""
+
+
 class PredictsOptions(RunOptions):
     by: Metric
     """The metric to test as a predictor of the gain in accuracy."""
@@ -413,6 +419,23 @@ def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
     return None if one is None or not other else one / other
 
 
+def mean_cost_curve(runs: Sequence[RunCurves], cost: Cost) -> CostCurve:
+    """Return the accuracy against the total cost of training, with both averaged over `runs`."""
+    curves = (arm_curve(runs, metric) for metric in (ACCURACY, COST_METRICS[cost]))
+    return cost_curve(*({step: point.mean for step, point in curve.items()} for curve in curves))
+
+
+def times_as_cheap(runs: Runs, options: CheaperOptions) -> float | None:
+    """Return how many times fewer tokens or seconds one configuration needs to reach a baseline's final accuracy.
+
+    `options.arm` names the configuration, and `options.than` names the baseline. The result is None if the baseline
+    did not improve, or if the configuration never reaches that accuracy.
+    """
+    return cost_ratio(
+        *(mean_cost_curve(_runs_of_arms(runs, arms), options.cost) for arms in (options.arm, options.than))
+    )
+
+
 def predicts(runs: Runs, options: PredictsOptions) -> float | None:
     """Measure how well an early metric (`options.by`) predicts which configurations gain the most accuracy.
 
@@ -459,6 +482,7 @@ FIGURES: Registry = {
     "false_alarm_rate": Entry(false_alarm_rate, AlarmOptions),
     "estimate_error": Entry(estimate_error, PickOptions),
     "times_as_long": Entry(times_as_long, LongerOptions),
+    "times_as_cheap": Entry(times_as_cheap, CheaperOptions),
     "predicts": Entry(predicts, PredictsOptions),
 }
 """The functions that compute summary metrics, keyed by the name used in experiment files."""

@@ -28,7 +28,8 @@ from ..analysis.report.report_page import HEIGHT, WIDTH, Series, card, line_char
 from ..errors import ConfigError, DataError
 from ..storage import replacing, write_atomic
 from ..types import Role
-from .figures import ACCURACY, GREEDY, Band, RunCurves, Runs, arm_curve, band, decide, gains, read_run
+from .costs import COST_METRICS
+from .figures import ACCURACY, GREEDY, Band, RunCurves, Runs, arm_curve, band, decide, gains, mean_cost_curve, read_run
 from .runner import ArmRun, Cell, cells_of, matrix_rows, measured_row
 from .stored_runs import Stored, curves_table
 
@@ -369,6 +370,18 @@ def charts(results: Results) -> list[tuple[str, str]]:
         chart = line_chart(lines, shown=shown)
         if chart:
             plots.append((title, chart))
+    return plots + _cost_charts(results)
+
+
+def _cost_charts(results: Results) -> list[tuple[str, str]]:
+    """Plot accuracy against each cost that one of the experiment's summary metrics compares."""
+    compared = {figure.options.get("cost") for figure in results.experiment.figures.values()}
+    plots = []
+    for cost in (cost for cost in COST_METRICS if cost in compared):
+        curves = {arm: mean_cost_curve(held, cost) for arm, held in list(results.runs.items())[:MAX_ARMS]}
+        lines = [Series(arm, [x for x, _ in curve], [y for _, y in curve]) for arm, curve in curves.items()]
+        if chart := line_chart(lines, shown=share, x_name=cost, x_shown=number):
+            plots.append((f"Held-out accuracy against training {cost}", chart))
     return plots
 
 
@@ -532,19 +545,21 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
     origin = results.origin
     known = {name: value for name, value in asdict(origin).items() if name != "name"}
     seeds = {"seeds": results.experiment.seeds, "first_seed": results.experiment.first_seed}
-    entry = {"figures": dict(results.figures)} | known | seeds
+    entry = {"figures": dict(results.figures), "preset": results.experiment.base.preset} | known | seeds
     return [*written, update_summary(folder, origin.name, entry)]
 
 
 def update_summary(folder: Path, measurement: str, entry: dict[str, Any]) -> Path:
     """Store `entry` under the name `measurement` in the file `summary.json` in `folder`, and return the file's path.
 
-    The values in `entry["figures"]` are also copied to the file's top level. Other measurements are kept.
+    The values in `entry["figures"]` are also copied to the file's top level, and so is any `entry["preset"]`, under the
+    key `<measurement>_preset`. Other measurements are kept.
     """
     path = folder / SUMMARY
     experiments = {name: held for name, held in _read(path).items() if name != measurement} | {measurement: entry}
     figures = (pair for held in experiments.values() for pair in held.get("figures", {}).items())
-    summary = {name: value for name, value in figures if value is not None} | {"experiments": experiments}
+    presets = {f"{name}_preset": held["preset"] for name, held in experiments.items() if "preset" in held}
+    summary = {name: value for name, value in figures if value is not None} | presets | {"experiments": experiments}
     write_atomic(path, json.dumps(summary, indent=2) + "\n")
     return path
 

@@ -15,13 +15,14 @@ from quorum.benchmarks.elastic import lost_groups
 from quorum.benchmarks.harness import learner_config
 from quorum.benchmarks.learn import CASES
 from quorum.benchmarks.models import CHARACTERS, PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_shape
-from quorum.benchmarks.pipeline_trl import WORKLOADS, candidates, figures, quorum_overrides
+from quorum.benchmarks.pipeline_trl import WORKLOADS, accuracy_figures, candidates, figures, quorum_overrides
+from quorum.benchmarks.pretrained import PROMPT, prepare_task
 from quorum.benchmarks.rollout import figures as rollout_figures
 from quorum.benchmarks.scale import ENGINE, HostedSampler, SamplerHost, sampler_settings
 from quorum.benchmarks.startup import figures as startup_figures
 from quorum.benchmarks.trl_side import majority_rewards, padded_batch
 from quorum.benchmarks.vote import structured_rates
-from quorum.errors import StageError
+from quorum.errors import ConfigError, StageError
 from quorum.learner.algorithms.advantages import rloo_advantages
 from quorum.learner.batching import plan_step
 from quorum.orchestration.config_loader import load_run_config
@@ -112,22 +113,41 @@ def test_quorum_and_trl_get_the_same_cores(monkeypatch: pytest.MonkeyPatch, core
     words = ["model.path=m", "data.train.0.path=p"]
     for name, work in WORKLOADS.items():
         config = load_run_config("bench", [*words, *quorum_overrides(work, "cpu")])
-        each = cores if name == "real" else half
+        each = half if name in ("spread", "short") else cores
         assert (config.cluster.cpus_per_sampler, config.cluster.cpus_per_rank) == (each, each)
         assert all(settings["use_vllm"] for settings in candidates(work, "cuda").values())
 
 
 def test_steps_are_compared_in_pairs_and_only_at_equal_lengths() -> None:
     def step(seconds: float, tokens: float) -> dict[str, float]:
-        return {"time/step_seconds": seconds, "learn/num_tokens": 512 * tokens, "vote/reward_mean": 0.1}
+        return {"time/step_seconds": seconds, "rollout/completion_tokens_mean": tokens, "vote/reward_mean": 0.1}
 
     def trl(seconds: float) -> dict[str, float]:
         return {"seconds": seconds, "completions/mean_length": 77.0, "reward": 0.1}
 
-    found = figures(WORKLOADS["spread"], [(step(2, 77), trl(6)), (step(1, 76), trl(4)), (step(4, 78), trl(8))])
+    found = figures([(step(2, 77), trl(6)), (step(1, 76), trl(4)), (step(4, 78), trl(8))])
     assert found["over_trl"] == 3.0 and found["trl_step_seconds"] == 6.0
     with pytest.raises(StageError, match=r"90\.0 tokens with Quorum and 77\.0 with TRL"):
-        figures(WORKLOADS["spread"], [(step(2, 90), trl(6))])
+        figures([(step(2, 90), trl(6))])
+
+
+def test_time_to_accuracy_counts_each_trainer_until_it_first_reaches_the_final_accuracy_of_trl() -> None:
+    steps = [({"time/step_seconds": 2.0}, {"seconds": 5.0})] * 3
+    found = accuracy_figures(steps, [0.4, 0.5, 0.7, 0.8], [0.4, 0.5, 0.6, 0.6])
+    assert found["to_accuracy_over_trl"] == pytest.approx(10 / 3)
+    assert (found["base_accuracy"], found["final_accuracy"], found["trl_final_accuracy"]) == (0.4, 0.8, 0.6)
+    assert "to_accuracy_over_trl" not in accuracy_figures(steps, [0.4, 0.5, 0.5, 0.5], [0.4, 0.5, 0.6, 0.6])
+
+
+def test_the_pretrained_task_is_that_of_the_headline_preset(tmp_path) -> None:
+    task = prepare_task(tmp_path, 64, seed=0)
+    config, preset = load_run_config("bench", task.overrides), load_run_config("short/sums-in-words", [])
+    assert (config.model.path, config.learner.learning_rate) == (preset.model.path, preset.learner.learning_rate)
+    assert preset.data.chat_template == PROMPT.format("{{ messages[-1].content }}")
+    sums = [sum(int(word) for word in prompt.split() if word.isdigit()) for prompt in task.test_prompts]
+    assert task.accuracy(f"{total + index % 2}." for index, total in enumerate(sums)) == 0.5
+    with pytest.raises(ConfigError, match="needs 600 prompts, but its task has only 576. Lower --repeats"):
+        prepare_task(tmp_path, 600, seed=0)
 
 
 def test_rollout_figures_give_throughput_and_fraction_of_linear_scaling() -> None:

@@ -1,4 +1,4 @@
-"""Tests that the published guard metrics match what the current guard computes from the published curves."""
+"""Tests that the published summary metrics match what the current code computes from the published curves."""
 
 import json
 
@@ -12,9 +12,10 @@ from quorum.experiments.stored_runs import stored_runs
 from tests.unit.docs.pages import ROOT
 
 
-def test_the_summary_follows_from_the_published_runs(tmp_path):
+@pytest.mark.parametrize("source", ["methods", "batch-size", "headline"])
+def test_the_summary_follows_from_the_published_runs(tmp_path, source):
     """After an intended change to the guard, `quorum experiment methods --publish` updates the summary in seconds."""
-    name, experiment = load_experiment("methods", FIGURES)
+    name, experiment = load_experiment(source, FIGURES)
     runs = arm_runs(name, experiment, tmp_path)
     earlier = stored_runs(ROOT / RESULTS / f"{name}.parquet", runs)
     assert len(earlier) == len(runs)

@@ -47,6 +47,31 @@ def test_a_gain_is_last_minus_first_averaged_over_seeds() -> None:
     assert figure("ahead_of", RUNS, arm="gold", of="srt") == pytest.approx(0.7 - 0.45)
 
 
+def costly(accuracy: dict[int, float], tokens: float, seconds: float) -> RunCurves:
+    steps = range(max(accuracy))
+    costs = {"rollout/num_generated_tokens": tokens, "time/step_seconds": seconds}
+    return RunCurves("x", 0, {ACCURACY: accuracy} | {name: dict.fromkeys(steps, cost) for name, cost in costs.items()})
+
+
+def test_times_as_cheap_compares_the_costs_until_the_final_accuracy_of_the_baseline_is_first_reached() -> None:
+    runs = {
+        "full": [costly({0: 0.4, 2: 0.7, 4: 0.5}, 100, 10), costly({0: 0.4, 2: 0.5, 4: 0.7}, 100, 10)],
+        "cheap": [costly({0: 0.4, 2: 0.5, 4: 0.7}, 25, 5)],
+        "weak": [costly({0: 0.4, 2: 0.5, 4: 0.5}, 1, 1)],
+        "falling": [costly({0: 0.4, 2: 0.2, 4: 0.3}, 100, 10)],
+        "unmeasured": [run("x", 0, [0.4, 0.9])],
+    }
+
+    def ratio(arm: str, than: str, cost: str = "tokens") -> float | None:
+        return figure("times_as_cheap", runs, arm=arm, than=than, cost=cost)
+
+    assert ratio("cheap", "full") == pytest.approx(200 / 75)  # The mean accuracy is 0.6 after 2 and after 3 steps.
+    assert ratio("cheap", "full", "seconds") == pytest.approx(20 / 15)
+    assert ratio("full", "full") == pytest.approx(1)
+    assert ratio("weak", "full") is None and ratio("cheap", "falling") is None
+    assert ratio("unmeasured", "full") is None and ratio("full", "unmeasured") is None
+
+
 def test_share_of_is_a_ratio_of_mean_gains_and_undefined_without_baseline_gain() -> None:
     assert figure("share_of", RUNS, arm="srt", of="gold") == pytest.approx(0.25 / 0.5)
     assert figure("share_of", RUNS, arm="srt", of="still") is None

@@ -82,8 +82,21 @@ def test_the_summary_keeps_the_figures_of_other_experiments(tmp_path: Path) -> N
     assert (summary["other"], summary["open"], summary["srt_gain"]) == (1.0, 3.0, 0.2)
     assert not {"share", "renamed"} & set(summary), "metrics that are no longer computed are removed"
     assert list(summary["experiments"]) == ["old", "mine"]
+    assert summary["mine_preset"] == "demo" and "old_preset" not in summary
     entry = summary["experiments"]["mine"]
     assert entry["commit"] == "abc" and entry["config_hash"] == "f00" and entry["figures"] == FIGURES | {"open": None}
+
+
+def test_accuracy_is_plotted_against_a_cost_only_if_a_summary_metric_compares_that_cost(tmp_path: Path) -> None:
+    plain = run("srt", 0, 0.2, 0.3)
+    costs = {name: dict.fromkeys(range(4), 500.0) for name in ("rollout/num_generated_tokens", "time/step_seconds")}
+    runs = {"srt": [replace(plain, series={**plain.series, **costs})]}
+    figure = {"name": "times_as_cheap", "options": {"arm": "srt", "than": "gold", "cost": "tokens"}}
+    experiment = ExperimentConfig.model_validate(EXPERIMENT.model_dump() | {"figures": {"saving": figure}})
+    write(results(runs=runs, experiment=experiment), tmp_path)
+    picture = (tmp_path / "mine.svg").read_text()
+    assert "against training tokens" in picture and "2,000" in picture
+    assert "against training seconds" not in picture
 
 
 def test_published_curves_keep_the_measured_values(tmp_path: Path) -> None:

@@ -17,8 +17,11 @@ def test_no_pair_of_the_test_is_in_the_training_prompts_in_any_order(tmp_path):
     assert not pairs["train"] & pairs["test"] and len(pairs["train"] | pairs["test"]) == 66
 
 
-@pytest.mark.parametrize(("task", "result"), [("sums", sum), ("products", math.prod)])
-def test_equations_are_right_and_no_pair_comes_twice(tmp_path, task, result):
+@pytest.mark.parametrize(
+    ("task", "result", "size"),
+    [("sums", sum, 160), ("products", math.prod, 160), ("sums-large", sum, 2248), ("sums-in-words", sum, 776)],
+)
+def test_equations_are_right_and_no_pair_comes_twice(tmp_path, task, result, size):
     write_tables(tmp_path)
     lines = [
         line for name in ("train", "test") for line in (tmp_path / task / f"{name}.jsonl").read_text().splitlines()
@@ -28,4 +31,4 @@ def test_equations_are_right_and_no_pair_comes_twice(tmp_path, task, result):
         numbers, other = ([int(word) for word in row[column].split()[::2]] for column in ("prompt", "other"))
         assert result(numbers) == int(row["answer"]) and other == numbers[::-1]
         pairs.add(frozenset(numbers))
-    assert len(pairs) == len(lines) == 160
+    assert len(pairs) == len(lines) == size
