@@ -366,7 +366,8 @@ def charts(results: Results) -> list[tuple[str, str]]:
     for title, metric, shown in PLOTS:
         if results.is_greedy and metric not in GREEDY_PLOTS:
             continue
-        lines = [_series(arm, arm_curve(held, metric)) for arm, held in list(results.runs.items())[:MAX_ARMS]]
+        curves = {arm: arm_curve(held, metric) for arm, held in list(results.runs.items())[:MAX_ARMS]}
+        lines = [_series(arm, curve, is_fraction=shown is share) for arm, curve in curves.items()]
         chart = line_chart(lines, shown=shown)
         if chart:
             plots.append((title, chart))
@@ -440,10 +441,13 @@ def _range(name: str, runs: Sequence[RunCurves], metric: str) -> Series:
     return Series(name, steps, *([of(found) for found in values] for of in (statistics.fmean, min, max)))
 
 
-def _series(arm: str, curve: Mapping[int, Band]) -> Series:
+def _series(arm: str, curve: Mapping[int, Band], *, is_fraction: bool) -> Series:
+    """Convert a curve to a line with a band. The band of a fraction is cut off at 0 and 1."""
     points = list(curve.values())
     lows = [point.low for point in points if point.low is not None]
     highs = [point.high for point in points if point.high is not None]
+    if is_fraction and all(0 <= point.mean <= 1 for point in points):
+        lows, highs = [max(0.0, low) for low in lows], [min(1.0, high) for high in highs]
     return Series(arm, list(curve), [point.mean for point in points], lows, highs)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -97,6 +98,12 @@ def test_accuracy_is_plotted_against_a_cost_only_if_a_summary_metric_compares_th
     picture = (tmp_path / "mine.svg").read_text()
     assert "against training tokens" in picture and "2,000" in picture
     assert "against training seconds" not in picture
+
+
+def test_the_band_of_an_accuracy_stays_between_0_and_100_percent(tmp_path: Path) -> None:
+    write(results(), tmp_path)  # The t-interval of the final accuracies 0.3 and 0.5 spans -87% to 167%.
+    ticks = [int(tick) for tick in re.findall(r">(-?\d+)%<", (tmp_path / "mine.svg").read_text())]
+    assert (min(ticks), max(ticks)) == (0, 100)
 
 
 def test_published_curves_keep_the_measured_values(tmp_path: Path) -> None:
