@@ -61,6 +61,13 @@ Samplers = Annotated[
         help="Numbers of samplers to measure. Mode `run` defaults to the configured number, and `rollout` to 1,2,4.",
     ),
 ]
+Workload = Annotated[
+    str | None,
+    typer.Option(
+        help="With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B), "
+        "`pretrained` or `pretrained-adaptive` (both SmolLM2-135M-Instruct)."
+    ),
+]
 Steps = Annotated[
     int | None,
     typer.Option(min=1, help="Mode `run`: steps to measure for each number of samplers. Defaults to --repeats."),
@@ -127,13 +134,7 @@ def bench(
     json: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Write the result and machine details to FILE.")
     ] = None,
-    workload: Annotated[
-        str | None,
-        typer.Option(
-            help="With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B), "
-            "`pretrained` or `pretrained-adaptive` (both SmolLM2-135M-Instruct)."
-        ),
-    ] = None,
+    workload: Workload = None,
     model: Annotated[
         str | None,
         typer.Option(

@@ -21,4 +21,4 @@ def test_the_summary_follows_from_the_published_runs(tmp_path, source):
     assert len(earlier) == len(runs)
     figures = gather(name, experiment, runs, command="", machine="", earlier=earlier).figures
     summary = json.loads((ROOT / RESULTS / SUMMARY).read_text())
-    assert {key: summary[key] for key in figures} == pytest.approx(figures, abs=1e-6)
+    assert {key: summary.get(key) for key in figures} == pytest.approx(figures, abs=1e-6)
