@@ -47,9 +47,11 @@ def cost_ratio(curve: CostCurve, baseline: CostCurve) -> float | None:
 
 def _cost_to_reach(curve: CostCurve, target: float) -> float | None:
     """Return the cost at which the accuracy first rises to `target`, interpolated linearly between two evaluations."""
-    for (cost, accuracy), (next_cost, next_accuracy) in pairwise(curve):
-        if accuracy >= target:
+    # Rounding makes equal accuracies compare as equal, even if they are means of different numbers.
+    gaps = [(cost, round(target - accuracy, 9)) for cost, accuracy in curve]
+    for (cost, gap), (next_cost, next_gap) in pairwise(gaps):
+        if gap <= 0:
             return None
-        if next_accuracy >= target or math.isclose(next_accuracy, target):
-            return cost + (next_cost - cost) * (target - accuracy) / (next_accuracy - accuracy)
+        if next_gap <= 0:
+            return cost + (next_cost - cost) * gap / (gap - next_gap)
     return None

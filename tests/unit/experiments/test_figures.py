@@ -72,6 +72,16 @@ def test_times_as_cheap_compares_the_costs_until_the_final_accuracy_of_the_basel
     assert ratio("unmeasured", "full") is None and ratio("full", "unmeasured") is None
 
 
+def test_times_as_cheap_treats_accuracies_that_differ_by_rounding_as_equal() -> None:
+    runs = {
+        "unchanged": [costly({0: 0.3, 2: 0.3, 4: 0.1 + 0.2}, 100, 10)],
+        "full": [costly({0: 0.1, 4: 0.1 + 0.2}, 100, 10)],
+        "cheap": [costly({0: 0.1, 4: 0.3}, 50, 10)],
+    }
+    assert figure("times_as_cheap", runs, arm="cheap", than="unchanged", cost="tokens") is None
+    assert figure("times_as_cheap", runs, arm="cheap", than="full", cost="tokens") == pytest.approx(2)
+
+
 def test_share_of_is_a_ratio_of_mean_gains_and_undefined_without_baseline_gain() -> None:
     assert figure("share_of", RUNS, arm="srt", of="gold") == pytest.approx(0.25 / 0.5)
     assert figure("share_of", RUNS, arm="srt", of="still") is None
