@@ -14,11 +14,11 @@ from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 from quorum.voting.extractors.last_number import extract_last_number
 
+# These values match the preset `short/sums-in-words`.
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TASK = "sums-in-words"
 PROMPT = "We know that {} "
 LEARNING_RATE = 1e-5
-"""The model, task, prompt and learning rate are those of the preset `short/sums-in-words`."""
 
 
 @dataclass(frozen=True, slots=True)

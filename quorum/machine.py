@@ -51,15 +51,6 @@ def gc_paused() -> Iterator[None]:
 _LIMITS = (("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes"))
 
 
-def copy_environment() -> dict[str, str]:
-    """Return a copy of the environment variables for a child process, even while another thread changes them.
-
-    Pass the copy as `env`. Otherwise `subprocess` lets the child read this process's live environment, and a change by
-    another thread can make the start fail with "Bad address".
-    """
-    return {name: value for name in list(os.environ) if (value := os.environ.get(name)) is not None}
-
-
 def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
     """Return (total, available) memory in bytes, respecting the limits of every cgroup that this process is in.
 
@@ -105,6 +96,15 @@ With the default, which is one tenth of this value, threads fall asleep between 
 virtual machine with a busy host, waking them is so slow that generation takes twice as long.
 """
 _NUM_SAMPLES, _PAUSE_SECONDS = 5, 0.01
+
+
+def copy_environment() -> dict[str, str]:
+    """Return a copy of the environment variables for a child process, even while another thread changes them.
+
+    Pass the copy as `env`. Otherwise `subprocess` lets the child read this process's live environment, and a change by
+    another thread can make the start fail with "Bad address".
+    """
+    return {name: value for name in list(os.environ) if (value := os.environ.get(name)) is not None}
 
 
 def enable_thread_spinning(environ: MutableMapping[str, str]) -> None:

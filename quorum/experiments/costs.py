@@ -30,7 +30,7 @@ def cost_curve(accuracy: Mapping[int, float], costs: Mapping[int, float]) -> Cos
 
 
 def cost_ratio(curve: CostCurve, baseline: CostCurve) -> float | None:
-    """Return how many times less `curve` spends than `baseline` to reach the baseline's final accuracy.
+    """Return the cost at which `baseline` reaches its final accuracy, divided by the cost at which `curve` does.
 
     Both costs count only until the accuracy is first reached, so a baseline gets the ratio 1 against itself. The result
     is None if either curve starts at or above that accuracy, or if `curve` never reaches it.

@@ -243,7 +243,7 @@ class LongerOptions(RunOptions):
 
 class CheaperOptions(LongerOptions):
     cost: Cost
-    """What to compare: the generated tokens or the seconds of the training steps."""
+    """The cost that is compared, which is either the generated tokens or the seconds spent in training steps."""
 
 
 class PredictsOptions(RunOptions):
@@ -431,9 +431,9 @@ def times_as_cheap(runs: Runs, options: CheaperOptions) -> float | None:
     `options.arm` names the configuration, and `options.than` names the baseline. The result is None if the baseline
     did not improve, or if the configuration never reaches that accuracy.
     """
-    return cost_ratio(
-        *(mean_cost_curve(_runs_of_arms(runs, arms), options.cost) for arms in (options.arm, options.than))
-    )
+    curve = mean_cost_curve(_runs_of_arms(runs, options.arm), options.cost)
+    baseline = mean_cost_curve(_runs_of_arms(runs, options.than), options.cost)
+    return cost_ratio(curve, baseline)
 
 
 def predicts(runs: Runs, options: PredictsOptions) -> float | None:
