@@ -80,6 +80,8 @@ class Work:
     """
     join: Callable[[Sequence[tuple[RolloutMetadata, Any]]], tuple[Any, Any]] | None = None
     """Merges the finished parts in place of the pool's own Ray task. See `SamplerPool.submit_rest`."""
+    max_parts: int = 1
+    """The most parts into which this request may be split, if it is a second wave of adaptive sampling. Otherwise 1."""
     is_given_up: bool = False
     """Whether this request is dropped because it was split across samplers and one part failed permanently."""
 

@@ -55,6 +55,8 @@ This limit applies even if samplers often fail for unrelated reasons.
 """
 MAX_REFUSALS = 2
 """A generation request is dropped after samplers have rejected it with an error this many times."""
+MAX_PART_SHARE = 0.25
+"""A second wave of adaptive sampling is split if it exceeds this fraction of a sampler's mean remaining work."""
 # The states of samplers that can take work now or will be able to soon.
 _STAYING = (SamplerState.STARTING, *ALIVE)
 
@@ -75,7 +77,9 @@ class FinishedGroup:
 class Backlog:
     """A priority queue of generation requests that are waiting for a sampler.
 
-    Requests for older policy versions come first. A request that is retried keeps its original position.
+    Requests for older policy versions come first. Within a version, the first waves of adaptive sampling come first.
+    The other requests then keep the samplers busy while the first waves' answers are counted. A request that is retried
+    keeps its original position.
     """
 
     def __init__(self, order: Literal["admitted", "longest_first"]) -> None:
@@ -93,13 +97,14 @@ class Backlog:
         """Queue a new request, and estimate how many tokens it will take so that the pool can balance its load."""
         self.put(self.new_work(request))
 
-    def new_work(self, request: GroupRequest, *, is_urgent: bool = False) -> Work:
-        """Create the queue entry for a request. An urgent one precedes the other requests for its policy version."""
+    def new_work(self, request: GroupRequest) -> Work:
+        """Create the queue entry for a request, without queuing it."""
         most = request.sampling.max_completion_tokens
         length = min(most, self._lengths.get(request.prompt.prompt_id, self._mean or most))
         expected = len(request.prompt.token_ids) + len(request.drawn) * length
-        place = -math.inf if is_urgent else -expected if self._is_longest_first else 0.0
-        return Work(request, (request.required_version, place, next(self._numbers)), expected)
+        is_first_wave = request.indices is not None and 0 in request.indices
+        place = -expected if self._is_longest_first else 0.0
+        return Work(request, (request.required_version, not is_first_wave, place, next(self._numbers)), expected)
 
     def put(self, work: Work) -> None:
         """Queue `work` at the position `work.order`. Use this for retries and for the parts of a split request."""
@@ -218,17 +223,17 @@ class SamplerPool:
         first: FinishedGroup,
         join: Callable[[Sequence[tuple[RolloutMetadata, Any]]], tuple[Any, Any]],
     ) -> None:
-        """Queue the completions that the partial group `first` lacks, ahead of other requests.
+        """Queue the completions that the partial group `first` lacks. They may be split across samplers.
 
         `poll` later returns the complete group. `join` receives the metadata and the Ray reference of both parts. It
         must return Ray references to the merged metadata and the merged completions.
         """
         assert first.receipt is not None
-        whole = self._backlog.new_work(replace(first.request, indices=None), is_urgent=True)
+        whole = self._backlog.new_work(replace(first.request, indices=None))
         whole.parts, whole.num_parts_left, whole.join = [(first.receipt, first.group_ref)], 1, join
         rest = tuple(index for index in whole.request.drawn if index not in first.request.drawn)
-        part = self._backlog.new_work(replace(first.request, indices=rest), is_urgent=True)
-        part.whole = whole
+        part = self._backlog.new_work(replace(first.request, indices=rest))
+        part.whole, part.max_parts = whole, len(rest) // len(first.request.drawn)
         self._backlog.put(part)
         self._dispatch()
 
@@ -409,7 +414,7 @@ class SamplerPool:
             if (whole := work.whole) is not None and whole.is_given_up:
                 self._backlog.pop()
                 self._part_ended(whole)
-            elif (num_parts := self._parts_for_idle(work)) > 1:
+            elif (num_parts := max(self._parts_for_idle(work), parts_for_balance(work, ready))) > 1:
                 for part in parts_of(self._backlog.pop(), num_parts):
                     self._backlog.put(part)
             elif (sampler := self._take_free_sampler(work, free)) is not None:
@@ -594,17 +599,32 @@ def quarantine_reason(work: Work, num_lost: int) -> str:
 # ---- Groups that are split across samplers
 
 
+def parts_for_balance(work: Work, samplers: Sequence[SamplerHandle]) -> int:
+    """Return into how many parts to split a second wave of adaptive sampling, so that `samplers` finish together.
+
+    A second wave starts late. If it ran on one sampler, the others would often be idle until it ends. Each part costs
+    another prefill of the prompt, so a wave is split only if it is large compared with the samplers' remaining work.
+    """
+    if work.max_parts < 2 or work.losses or not samplers:
+        return 1
+    mean_load = (sum(sampler.load for sampler in samplers) + work.expected_tokens) / len(samplers)
+    return min(math.ceil(work.expected_tokens / (MAX_PART_SHARE * mean_load)), work.max_parts, len(samplers))
+
+
 def parts_of(whole: Work, num_parts: int) -> list[Work]:
-    """Split a request into `num_parts` smaller ones, each for a nearly equal share of its completions."""
-    request, drawn = whole.request, whole.request.drawn
+    """Split a request into `num_parts` smaller ones, each for a nearly equal share of its completions.
+
+    If the request is the second wave of a group, the new parts take its place in that group.
+    """
+    request, drawn, group = whole.request, whole.request.drawn, whole.whole or whole
     cuts = [len(drawn) * i // num_parts for i in range(num_parts + 1)]
-    whole.num_parts_left, works = num_parts, []
+    group.num_parts_left, works = num_parts, []
     for number, (begin, end) in enumerate(pairwise(cuts)):
         part = drawn[begin:end]
         vote_only = tuple(index for index in request.vote_only if index in part)
         tokens = whole.expected_tokens * len(part) / len(drawn)
         own = replace(request, indices=part, vote_only=vote_only)
-        works.append(Work(own, (*whole.order, number), tokens, whole=whole))
+        works.append(Work(own, (*whole.order, number), tokens, whole=group))
     return works
 
 

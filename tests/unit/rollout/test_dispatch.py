@@ -16,7 +16,7 @@ from quorum.configs.schema import DeadlineSection
 from quorum.errors import RolloutError
 from quorum.rollout import pool as module
 from quorum.rollout.handle import SamplerHandle, SamplerState, Work
-from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, SamplerPool, join_parts, quarantine_reason
+from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, FinishedGroup, SamplerPool, join_parts, quarantine_reason
 from quorum.rollout.supervisor import SamplerSupervisor, stragglers
 from quorum.types import RolloutGroup, RolloutMetadata
 from tests.builders import make_completion, make_group
@@ -222,6 +222,34 @@ def test_dropped_part_drops_the_group_after_its_running_parts_end() -> None:
     finish(third, pool)
     [given_up] = pool.poll(0.0)
     assert given_up.receipt is None and given_up.request.indices is None and pool.num_unfinished == 0
+
+
+def test_first_waves_precede_the_other_requests_of_their_step() -> None:
+    backlog = Backlog("admitted")
+    for group_id, version, indices in ((1, 0, None), (2, 0, (2, 3)), (3, 0, (0, 1)), (4, 1, (0, 1)), (5, 0, (0, 1))):
+        backlog.add(make_request(group_id, version=version, indices=indices))
+    assert order_of(backlog) == [3, 5, 1, 2, 4]
+
+
+@pytest.mark.parametrize(
+    ("num_samplers", "num_running", "sizes"),
+    [(3, 0, [4, 4, 4]), (3, 3, [6, 6]), (3, 30, [12]), (8, 0, [4, 4, 4]), (1, 0, [12])],
+    ids=["idle", "nearly done", "busy", "parts as large as the first wave", "one sampler"],
+)
+def test_second_wave_is_split_if_it_would_unbalance_the_samplers(num_samplers, num_running, sizes) -> None:
+    pool, joined, merged = make_pool(num_samplers), Future(), []
+    pool.submit(*(make_request(10 + i, k=24) for i in range(num_running)))
+    first = FinishedGroup(make_request(1, k=16, indices=(0, 1, 2, 3)), receipt(1, 3), "first wave")
+    pool.submit_rest(first, lambda parts: (merged.extend(parts), (answered(joined), "whole"))[1])
+    parts = {one: work.request.drawn for one in pool.samplers for work in one.calls.values() if work.group_id == 1}
+    assert [len(indices) for indices in parts.values()] == sizes
+    assert sorted(index for indices in parts.values() for index in indices) == list(range(4, 16))
+    for sampler in parts:
+        assert not merged
+        finish(sampler, pool)
+    joined.set_result(receipt(1, 3, k=16))
+    [done] = pool.poll(0.0)
+    assert len(merged) == 1 + len(sizes) and done.request.indices is None
 
 
 def test_straggler_is_reported_once_per_slow_period() -> None:
