@@ -12,5 +12,5 @@ evaluation: {completions: 1, temperatures: [0], every_steps: 2}
 figures:
   headline_over_base_greedy: {name: gain, options: {arm: vote}}
   headline_over_format_only: {name: ahead_of, options: {arm: vote, of: format-only}}
-  adaptive_token_ratio: {name: times_as_cheap, options: {arm: adaptive, than: vote, cost: tokens}}
-  adaptive_seconds_ratio: {name: times_as_cheap, options: {arm: adaptive, than: vote, cost: seconds}}
+  headline_adaptive_token_ratio: {name: times_as_cheap, options: {arm: adaptive, than: vote, cost: tokens}}
+  headline_adaptive_seconds_ratio: {name: times_as_cheap, options: {arm: adaptive, than: vote, cost: seconds}}

@@ -3,6 +3,8 @@
 Times-table questions go into the given directory. Equations to complete go into the subdirectories that `EQUATIONS`
 names. No pair of operands in a `test.jsonl` occurs in the matching `train.jsonl`, in either order. The column `other`
 holds a paraphrase of the prompt.
+
+Number sequences to continue go into the subdirectory `sequences`. No test sequence occurs in training.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import operator
 import random
 import sys
 from collections.abc import Callable, Iterable
-from itertools import combinations, combinations_with_replacement
+from itertools import combinations, combinations_with_replacement, product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -39,6 +41,7 @@ EQUATIONS = {
     "sums-in-words": Equations("{} plus {} equals", range(10, 50), operator.add, num_test=200, num_train=576),
 }
 """The equation tasks, by the name of their subdirectory."""
+NUM_TEST_SEQUENCES = 300
 
 
 def write_tables(directory: Path) -> None:
@@ -50,6 +53,7 @@ def write_tables(directory: Path) -> None:
         _write(directory, name, ((f"What is {a} times {b}?", f"Compute {b} * {a}.", a * b) for a, b in both))
     for name, task in EQUATIONS.items():
         _write_equations(directory / name, task)
+    _write_sequences(directory / "sequences")
 
 
 def _write_equations(directory: Path, task: Equations) -> None:
@@ -60,6 +64,14 @@ def _write_equations(directory: Path, task: Equations) -> None:
     prompt = task.template.format
     for name, some in (("test", test), ("train", train)):
         _write(directory, name, ((prompt(a, b), prompt(b, a), task.result(a, b)) for a, b in some))
+
+
+def _write_sequences(directory: Path) -> None:
+    """Write prompts such as "964, 966, 968," whose three-digit numbers rise by 1 or by 2."""
+    sequences = [range(first, first + 4 * step, step) for first, step in product(range(100, 981), (1, 2))]
+    random.Random(0).shuffle(sequences)
+    for name, some in (("test", sequences[:NUM_TEST_SEQUENCES]), ("train", sequences[NUM_TEST_SEQUENCES:])):
+        _write(directory, name, ((f"{a}, {b}, {c},", f"{a}; {b}; {c};", answer) for a, b, c, answer in some))
 
 
 def _write(directory: Path, name: str, rows: Iterable[tuple[str, str, int]]) -> None:

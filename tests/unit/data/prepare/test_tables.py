@@ -32,3 +32,12 @@ def test_equations_are_right_and_no_pair_comes_twice(tmp_path, task, result, siz
         assert result(numbers) == int(row["answer"]) and other == numbers[::-1]
         pairs.add(frozenset(numbers))
     assert len(pairs) == len(lines) == size
+
+
+def test_sequences_are_right_and_none_comes_twice(tmp_path):
+    write_tables(tmp_path)
+    train, test = ((tmp_path / "sequences" / f"{name}.jsonl").read_text().splitlines() for name in ("train", "test"))
+    for row in map(json.loads, train + test):
+        first, second, third = map(int, row["prompt"].rstrip(",").split(","))
+        assert second - first == third - second == int(row["answer"]) - third in (1, 2)
+    assert len(test) == 300 and len(set(train + test)) == len(train) + len(test)
