@@ -32,7 +32,7 @@ class DispatchSection(Section):
     split_groups: Literal["never", "tail"] = "never"
     """Whether the completions of one prompt may be generated on several samplers. `never` uses one sampler per prompt.
     `tail` spreads the completions over samplers that would otherwise be idle, at the cost of repeating the prompt's
-    prefill on each of them.
+    prefill on each of them. Adaptive sampling can use several samplers per prompt with either value.
     """
 
 
