@@ -25,7 +25,7 @@ from statistics import mean
 from typing import Any
 
 from quorum.errors import ConfigError, StageError
-from quorum.experiments.costs import cost_curve, cost_ratio
+from quorum.experiments.costs import CostCurve, cost_ratio
 from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
@@ -55,8 +55,8 @@ SAME_LENGTH = 0.1
 class Workload:
     """The model size and batch size on which Quorum and TRL are compared."""
 
-    sizes: Sizes | None
-    """The shape of a model with random weights, or None for the pretrained model."""
+    sizes: Sizes | str
+    """The shape of a model with random weights, or the name of a preset with a pretrained model and its prompts."""
     prompts: int
     k: int
     max_tokens: int
@@ -73,18 +73,21 @@ class Workload:
     @property
     def is_toy(self) -> bool:
         """Whether the model is a small one with random weights."""
-        return self.sizes is not None and not self.is_large
+        return not isinstance(self.sizes, str) and not self.is_large
 
 
 _ONE_OF_EACH = ("rollout.num_samplers=1", "learner.num_ranks=1", "learner.max_tokens_per_micro_batch=16384")
-_PRETRAINED = Workload(None, 32, 8, 3, (32, 64), _ONE_OF_EACH)
-_SKIPPING = ("learner.skip.enabled=true", "rollout.adaptive.first_wave=2")
+_SKIPPING = (
+    "learner.skip.enabled=true",
+    "rollout.adaptive={first_wave: 3, full_share: 0.125}",
+    "voting.elect.tie=seeded",  # Ties that depend on the order of the completions make the loss weights noisier.
+)
 WORKLOADS = {
     "spread": Workload(small(256, 4), 32, 16, 192, (16, 64)),
     "short": Workload(small(128, 3), 64, 16, 4, (256, 1024), ("learner.max_tokens_per_micro_batch=8192",)),
     "real": Workload(SHAPES["qwen2.5-0.5b"], 2, 4, 48, (8,), _ONE_OF_EACH, is_large=True),
-    "pretrained": _PRETRAINED,
-    "pretrained-adaptive": replace(_PRETRAINED, ours=(*_ONE_OF_EACH, *_SKIPPING)),
+    "pretrained": Workload("short/sums-in-words", 32, 8, 3, (32, 64), _ONE_OF_EACH),
+    "pretrained-adaptive": Workload("short/sequences", 24, 16, 4, (32, 64), (*_ONE_OF_EACH, *_SKIPPING)),
 }
 """The model and batch sizes that the option `--workload` can select, by name.
 
@@ -116,16 +119,18 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
     """
     dtype = "bfloat16" if device == "cuda" or not work.is_large else "float32"
     num_prompts = work.prompts * (repeats + 2)
-    if work.sizes is None:
-        task = prepare_task(root, num_prompts, seed)
+    env = {"ACCELERATE_USE_CPU": "true"} if device == "cpu" else {}
+    if isinstance(work.sizes, str):
+        task = prepare_task(work.sizes, root, num_prompts, seed)
         words = list(task.overrides)
+        env["HF_HUB_OFFLINE"] = os.environ.get("HF_HUB_OFFLINE", "0")  # TRL starts first, so it downloads the model.
     else:
         task = None
         words = prepare(root, work.sizes, num_prompts, seed, dtype=dtype, ends=not work.is_large, device=device)
     config = load_run_config("bench", [*quorum_overrides(work, device), *words, f"run.dir={root / 'run'}"])
     data, rate = str(config.data.train[0].path), config.learner.learning_rate
-    trl_work = TrlWork(config.model.path, work.prompts, work.k, rate, data, work.max_tokens, device, seed=seed)
-    env = {"ACCELERATE_USE_CPU": "true"} if device == "cpu" else {}
+    trl_work = TrlWork(config.model.path, work.prompts, work.k, rate, data, work.max_tokens, device)
+    trl_work = replace(trl_work, seed=seed, temperature=config.rollout.temperature)
     extra: Figures = {}
     report_progress("starting TRL and trying its settings to find the fastest")
     trial = trl_work if task is None else replace(trl_work, prompts=max(1, max(work.rows) // work.k))
@@ -154,36 +159,45 @@ def _train_and_evaluate(
 ) -> tuple[list[tuple[Any, ...]], Figures]:
     """Let Quorum and TRL take steps in turn, and measure both models' greedy accuracy around every step.
 
+    If Quorum has not reached TRL's final accuracy by then, it continues until it does or has trained as long as TRL.
+
     Returns:
         One pair (Quorum's metrics, TRL's metrics) for each step after the warm-up, and the `accuracy_figures`.
     """
-    ours, theirs = [task.accuracy(greedy_completions(loop))], [task.accuracy(trl.ask(task.test_prompts))]
+    ours, theirs = [(0.0, task.accuracy(greedy_completions(loop)))], [(0.0, task.accuracy(trl.ask(task.test_prompts)))]
 
     def quorum_step() -> Any:
         metrics = take_step(loop)
-        ours.append(task.accuracy(greedy_completions(loop)))
+        ours.append((ours[-1][0] + metrics["time/step_seconds"], task.accuracy(greedy_completions(loop))))
         return metrics
 
     def trl_step() -> Any:
         metrics = trl.ask()
-        theirs.append(task.accuracy(trl.ask(task.test_prompts)))
+        theirs.append((theirs[-1][0] + metrics["seconds"], task.accuracy(trl.ask(task.test_prompts))))
         return metrics
 
     steps = run_alternating(1 + repeats, quorum_step, trl_step, warm_up=0)  # The warm-up step also trains the models.
-    return steps[1:], accuracy_figures(steps, ours, theirs)
+    trl_seconds, target = theirs[-1]
+    while ours[-1][0] < trl_seconds and all(accuracy < target for _, accuracy in ours):
+        report_progress(f"Quorum is at {ours[-1][1]:.1%} accuracy and TRL at {target:.1%}, so Quorum continues")
+        quorum_step()
+    return steps[1:], accuracy_figures(ours, theirs)
 
 
-def accuracy_figures(steps: Sequence[tuple[Any, ...]], ours: Sequence[float], theirs: Sequence[float]) -> Figures:
+def accuracy_figures(ours: CostCurve, theirs: CostCurve) -> Figures:
     """Compare how soon Quorum and TRL reach TRL's final accuracy. Evaluations do not count toward the times.
 
-    `ours` and `theirs` hold the accuracy before the first step and after each step. The speedup `to_accuracy_over_trl`
-    is omitted if TRL did not improve or if Quorum never reached its accuracy.
+    The speedup `to_accuracy_over_trl` is omitted if TRL did not improve or if Quorum never reached its accuracy.
     """
-    curve = cost_curve(dict(enumerate(ours)), dict(enumerate(own["time/step_seconds"] for own, _ in steps)))
-    trl_curve = cost_curve(dict(enumerate(theirs)), dict(enumerate(trl["seconds"] for _, trl in steps)))
-    ratio = cost_ratio(curve, trl_curve)
-    accuracies = {"base_accuracy": ours[0], "final_accuracy": ours[-1], "trl_final_accuracy": theirs[-1]}
-    return accuracies if ratio is None else {"to_accuracy_over_trl": ratio, **accuracies}
+    ratio = cost_ratio(ours, theirs)
+    return {
+        **({} if ratio is None else {"to_accuracy_over_trl": ratio}),
+        "base_accuracy": ours[0][1],
+        "final_accuracy": ours[-1][1],
+        "trl_final_accuracy": theirs[-1][1],
+        "num_steps": len(ours) - 1,
+        "trl_num_steps": len(theirs) - 1,
+    }
 
 
 def figures(steps: Sequence[tuple[Any, ...]]) -> Figures:

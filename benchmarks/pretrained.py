@@ -1,4 +1,4 @@
-"""The task on which `quorum bench pipeline --against trl` trains a pretrained model and measures its accuracy."""
+"""The tasks on which `quorum bench pipeline --against trl` trains a pretrained model and measures its accuracy."""
 
 from __future__ import annotations
 
@@ -7,18 +7,16 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorum.data.prepare.tables import EQUATIONS, write_tables
+from quorum.data.prepare.tables import write_tables
 from quorum.errors import ConfigError
+from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 from quorum.voting.extractors.last_number import extract_last_number
 
-# These values match the preset `short/sums-in-words`.
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TASK = "sums-in-words"
-PROMPT = "We know that {} "
-LEARNING_RATE = 1e-5
+_QUESTION = "{{ messages[-1].content }}"
+"""The place of the question in a preset's chat template."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,27 +34,32 @@ class Task:
         return sum(extract_last_number(text) == answer for text, answer in pairs) / len(self.test_answers)
 
 
-def prepare_task(root: Path, num_prompts: int, seed: int) -> Task:
-    """Write the task's prompt files below `root`.
+def prepare_task(preset: str, root: Path, num_prompts: int, seed: int) -> Task:
+    """Write the prompt files of `preset` below `root`, and take over its model, learning rate and temperature.
+
+    The preset must train on one of the tasks of `quorum.data.prepare.tables`.
 
     Raises:
         ConfigError: the task has fewer than `num_prompts` training prompts.
     """
-    if num_prompts > (available := EQUATIONS[TASK].num_train):
-        raise ConfigError(
-            f"This benchmark needs {num_prompts} prompts, but its task has only {available}. Lower --repeats."
-        )
+    config = load_run_config(preset, [])
+    template, name = config.data.chat_template or _QUESTION, Path(str(config.data.train[0].path)).parent.name
     write_tables(root)
     rows = {}
     for split in ("train", "test"):
-        lines = (root / TASK / f"{split}.jsonl").read_text().splitlines()
-        rows[split] = [row | {"prompt": PROMPT.format(row["prompt"])} for row in map(json.loads, lines)]
+        lines = (root / name / f"{split}.jsonl").read_text().splitlines()
+        rows[split] = [row | {"prompt": template.replace(_QUESTION, row["prompt"])} for row in map(json.loads, lines)]
         (root / f"{split}.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows[split]))
+    if num_prompts > (available := len(rows["train"])):
+        raise ConfigError(
+            f"This benchmark needs {num_prompts} prompts, but its task has only {available}. Lower --repeats."
+        )
     overrides = (
-        f"model.path={MODEL}",
+        f"model.path={config.model.path}",
         f"run.seed={seed}",
-        f"learner.learning_rate={LEARNING_RATE}",
-        'data.chat_template="{{ messages[-1].content }}"',
+        f"learner.learning_rate={config.learner.learning_rate}",
+        f"rollout.temperature={config.rollout.temperature}",
+        f"data.chat_template={json.dumps(_QUESTION)}",
         f"data.train.0.path={json.dumps(str(root / 'train.jsonl'))}",
         f"evaluation.data={json.dumps([{'path': str(root / 'test.jsonl')}])}",
         "evaluation.completions_per_prompt=1",

@@ -43,6 +43,7 @@ class TrlWork:
     given: SyntheticBatch | None = None
     """Synthetic completions and rewards to train on. If set, TRL generates nothing."""
     seed: int = 0
+    temperature: float = 1.0
 
 
 def serve_trl(
@@ -135,7 +136,7 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
         steps_per_generation=num_rows // rows,
         num_generations=work.k,
         max_completion_length=work.max_tokens,
-        temperature=1.0,
+        temperature=work.temperature,
         max_steps=max_steps,
         learning_rate=work.learning_rate,
         lr_scheduler_type="constant",

@@ -6,17 +6,21 @@ import asyncio
 import json
 import pickle
 import random
+import re
+from operator import attrgetter
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from quorum.benchmarks import pipeline_trl
 from quorum.benchmarks.elastic import lost_groups
 from quorum.benchmarks.harness import learner_config
 from quorum.benchmarks.learn import CASES
 from quorum.benchmarks.models import CHARACTERS, PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_shape
-from quorum.benchmarks.pipeline_trl import WORKLOADS, accuracy_figures, candidates, figures, quorum_overrides
-from quorum.benchmarks.pretrained import PROMPT, prepare_task
+from quorum.benchmarks.pipeline_trl import WORKLOADS, candidates, figures, quorum_overrides
+from quorum.benchmarks.pretrained import prepare_task
 from quorum.benchmarks.rollout import figures as rollout_figures
 from quorum.benchmarks.scale import ENGINE, HostedSampler, SamplerHost, sampler_settings
 from quorum.benchmarks.startup import figures as startup_figures
@@ -131,23 +135,44 @@ def test_steps_are_compared_in_pairs_and_only_at_equal_lengths() -> None:
         figures([(step(2, 90), trl(6))])
 
 
-def test_time_to_accuracy_counts_each_trainer_until_it_first_reaches_the_final_accuracy_of_trl() -> None:
-    steps = [({"time/step_seconds": 2.0}, {"seconds": 5.0})] * 3
-    found = accuracy_figures(steps, [0.4, 0.5, 0.7, 0.8], [0.4, 0.5, 0.6, 0.6])
-    assert found["to_accuracy_over_trl"] == pytest.approx(10 / 3)
-    assert (found["base_accuracy"], found["final_accuracy"], found["trl_final_accuracy"]) == (0.4, 0.8, 0.6)
-    assert "to_accuracy_over_trl" not in accuracy_figures(steps, [0.4, 0.5, 0.5, 0.5], [0.4, 0.5, 0.6, 0.6])
+@pytest.mark.parametrize(
+    ("accuracies", "num_steps", "speedup"),
+    [([0.5, 0.7, 0.8], 3, 10 / 3), ([0.5, 0.5, 0.5, 0.6, 0.9], 4, 10 / 8), ([0.5] * 20, 8, None)],
+    ids=["ahead", "needs another step", "never catches up"],
+)
+def test_each_trainer_is_timed_until_it_first_reaches_the_final_accuracy_of_trl(
+    monkeypatch, accuracies, num_steps, speedup
+) -> None:
+    """TRL takes three steps of 5 s, and is at its final accuracy after two. A step of Quorum takes 2 s."""
+    ours, theirs = iter([0.4, *accuracies]), iter([0.4, 0.5, 0.6, 0.6])
+    monkeypatch.setattr(pipeline_trl, "take_step", lambda loop: {"time/step_seconds": 2.0})
+    monkeypatch.setattr(pipeline_trl, "greedy_completions", lambda loop: next(ours))
+    task = SimpleNamespace(test_prompts=["prompt"], accuracy=float)
+    trl = SimpleNamespace(ask=lambda prompts=None: next(theirs) if prompts else {"seconds": 5.0})
+    steps, found = pipeline_trl._train_and_evaluate(task, None, trl, repeats=2)
+    assert found.get("to_accuracy_over_trl") == pytest.approx(speedup)
+    assert (len(steps), found["num_steps"], found["trl_num_steps"]) == (2, num_steps, 3)
+    assert (found["base_accuracy"], found["final_accuracy"]) == (0.4, accuracies[num_steps - 1])
 
 
-def test_the_pretrained_task_is_that_of_the_headline_preset(tmp_path) -> None:
-    task = prepare_task(tmp_path, 64, seed=0)
-    config, preset = load_run_config("bench", task.overrides), load_run_config("short/sums-in-words", [])
-    assert (config.model.path, config.learner.learning_rate) == (preset.model.path, preset.learner.learning_rate)
-    assert preset.data.chat_template == PROMPT.format("{{ messages[-1].content }}")
-    sums = [sum(int(word) for word in prompt.split() if word.isdigit()) for prompt in task.test_prompts]
-    assert task.accuracy(f"{total + index % 2}." for index, total in enumerate(sums)) == 0.5
-    with pytest.raises(ConfigError, match="needs 600 prompts, but its task has only 576. Lower --repeats"):
-        prepare_task(tmp_path, 600, seed=0)
+@pytest.mark.parametrize(
+    ("workload", "start", "solve"),
+    [("pretrained", "We know that ", sum), ("pretrained-adaptive", "Count: ", lambda terms: 2 * terms[2] - terms[1])],
+)
+def test_pretrained_workloads_train_like_their_presets(tmp_path, workload, start, solve) -> None:
+    work = WORKLOADS[workload]
+    task = prepare_task(work.sizes, tmp_path, 64, seed=0)
+    configs = (
+        load_run_config("bench", [*quorum_overrides(work, "cpu"), *task.overrides]),
+        load_run_config(work.sizes, []),
+    )
+    names = "model.path", "learner.learning_rate", "rollout.temperature", "rollout.completions_per_prompt"
+    ours, preset = map(attrgetter(*names), configs)
+    assert ours == preset and all(prompt.startswith(start) for prompt in task.test_prompts)
+    answers = [solve([int(number) for number in re.findall(r"\d+", prompt)]) for prompt in task.test_prompts]
+    assert task.accuracy(f"{answer + index % 2}." for index, answer in enumerate(answers)) == 0.5
+    with pytest.raises(ConfigError, match=r"needs 2000 prompts, but its task has only \d+\. Lower --repeats"):
+        prepare_task(work.sizes, tmp_path, 2000, seed=0)
 
 
 def test_rollout_figures_give_throughput_and_fraction_of_linear_scaling() -> None:
