@@ -159,7 +159,7 @@ def _train_and_evaluate(
 ) -> tuple[list[tuple[Any, ...]], Figures]:
     """Let Quorum and TRL take steps in turn, and measure both models' greedy accuracy around every step.
 
-    If Quorum has not reached TRL's final accuracy by then, it continues until it does or has trained as long as TRL.
+    If Quorum is behind after TRL's last step, it continues until it reaches TRL's accuracy or TRL's training time.
 
     Returns:
         One pair (Quorum's metrics, TRL's metrics) for each step after the warm-up, and the `accuracy_figures`.

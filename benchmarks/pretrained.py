@@ -16,7 +16,7 @@ from quorum.types import Role
 from quorum.voting.extractors.last_number import extract_last_number
 
 _QUESTION = "{{ messages[-1].content }}"
-"""The place of the question in a preset's chat template."""
+"""The placeholder for the question in a preset's chat template."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,19 +35,21 @@ class Task:
 
 
 def prepare_task(preset: str, root: Path, num_prompts: int, seed: int) -> Task:
-    """Write the prompt files of `preset` below `root`, and take over its model, learning rate and temperature.
+    """Write the prompt files of `preset` below `root`, and return its task.
 
+    The task uses the preset's model, learning rate and temperature.
     The preset must train on one of the tasks of `quorum.data.prepare.tables`.
 
     Raises:
         ConfigError: the task has fewer than `num_prompts` training prompts.
     """
     config = load_run_config(preset, [])
-    template, name = config.data.chat_template or _QUESTION, Path(str(config.data.train[0].path)).parent.name
+    template = config.data.chat_template or _QUESTION
+    task_directory = root / Path(str(config.data.train[0].path)).parent.name
     write_tables(root)
     rows = {}
     for split in ("train", "test"):
-        lines = (root / name / f"{split}.jsonl").read_text().splitlines()
+        lines = (task_directory / f"{split}.jsonl").read_text().splitlines()
         rows[split] = [row | {"prompt": template.replace(_QUESTION, row["prompt"])} for row in map(json.loads, lines)]
         (root / f"{split}.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows[split]))
     if num_prompts > (available := len(rows["train"])):
