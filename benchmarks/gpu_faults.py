@@ -58,7 +58,7 @@ def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
             "voting.truncated=vote",
         ),
         *(f"run.num_steps={NUM_STEPS}", "checkpoint.keep=1", "sync.verify_every=1", "deadlines.sync_seconds=60"),
-        *("report.tensorboard=false", "report.audit=false"),
+        *("report.tensorboard=false", "report.audit=false", "run.safe_mode=never"),
     ]
 
 

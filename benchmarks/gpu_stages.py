@@ -81,6 +81,12 @@ def serve_stage(pipe: Connection, name: str, device: str, is_tiny: bool) -> None
 # ---- Complete training runs, colocated on one device or spread over four GPUs
 
 
+_LIKE_A_REAL_RUN = (
+    *("cluster.colocate=true", "rollout.dtype=bfloat16", "learner.precision=bfloat16"),
+    *("learner.zero_stage=3", "learner.gradient_checkpointing=true"),
+)
+
+
 def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
     """Train the demo's model, and return measurements that show whether the sampler gets the learner's weights.
 
@@ -88,7 +94,7 @@ def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
     """
     words = [f"cluster.device={device}", "sync.verify_every=1", "rollout.num_samplers=1", "learner.num_ranks=1"]
     words += ["evaluation.data=[]", "report.tensorboard=false", "report.audit=false", f"run.dir={root / 'run'}"]
-    words += ["cluster.colocate=true", "rollout.dtype=bfloat16"] if device == "cuda" else []
+    words += ["run.safe_mode=never", *(_LIKE_A_REAL_RUN if device == "cuda" else ())]  # A check must not hide a fault.
     small = ["run.num_steps=2", "rollout.prompts_per_step=8", "rollout.completions_per_prompt=4"]
     train("demo", words + (small if is_tiny else ["run.num_steps=16"]), live=False)
     return step_figures(read_metrics(root / "run").to_pylist())

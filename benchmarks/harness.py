@@ -223,6 +223,7 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     `open_stack` is an optional function that starts the run's Ray actors. It can supply a simulated learner, for
     example.
     """
+    from quorum.configs.sections import changed
     from quorum.orchestration.cluster.actors import open_run_actors
     from quorum.orchestration.driver.preflight import preflight
     from quorum.orchestration.driver.training import open_attempts
@@ -231,6 +232,7 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     from quorum.signals import StopSignals
 
     checked = preflight(config, new_run=True, is_simulated=open_stack is not None)
+    config = changed(config, checked.overrides)
     run_dir = RunDir.create(config)
     with StopSignals() as signals, Display(config, run_dir.path, live=False) as display:
         opened = open_attempts(config, run_dir, checked, display, signals, open_stack=open_stack or open_run_actors)

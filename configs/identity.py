@@ -17,6 +17,7 @@ from .schema import RunConfig
 from .sections import flattened
 
 _BIT_AFFECTING = (
+    "run.safe_mode",
     "rollout.engine.options",
     "rollout.tensor_parallel_size",
     "rollout.fleet",

@@ -294,8 +294,11 @@ class LearnerSection(Section):
     """Training precision. `bfloat16` is mixed precision with float32 master weights. On CPUs without native
     bfloat16, the default is float32. Alias: `dtype`.
     """
-    gradient_checkpointing: bool = False
-    """Whether to save memory by recomputing activations in the backward pass (activation checkpointing)."""
+    gradient_checkpointing: bool | Literal["full"] = False
+    """Whether to save memory by recomputing activations in the backward pass (activation checkpointing). With `true`,
+    as many layers as fit in a GPU's spare memory keep their activations. `full` recomputes every layer. If the setting
+    is unset and the run fits in memory only with checkpointing, Quorum turns it on.
+    """
     fused_kernels: bool = True
     """Whether a learner on a GPU uses fused kernels, such as Liger's layers and a compiled log-probability kernel. They
     change results only by rounding. The setting has no effect on a CPU.

@@ -47,6 +47,12 @@ class RunSection(Section):
     """Object store URL, such as `s3://BUCKET/PREFIX`, to which the run directory is uploaded during training. `quorum
     train --resume URL` resumes from that copy. Empty disables uploading.
     """
+    safe_mode: Literal["auto", "always", "never"] = "auto"
+    """When to trade speed for robustness. Safe mode uses plain kernels, full activation checkpointing, no overlapped
+    communication, an eager vLLM engine and a smaller share of GPU memory for the engine. With `auto`, a device failure
+    of a rank or a sampler during the start or the first 5 steps restarts the run once in safe mode, and changes this
+    setting to `always`.
+    """
 
 
 class ModelSection(Section):
@@ -496,6 +502,11 @@ class RunConfig(Section):
         is_truncated = rollout.top_p < 1 or rollout.top_k or rollout.min_p
         samplers_know = not is_truncated and self.run.mode == "train" and not any(rollout.off_policy_reasons())
         return learner.old_source == "recompute" or (learner.kl.is_in_reward and not samplers_know)
+
+    @property
+    def is_safe(self) -> bool:
+        """Whether the run is in safe mode."""
+        return self.run.safe_mode == "always"
 
     @property
     def run_path(self) -> Path:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from quorum.machine import memory_bytes, trim_heap
@@ -20,6 +21,8 @@ class Device(NamedTuple):
     """The torch.distributed backend for training."""
     has_streams: bool
     """Whether copies and collectives can overlap with compute kernels."""
+    has_fast_kernels: bool
+    """Whether the kernels that `learner/kernels.py` selects can run on this device."""
     max_tokens: int
     """The maximum number of tokens in a micro-batch.
 
@@ -44,8 +47,8 @@ class Device(NamedTuple):
 
 
 DEVICES = {
-    "cpu": Device("gloo", False, 2048, 1 << 26, 1 << 22, 32),
-    "cuda": Device("nccl", True, sys.maxsize, 1 << 28, 1 << 25, 1024),
+    "cpu": Device("gloo", False, False, 2048, 1 << 26, 1 << 22, 32),
+    "cuda": Device("nccl", True, True, sys.maxsize, 1 << 28, 1 << 25, 1024),
 }
 
 ALLOCATOR = {"PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"}
@@ -56,6 +59,8 @@ LOW_MEMORY_FRACTION = 0.25
 """When less than this fraction of the machine's memory is available, a CPU rank releases its freed memory."""
 MARGIN = 0.08
 """The fraction of a GPU that is left free for fragmentation and other processes."""
+USABLE_SPARE_SHARE = 0.75
+"""The fraction of a GPU's spare memory that activations may fill. The rest is slack for errors of the estimate."""
 
 
 def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> dict[str, str]:
@@ -101,26 +106,57 @@ def reset_peak(device: str) -> None:
     import torch
 
     if device == "cuda":
+        torch.cuda.empty_cache()  # The peak of reserved memory would otherwise start at that of earlier steps.
         torch.cuda.reset_peak_memory_stats()
 
 
 def spare_bytes(device: str) -> int:
     """Return the GPU memory, in bytes, that stayed unused even at the peak since the last `reset_peak`.
 
-    A safety margin is subtracted. On a CPU, the result is 0, because other processes use the same memory.
+    A safety margin is subtracted. Memory that torch had reserved at the peak counts as used, because it may be too
+    fragmented for activations. On a CPU, the result is 0, because other processes use the same memory.
     """
     import torch
 
     if device == "cpu":
         return 0
     free, total = torch.cuda.mem_get_info()
-    unused = torch.cuda.memory_reserved() - torch.cuda.max_memory_allocated()
-    return int(free + unused - MARGIN * total)
+    unused = torch.cuda.memory_reserved() - torch.cuda.max_memory_reserved()
+    return int(USABLE_SPARE_SHARE * (free + unused - MARGIN * total))
+
+
+def free_bytes(device: str) -> int | None:
+    """Return the bytes of this GPU that no process uses, or None on a CPU."""
+    import torch
+
+    return None if device == "cpu" else int(torch.cuda.mem_get_info()[0])
+
+
+# ---- Kernels
+
+VARLEN_ATTENTION = "torch's variable-length attention"
+FLOAT32_LOGITS = "the float32 output layer"
+LIGER = "Liger's layers"
+COMPILED_HEAD = "the compiled log-probability kernel"
+FLASH_ATTENTION = "FlashAttention 4"
+disabled_kernels: set[str] = set()
+"""The names of the kernels that this process must not use, because of safe mode or a failed check."""
+
+
+@contextmanager
+def only_kernels(names: Collection[str]) -> Iterator[None]:
+    """Disable the kernels that are on by default inside the `with` block, except those in `names`."""
+    paused = {VARLEN_ATTENTION, FLOAT32_LOGITS} - disabled_kernels - {*names}
+    disabled_kernels.update(paused)
+    try:
+        yield
+    finally:
+        disabled_kernels.difference_update(paused)
 
 
 def has_varlen_kernel(device: torch.device, dtype: torch.dtype) -> bool:
     """Return whether torch's variable-length attention kernel is available. It needs a GPU and half precision."""
-    return device.type == "cuda" and dtype.itemsize == 2
+    return DEVICES[device.type].has_fast_kernels and dtype.itemsize == 2 and VARLEN_ATTENTION not in disabled_kernels
 
 
 def supports_grouped_query_attention(query: Tensor, mask: Tensor | None) -> bool:
@@ -136,7 +172,9 @@ def has_float32_product(device: torch.device) -> bool:
     """
     import torch
 
-    return device.type == "cuda" or not torch.ops.mkldnn._is_mkldnn_bf16_supported()
+    if DEVICES[device.type].has_fast_kernels:
+        return FLOAT32_LOGITS not in disabled_kernels
+    return not torch.ops.mkldnn._is_mkldnn_bf16_supported()
 
 
 def float32_product(x: Tensor, weight: Tensor) -> Tensor:
@@ -149,12 +187,33 @@ def float32_product(x: Tensor, weight: Tensor) -> Tensor:
         return x.float() @ weight.float().T
 
 
-def apply_fused_kernels(models: Iterable[nn.Module], device: str) -> None:
-    """On a GPU, replace the models' layers with equivalent fused Liger kernels if liger-kernel is installed."""
-    if device != "cuda":
-        return
+LIGER_OPTIONS = dict.fromkeys(
+    ("rope", "layer_norm", "relu_squared", "cross_entropy", "fused_linear_cross_entropy"), False
+)
+"""The Liger kernels that stay off. Only its RMS norms, gated activations and expert layers remain.
+
+On an H100 or newer, Liger compiles two rotary kernels for every new number of tokens, and nearly every packed
+micro-batch has a new number. The other options change code that all models share, or a loss that Quorum does not use.
+"""
+
+
+def apply_liger(model: nn.Module) -> bool:
+    """Replace a model's layers with Liger's fused kernels, and return whether any layer was replaced.
+
+    Nothing is replaced if liger-kernel is missing or does not support the model. Other models are never affected.
+    """
     from transformers.integrations.liger import apply_liger_kernel
     from transformers.utils import is_liger_kernel_available
 
-    for model in models if is_liger_kernel_available() else ():
-        apply_liger_kernel(model, {"cross_entropy": False, "fused_linear_cross_entropy": False})
+    if not is_liger_kernel_available():
+        return False
+    layers = list(model.modules())
+    before = [vars(layer).get("forward") for layer in layers]
+    sources = {sys.modules[type(layer).__module__] for layer in layers}
+    originals = {source: dict(vars(source)) for source in sources}
+    try:
+        apply_liger_kernel(model, LIGER_OPTIONS)
+    finally:  # Liger also replaces the layers' classes, which would give its unchecked kernels to later models.
+        for source, names in originals.items():
+            vars(source).update(names)
+    return before != [vars(layer).get("forward") for layer in layers]

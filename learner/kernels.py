@@ -1,8 +1,7 @@
-"""Selects the learner's fused GPU kernels at startup.
+"""Selects the learner's GPU kernels at startup.
 
-The compiled output layer and FlashAttention 4 first run on random inputs with the model's dimensions. Their outputs and
-gradients are compared with those of the plain computation. If a kernel is missing, fails or disagrees, the learner logs
-a warning and keeps the plain computation.
+Each kernel must first pass a check from `kernel_checks.py`. If a kernel fails or gives wrong results on any rank, the
+learner logs a warning and all ranks use the plain computation instead.
 """
 
 from __future__ import annotations
@@ -10,18 +9,23 @@ from __future__ import annotations
 import functools
 import importlib
 import logging
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
-from quorum.errors import LearnerError, first_line
+from quorum.configs.schema import RunConfig
+from quorum.errors import first_line
 
 from . import attention, devices, memory
 from .attention import AttentionShape, Packing
+from .devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
 from .head import FusedHead, compile_rowwise, logit_gradient, token_statistics
+from .kernel_checks import ModelCheck, check_attention, check_head
 from .policy import Policy
 
 logger = logging.getLogger(__name__)
@@ -34,74 +38,64 @@ values from the forward function, and this version returns four.
 """
 FLASH_ATTENTION_4_GPUS = (9, 10)
 """The major compute capabilities on which FlashAttention 4 can be used: Hopper, and Blackwell for data centers."""
-FLOAT32_TOLERANCE, BFLOAT16_TOLERANCE = 1e-4, 2e-2
-"""The largest accepted relative error of a kernel's result, for results that are computed in each precision."""
-CHECKED_ROWS = 512
-"""The number of tokens on which the compiled output layer is checked.
-
-The compiler tunes a kernel for its first input. With fewer rows, it would split each row across several kernels.
-"""
+_ALL_KERNELS = "its GPU kernels"
 
 
-def enable_fused_kernels(policies: Sequence[Policy], device: str, *, want_flash_attention_4: bool = False) -> None:
-    """On a GPU, switch the models to each fused kernel that passes its check. All ranks must call this together."""
-    if device == "cpu":
+def select_kernels(policy: Policy, config: RunConfig, device: str) -> None:
+    """On a GPU, switch a model to each kernel that passes its check.
+
+    All ranks must call this together, before ZeRO shards the model.
+    """
+    if not devices.DEVICES[device].has_fast_kernels:
         return
-    devices.apply_fused_kernels([policy.model for policy in policies], device)
-    for policy in policies:
-        enable_fused_head(policy, device)
-    if not want_flash_attention_4:
+    # cuDNN's attention, which torch prefers on recent GPUs, builds a new kernel for every sequence length.
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    checks: list[ModelCheck] = []
+    if config.is_safe or not _passes(_ALL_KERNELS, device, lambda: checks.append(ModelCheck(policy, device))):
+        devices.disabled_kernels.update((VARLEN_ATTENTION, FLOAT32_LOGITS))
         return
-    shapes = dict.fromkeys(shape for policy in policies for shape in attention_shapes(policy))
-    if not shapes or torch.cuda.get_device_capability()[0] not in FLASH_ATTENTION_4_GPUS:
-        logger.warning(
-            "learner.flash_attention_4=true has no effect in this run. FlashAttention 4 needs bfloat16, a model that "
-            "supports sequence packing, and a GPU with compute capability 9 or 10, such as an H100 or B200."
-        )
-        return
-    for shape in shapes:
-        enable_flash_attention(shape, device)
+    wanted = {
+        VARLEN_ATTENTION: bool(attention_shapes(policy)),
+        FLOAT32_LOGITS: policy.compute_dtype == torch.bfloat16,
+        LIGER: config.learner.fused_kernels,
+    }
+    used = [name for name in wanted if wanted[name] and _passes(name, device, functools.partial(checks[0], name))]
+    if LIGER in used and not devices.apply_liger(policy.model):
+        used.remove(LIGER)
+    if config.learner.fused_kernels and enable_fused_head(policy, device):
+        used.append(COMPILED_HEAD)
+    if config.learner.fused_kernels and config.learner.flash_attention_4 and enable_flash_attention(policy, device):
+        used.append(FLASH_ATTENTION)
+    if used:
+        logger.info("These kernels passed their checks and are in use: %s.", ", ".join(used))
 
 
-def _passes(name: str, check: Callable[[], None]) -> bool:
-    """Run a kernel's check and return whether it passed. If it did not, log the reason as a warning."""
+def _passes(name: str, device: str, check: Callable[[], None]) -> bool:
+    """Run a kernel's check and return whether it passed on all ranks. This is a collective call.
+
+    If the check fails, the first failing rank logs a warning, and the kernel is not tried on later models. All ranks
+    must make the same choice, because a kernel can change the collective operations of ZeRO-3.
+    """
+    if name in devices.disabled_kernels:
+        return False
+    cause = ""
     try:
         check()
     except Exception as error:  # noqa: BLE001 - compilers and kernel libraries raise many types of errors
-        logger.warning(
-            "The learner cannot use %s, and runs a slower computation instead. To skip all fused kernels, set "
-            "learner.fused_kernels=false. The cause was %s: %s",
-            name,
-            type(error).__name__,
-            first_line(error),
-        )
+        cause = f"{type(error).__name__}: {first_line(error)}"
+    first_failing = memory.min_over_ranks(dist.get_rank() if cause else sys.maxsize, device)
+    if first_failing == sys.maxsize:
+        return True
+    devices.disabled_kernels.add(name)
+    if cause and first_failing == dist.get_rank():
+        logger.warning("The learner cannot use %s, so all ranks use the plain computation. Cause: %s", name, cause)
+    return False
+
+
+def enable_fused_head(policy: Policy, device: str) -> bool:
+    """Give `policy` the compiled output layer if that layer passes its check, and return whether it did."""
+    if not policy.can_fuse_head or FLOAT32_LOGITS in devices.disabled_kernels:
         return False
-    return True
-
-
-def _compare(name: str, found: Tensor, expected: Tensor, tolerance: float) -> None:
-    """Raise LearnerError if the norm of `found - expected` exceeds `tolerance` times the norm of `expected`."""
-    error = float((found.detach().float() - expected.detach().float()).norm() / expected.detach().float().norm())
-    if not error <= tolerance:
-        raise LearnerError(f"The relative error of the kernel's {name} is {error:.2g}, but the limit is {tolerance:g}.")
-
-
-def _random_tensors(device: str, *shapes: tuple[int, ...]) -> list[Tensor]:
-    """Return standard normal tensors of the given shapes, without changing torch's global random state."""
-    generator = torch.Generator().manual_seed(0)
-    return [torch.randn(shape, generator=generator).to(device) for shape in shapes]
-
-
-# ---- The output layer
-
-
-def enable_fused_head(policy: Policy, device: str) -> None:
-    """Give `policy` the compiled output layer if that layer passes its check on all ranks. This is a collective call.
-
-    All ranks must make the same choice, because the choice changes the collective operations of ZeRO-3.
-    """
-    if not policy.can_fuse_head:
-        return
     head = FusedHead(policy.temperature, policy.max_chunk)
 
     def compile_and_check() -> None:
@@ -109,26 +103,9 @@ def enable_fused_head(policy: Policy, device: str) -> None:
         head = replace(head, statistics=compile_rowwise(token_statistics), gradient=compile_rowwise(logit_gradient))
         check_head(head, policy.model.config.get_text_config().vocab_size, policy.compute_dtype, device)
 
-    if memory.min_over_ranks(int(_passes("the compiled log-probability kernel", compile_and_check)), device):
+    if _passes(COMPILED_HEAD, device, compile_and_check):
         policy.fused_head = head
-
-
-def check_head(head: FusedHead, vocabulary: int, dtype: torch.dtype, device: str) -> None:
-    """Compare the scores and gradients of `head` with those of a float32 softmax over `vocabulary` tokens.
-
-    Raises:
-        LearnerError: the results differ by more than rounding errors.
-    """
-    hidden, weight, upstream = _random_tensors(device, (CHECKED_ROWS, 16), (vocabulary, 16), (CHECKED_ROWS, 2))
-    inputs = [one.to(dtype).requires_grad_() for one in (hidden, weight)]
-    targets = torch.linspace(0, vocabulary - 1, CHECKED_ROWS, device=device).long()
-    log_p = torch.log_softmax(inputs[0].float() @ inputs[1].float().T / head.temperature, dim=-1)
-    expected = torch.stack([log_p.gather(-1, targets.unsqueeze(-1)).squeeze(-1), -(log_p.exp() * log_p).sum(-1)], -1)
-    found = head(inputs[0], inputs[1], targets)[:, :2]
-    for column, name in enumerate(("log-probabilities", "entropies")):
-        _compare(name, found[:, column], expected[:, column], FLOAT32_TOLERANCE)
-    for own, plain in zip(*(torch.autograd.grad(one, inputs, upstream) for one in (found, expected)), strict=True):
-        _compare("gradient", own, plain, BFLOAT16_TOLERANCE)
+    return policy.fused_head is not None
 
 
 # ---- Attention
@@ -152,15 +129,27 @@ def attention_shapes(policy: Policy) -> list[AttentionShape]:
     return [AttentionShape(heads // ranks, max(1, key_heads // ranks), head_dim, one) for one in windows]
 
 
-def enable_flash_attention(shape: AttentionShape, device: str) -> None:
-    """Use FlashAttention 4 for attention layers of this shape if it is installed and passes its check."""
+def enable_flash_attention(policy: Policy, device: str) -> bool:
+    """Use FlashAttention 4 for the attention layers of `policy` if it passes its check, and return whether it did."""
+    shapes = [] if VARLEN_ATTENTION in devices.disabled_kernels else attention_shapes(policy)
+    is_supported = bool(shapes) and torch.cuda.get_device_capability()[0] in FLASH_ATTENTION_4_GPUS
+    if not memory.min_over_ranks(int(is_supported), device):
+        logger.warning(
+            "learner.flash_attention_4=true has no effect in this run. FlashAttention 4 needs bfloat16, a model that "
+            "supports sequence packing, and a GPU with compute capability 9 or 10, such as an H100 or B200."
+        )
+        return False
+    checked = {}
 
     def load_and_check() -> None:
         kernel = functools.partial(flash_attention_4, importlib.import_module(FLASH_ATTENTION_4))
-        check_attention(kernel, shape, device)
-        attention.FASTER_KERNELS[shape] = kernel
+        for shape in shapes:
+            check_attention(kernel, shape, device)
+            checked[shape] = kernel
 
-    _passes("FlashAttention 4", load_and_check)
+    if has_passed := _passes(FLASH_ATTENTION, device, load_and_check):
+        attention.FASTER_KERNELS.update(checked)
+    return has_passed
 
 
 def flash_attention_4(
@@ -179,24 +168,3 @@ def flash_attention_4(
         window_size=(window - 1, 0) if window else (None, None),
     )
     return output.unsqueeze(0)
-
-
-def check_attention(kernel: Callable[..., Tensor], shape: AttentionShape, device: str) -> None:
-    """Compare the output and gradients of an attention kernel with those of torch's variable-length kernel.
-
-    The checked row has a prompt that two completions share, and one separate sequence.
-
-    Raises:
-        LearnerError: the results differ by more than rounding errors.
-    """
-    packing = Packing((70, 333, 5, 129), torch.device(device), (-1, 0, 0, -1))
-    queries = (1, sum(packing.lengths), shape.heads, shape.head_dim)
-    keys = (1, sum(packing.lengths) + sum(packing.pasts), shape.key_heads, shape.head_dim)
-    upstream, query, key, value = (one.bfloat16() for one in _random_tensors(device, queries, queries, keys, keys))
-    inputs = [one.requires_grad_() for one in (query, key, value)]
-    window = 7 if shape.has_window else 0  # With a short window, a mask that is off by one token gives a large error.
-    found = kernel(packing, query, key, value, 0.1, window)
-    expected = attention.variable_length_attention(packing, query, key, value, 0.1, window)
-    _compare("output", found, expected, BFLOAT16_TOLERANCE)
-    for own, plain in zip(*(torch.autograd.grad(one, inputs, upstream) for one in (found, expected)), strict=True):
-        _compare("gradient", own, plain, BFLOAT16_TOLERANCE)

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from quorum.device_failures import as_device_failure, is_device_failure
 from quorum.errors import LearnerError, LearnerOutOfMemory, first_line
 from quorum.machine import memory_bytes
 
@@ -40,7 +41,9 @@ def translate_out_of_memory(rank: int, doing: str) -> Iterator[None]:
         is_out = isinstance(error, torch.OutOfMemoryError | MemoryError)
         if not is_out and not any(sign in str(error) for sign in _OUT_OF_MEMORY_TEXTS):
             raise
-        raise LearnerOutOfMemory(f"learner rank {rank} ran out of memory in {doing}: {first_line(error)}") from error
+        found = LearnerOutOfMemory(f"learner rank {rank} ran out of memory in {doing}: {first_line(error)}")
+        is_on_device = isinstance(error, torch.OutOfMemoryError) or is_device_failure(first_line(error))
+        raise as_device_failure(found, is_on_device) from error
 
 
 def storage_of(tensor: Tensor) -> int:
@@ -94,11 +97,12 @@ class CpuOffloader:
         new = {key: one for key, one in storages.items() if key not in self._buffers}
         needed = sum(one.nbytes() for one in new.values())
         if needed and needed > (available := memory_bytes()[1]):
-            raise LearnerError(
+            error = LearnerError(
                 f"A learner rank must offload {needed / 1e9:.1f} GB to the CPU to make room for the sampler on its "
                 f"GPU. Only {available / 1e9:.1f} GB of CPU memory is free. Free some CPU memory, lower "
                 "rollout.engine.options.gpu_memory_utilization, or set cluster.colocate=false."
             )
+            raise as_device_failure(error)  # Safe mode offloads nothing if a smaller KV cache makes enough room.
         for key, storage in new.items():
             is_pinned = devices.DEVICES[storage.device.type].has_streams
             self._buffers[key] = torch.empty(storage.nbytes(), dtype=torch.uint8, pin_memory=is_pinned)

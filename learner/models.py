@@ -22,7 +22,7 @@ from .algorithms import ALGORITHMS
 from .base_weights import BaseModelCheck
 from .batching import needs_reference
 from .checkpoint import weight_write_errors
-from .kernels import enable_fused_kernels
+from .kernels import select_kernels
 from .lora import WithoutAdapters, add_adapters
 from .packed import run_body
 from .policy import Forward, Policy, load_policy_model
@@ -325,7 +325,6 @@ def build_models(
         DataError: a model cannot be loaded.
     """
     section = config.learner
-    loaded: list[Policy] = []
 
     def load(path: str | None, dtype: torch.dtype, *, is_trained: bool = False, has_adapters: bool = False) -> Policy:
         """Load the model at `path`, or the run's own model if `path` is None."""
@@ -333,7 +332,7 @@ def build_models(
         model = load_policy_model(
             own if path is None else ModelSection(path=path, trust_remote_code=own.trust_remote_code),
             dtype,
-            gradient_checkpointing=is_trained and section.gradient_checkpointing,
+            gradient_checkpointing=is_trained and bool(section.gradient_checkpointing),
             use_reentrant=use_reentrant,
         )
         if has_adapters and section.lora.rank:
@@ -345,7 +344,7 @@ def build_models(
             use_reentrant=use_reentrant,
             max_logits=devices.DEVICES[device].max_logits,
         )
-        loaded.append(wrapped)
+        select_kernels(wrapped, config, device)
         return wrapped
 
     dtype = weights_dtype(section)
@@ -370,9 +369,6 @@ def build_models(
         body = load(section.critic.model, dtype, is_trained=True)
         critic_engine = ZeroEngine(ValueModel(body), section, device)
         critic = Forward(critic_engine, body, engine.device)
-    # This comes last, because the loading checks run on the CPU, where fused kernels fail.
-    if section.fused_kernels:
-        enable_fused_kernels(loaded, device, want_flash_attention_4=section.flash_attention_4)
     forward = Forward(engine, policy, engine.device)
     base_check = BaseModelCheck(engine, config.model.path) if section.lora.rank else None
     return LearnerModels(policy.model, engine, forward, reference, average, critic_engine, critic, frozen, base_check)

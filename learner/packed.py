@@ -182,7 +182,7 @@ def _expected_states(model: Any, tokens: Tensor) -> Tensor:
     try:
         return under(EXACT)
     except _UNSUPPORTED_ERRORS as error:  # The model bypasses the attention interface of transformers.
-        logger.info(
+        logger.debug(
             "%s cannot run its attention in float32, so the check for packed attention support uses the model's own "
             "precision. The error was: %r",
             type(model).__name__,
@@ -199,7 +199,7 @@ def _matches_expected(model: Any, name: str, tokens: Tensor, expected: Tensor) -
         model.set_attn_implementation(name)
         got = run_body(model, tokens, PROBE_LENGTHS, PROBE_CONTINUES)
     except _UNSUPPORTED_ERRORS as error:
-        logger.info("Attention implementation %r does not work with %s: %r", name, type(model).__name__, error)
+        logger.debug("Attention implementation %r does not work with %s: %r", name, type(model).__name__, error)
         return False
     distance = (got.float() - expected.float()).norm() / expected.float().norm()
     return bool(distance <= TOLERANCES.get(expected.dtype, HALF_TOLERANCE))

@@ -19,10 +19,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from quorum.configs.schema import RunConfig
-from quorum.errors import WeightSyncError
+from quorum.errors import LearnerOutOfMemory, WeightSyncError
 from quorum.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.types import GroupScores, RolloutGroup, WeightManifest
 from quorum.wire import select_nccl_interface
+from quorum.worker_log import Message, WorkerLog
 
 from .batching import RankBatchPlan, StepSums, micro_batch_tokens
 from .checkpoint import (
@@ -34,7 +35,7 @@ from .checkpoint import (
     verify_share,
     weight_write_errors,
 )
-from .devices import DEVICES, allocator, make_deterministic, trim_heap_if_short
+from .devices import DEVICES, allocator, free_bytes, make_deterministic, trim_heap_if_short
 from .transfer import Connection, PolicyWeights, TransferRequest, TransferResult, serve_store
 
 if TYPE_CHECKING:
@@ -93,7 +94,9 @@ class Rank:
         # Open connections to the samplers, keyed by ("policy" or "average", name of the transfer backend).
         self._connections: dict[tuple[WeightsOf, str], Connection] = {}
         self._offloader: CpuOffloader | None = None
+        self._recomputation: Recomputation | None = None
         self._has_loaded_checkpoint = False
+        self._log: WorkerLog | None = None
         self._prepare_environment()
 
     def _prepare_environment(self) -> None:
@@ -124,6 +127,16 @@ class Rank:
         import ray
 
         return str(ray.util.get_node_ip_address())
+
+    def output_file(self) -> tuple[str, str]:
+        """Return the ID of this rank's node, and the file in which Ray stores this process's standard error."""
+        import ray
+
+        return ray.get_runtime_context().get_node_id(), os.path.realpath("/proc/self/fd/2")
+
+    def take_messages(self) -> list[Message]:
+        """Return the messages that this rank has logged since the last call."""
+        return [] if self._log is None else self._log.take()
 
     def pid(self) -> int:
         """Return the process ID. A reply also tells the driver that Ray has placed this actor on a node."""
@@ -162,6 +175,7 @@ class Rank:
             began.append((phase, time.monotonic()))
             self._report(phase)
 
+        self._log = WorkerLog("quorum.learner")
         report("importing")
         import torch
         import torch.distributed as dist
@@ -200,8 +214,7 @@ class Rank:
         import_plugins(config.run.plugins)
         self._models = build_models(config, device, keeps_average=self.settings.keeps_average, report=report)
         self._model, self._engine = self._models.model, self._models.engine
-        self._recomputation: Recomputation | None = None
-        if config.learner.gradient_checkpointing:
+        if config.learner.gradient_checkpointing is True:
             longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
             most_tokens = max(longest, micro_batch_tokens(config.learner, device))
             self._recomputation = Recomputation(self._model, most_tokens, device)
@@ -232,21 +245,29 @@ class Rank:
         """
         from .memory import translate_out_of_memory
 
-        with translate_out_of_memory(self.settings.rank, f"the update of step {orders.step}"):
-            self._restore_offloaded()
-            sums = self._updater.run(orders, groups)
-            if self._recomputation is not None:
-                largest = (max(share.row_tokens[share.num_without_gradient :]) for share in orders.updates)
-                self._recomputation.tune_kept_layers(max(largest))
-            if sums.num_updates:
-                self._published.clear()  # The weights have changed.
-                if self._models.average is not None:
-                    self._models.average.follow()
+        try:
+            with translate_out_of_memory(self.settings.rank, f"the update of step {orders.step}"):
+                sums = self._step(orders, groups)
+        except LearnerOutOfMemory as error:
+            error.has_kept_layers = self._recomputation is not None and self._recomputation.num_kept > 1
+            raise
         trim_heap_if_short(self.settings.device)
         return sums
 
-    def release_gpu_memory(self, offload: bool) -> None:
-        """Free GPU memory for a sampler that shares this rank's GPU.
+    def _step(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
+        self._restore_offloaded()
+        sums = self._updater.run(orders, groups)
+        if self._recomputation is not None:
+            largest = (max(share.row_tokens[share.num_without_gradient :]) for share in orders.updates)
+            self._recomputation.tune_kept_layers(max(largest))
+        if sums.num_updates:
+            self._published.clear()  # The weights have changed.
+            if self._models.average is not None:
+                self._models.average.follow()
+        return sums
+
+    def release_gpu_memory(self, offload: bool) -> int | None:
+        """Free GPU memory for a sampler that shares this rank's GPU, and return the GPU's free bytes (None on a CPU).
 
         Torch's cache of unused memory is always released. With `offload`, the optimizer state also moves to the CPU.
 
@@ -261,6 +282,7 @@ class Rank:
             self._offloader = self._offloader or CpuOffloader()
             self._offloader.offload(self._models.idle())
         torch.cuda.empty_cache()
+        return free_bytes(self.settings.device)
 
     def _restore_offloaded(self) -> None:
         if self._offloader is not None:

@@ -14,14 +14,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
-from quorum.errors import LearnerOutOfMemory, QuorumError, RankFailure, ResourceError, StorageError, first_line
+from quorum.device_failures import as_device_failure
+from quorum.errors import QuorumError, RankFailure, ResourceError, StorageError
 from quorum.types import GroupScores, TrainingBatch, UpdateStats, WeightManifest
+from quorum.worker_log import relay
 
 from .algorithms import ALGORITHMS
 from .batching import RankBatchPlan, StepFactors, StepSums, plan_step
 from .checkpoint import clear_staging, publish_checkpoint, temporary_path
 from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
+from .rank_failures import explain_failure
 from .transfer import TransferRequest, TransferResult
 
 PAUSE_SECONDS = 10.0
@@ -80,6 +84,7 @@ class LearnerRanks:
         self.actors = list(actors)
         """The Ray actors, in rank order."""
         self.pids: list[int] = []
+        self._output_files: list[tuple[str, str]] = []
         self.config = config
         self.device = device
         self._version = 0
@@ -115,6 +120,7 @@ class LearnerRanks:
         """
         import ray
 
+        config = with_safe_mode(config)
         options = actor_options or [{"num_cpus": config.cluster.cpus_per_rank}] * config.learner.num_ranks
         actor_class = ray.remote(max_restarts=0, max_task_retries=0, concurrency_groups=CONCURRENCY_GROUPS)(Rank)
         actors = []
@@ -150,11 +156,17 @@ class LearnerRanks:
             )
         self.pids = self._collect(refs, "placement", left())
         placed = time.monotonic() - began
+        self._output_files = self._call_all("output_file", limit=left())
         [address] = self._collect([self.actors[0].open_rendezvous.remote()], "the rendezvous", left())
         started: list[tuple[dict[str, float], bool]] = self._call_all("start", *address, limit=left())
+        self._relay_messages()
         self._may_share = started[0][1]
         slowest = max((took for took, _ in started), key=lambda took: sum(took.values()))
         self.start_seconds = {"process": placed, **slowest}
+
+    def _relay_messages(self) -> None:
+        for rank, messages in enumerate(self._call_all("take_messages", limit=self._sync_timeout())):
+            relay(f"learner rank {rank}", messages)
 
     def describe(self) -> list[tuple[str, int]]:
         """Return the name and process ID of every rank."""
@@ -181,11 +193,11 @@ class LearnerRanks:
             actor.update.remote(replace(orders, groups=_references(batch, orders), factors=self.factors))
             for actor, orders in zip(self.actors, planned, strict=True)
         ]
-        sums: StepSums = self._collect(refs, f"the update of step {batch.step}", self._update_timeout(), while_waiting)[
-            0
-        ]
+        phase = f"the update of step {batch.step}"
+        sums: StepSums = self._collect(refs, phase, self._update_timeout(), while_waiting)[0]
         self._version += bool(sums.num_updates)
         seconds = time.monotonic() - start
+        self._relay_messages()
         num_computed = sum(share.num_computed_tokens for share in planned[0].updates)
         num_planned = sum(share.num_tokens for share in planned[0].updates)
         return UpdateStats(
@@ -241,13 +253,17 @@ class LearnerRanks:
         parts = self._collect(refs, "the scoring pass", self._update_timeout())[::together]
         return [parts[i % count][i // count] for i in range(len(groups))]
 
-    def release_gpu_memory(self, *, offload: bool) -> None:
+    def release_gpu_memory(self, *, offload: bool) -> int | None:
         """Free the ranks' GPU memory for colocated engines. With `offload`, the optimizer state moves to the host.
+
+        Returns:
+            The free bytes of the fullest GPU, or None on CPUs.
 
         Raises:
             LearnerError: a rank failed, or its host has no room for the state.
         """
-        self._call_all("release_gpu_memory", offload, limit=self._update_timeout())
+        free = self._call_all("release_gpu_memory", offload, limit=self._update_timeout())
+        return None if None in free else min(free)
 
     def describe_version(self, version: int, incarnation: int, of: WeightsOf = "policy") -> WeightManifest:
         """Label the current weights with the number `version`, and return the list of tensors that samplers will get.
@@ -429,39 +445,24 @@ class LearnerRanks:
                 answers = self.progress()
                 doing = ", ".join(f"rank {i}: {one.phase if one else 'no answer'}" for i, one in enumerate(answers))
                 self.kill()
-                raise (limit.error if all(answers) else RankFailure)(
+                error = (limit.error if all(answers) else RankFailure)(
                     f"The learner's {' and '.join(late)} did not finish {phase} and made no progress for "
                     f"{limit.seconds:.0f} s. Raise {limit.setting} to wait longer. Last reported activity: {doing}."
                 )
+                # Ranks that respond but make no progress on GPUs are usually stuck in a kernel or a collective.
+                is_stuck = self.device == "cuda" and all(answers) and limit.error is RankFailure
+                raise as_device_failure(error, is_stuck)
         return [ray.get(ref, timeout=PROBE_SECONDS) for ref in refs]
 
     def _failure(self, refs: Sequence[Any], phase: str) -> QuorumError:
-        """Kill all ranks after a failed call, and return the error that best explains the failure.
-
-        When one rank dies, the other ranks' collectives fail too. A death is therefore reported in preference to other
-        errors.
-        """
+        """Kill all ranks after a failed call, and return the error that best explains the failure."""
         import ray
 
         ray.wait(list(refs), num_returns=len(refs), timeout=GRACE_SECONDS)
         done, _ = ray.wait(list(refs), num_returns=len(refs), timeout=0)
         errors = {i: error for i, ref in enumerate(refs) if ref in done and (error := _error_of(ref))}
         self.kill()
-        causes = (ray.exceptions.OutOfMemoryError, ray.exceptions.RayActorError, QuorumError, Exception)
-        kind = next(kind for kind in causes if any(isinstance(error, kind) for error in errors.values()))
-        failed = {i: error for i, error in errors.items() if isinstance(error, kind)}
-        rank, error = next(iter(failed.items()))
-        if kind is ray.exceptions.OutOfMemoryError:
-            names = " and ".join(f"rank {i}" for i in failed)
-            return LearnerOutOfMemory(f"learner {names} ran out of memory during {phase} ({first_line(error)})")
-        if kind is ray.exceptions.RayActorError:
-            pids = dict(enumerate(self.pids))
-            names = " and ".join(f"rank {i} (pid {pids.get(i)})" for i in failed)
-            return RankFailure(f"learner {names} died during {phase}: {first_line(error)}")
-        cause = getattr(error, "cause", error)
-        if isinstance(cause, QuorumError):
-            return cause
-        return RankFailure(f"learner rank {rank} failed during {phase}: {type(cause).__name__}: {cause}")
+        return explain_failure(errors, phase, self.pids, self._output_files)
 
     def _update_timeout(self) -> RankTimeout:
         return RankTimeout(self.config.deadlines.learn_seconds, "deadlines.learn_seconds", progress=self.progress)

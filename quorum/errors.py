@@ -93,6 +93,8 @@ class QuorumError(Exception):
     """Base class of all errors that Quorum raises deliberately."""
 
     exit_code = 1
+    is_device_failure = False
+    """Whether safe mode may avoid this error. See `quorum/device_failures.py`."""
 
 
 class ConfigError(QuorumError):
@@ -183,6 +185,9 @@ class RankFailure(LearnerError):
 
 class LearnerOutOfMemory(LearnerError):
     """A learner rank ran out of memory during an update. A smaller `learner.max_tokens_per_micro_batch` may fit."""
+
+    has_kept_layers = False
+    """Whether the rank had turned activation checkpointing off for some layers, to use its spare memory."""
 
 
 class StorageError(StageError):

@@ -66,7 +66,9 @@ class SamplerSettings:
     """The run's seed, which an engine plug-in may use for its setup. Token sampling must use each request's seed."""
     weight_backend: WeightBackend = "gloo"
     shares_device: bool = False
-    """Whether the sampler is colocated with the learner. If so, the engine sleeps while the learner works."""
+    """Whether the sampler is colocated with the learner. If so, they take turns on the device."""
+    sleeps: bool = True
+    """Whether a colocated engine frees its GPU memory while the learner works."""
     gpu_bundles: tuple[int, ...] = ()
     """The GPUs that this sampler shares with learner ranks, given as bundle indices in a Ray placement group.
 

@@ -24,6 +24,7 @@ from typing import Any, Literal
 
 from quorum.configs.rollout_sections import RolloutSection
 from quorum.configs.schema import DeadlineSection
+from quorum.device_failures import is_device_failure
 from quorum.errors import RolloutError, StaleSamplerError, first_line, is_argument_lost, join_names, reason, translate
 from quorum.types import GroupRequest, RolloutGroup, RolloutMetadata
 
@@ -339,6 +340,14 @@ class SamplerPool:
             self._num_killed_before = num_killed
             time.sleep(KILLED_ENGINE_SECONDS)
 
+    def sleep_after_start(self) -> None:
+        """Put newly started engines to sleep. Raise RolloutError if that fails because of their device."""
+        self.supervisor.stops_on_device_failure = True  # A replacement would fail in the same way.
+        self.sleep()
+        self.supervisor.stops_on_device_failure = False
+        if self.supervisor.failure is not None:
+            raise self.supervisor.failure
+
     def wake_up(self) -> None:
         """Make sleeping engines allocate the memory for their weights again. They still need a weight transfer."""
         self.is_asleep = False
@@ -494,14 +503,15 @@ class SamplerPool:
     def _failed(self, number: int, sampler: SamplerHandle, error: BaseException) -> None:
         """Handle the `error` that the generation call with the ID `number` raised.
 
-        - The sampler crashed or hung: it is treated as failed, and all its requests are requeued.
+        - The sampler or its device crashed or hung: it is treated as failed, and all its requests are requeued.
         - The sampler had the wrong weights: the request is requeued, and the sampler waits for the next weight sync.
         - The sampler rejected the request: the request is retried, or dropped after repeated rejections.
         - The earlier completions for speculative decoding were lost: the request is retried without them.
         """
         who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", is_argument_lost(error)
         found = translate(error, who, RolloutError)
-        if not lacks_past and type(found) not in (StaleSamplerError, RolloutError):
+        is_healthy = type(found) in (StaleSamplerError, RolloutError) and not is_device_failure(first_line(found))
+        if not lacks_past and not is_healthy:
             self.supervisor.handle_failure(sampler, first_line(found))
             return
         work = sampler.take(number)

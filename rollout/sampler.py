@@ -34,6 +34,7 @@ from quorum.types import (
     unpacked_request,
 )
 from quorum.wire import TransferAborted
+from quorum.worker_log import Message, WorkerLog
 
 from . import watchdog
 from .engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings
@@ -56,6 +57,8 @@ _UPDATE_STEPS = 10
 _ABANDON_SECONDS = 15.0
 # Timeout for the Ray tasks that look up the GPUs of the colocated learner ranks.
 _GPUS_SECONDS = 120.0
+# The longest that one call of `next_messages` waits.
+_MESSAGE_SECONDS = 3600.0
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
@@ -76,6 +79,8 @@ class Sampler:
         self._mark = watchdog.new_mark("sampler")
         self._engine: Engine | None = None
         self._watchdog: int | None = None
+        self._log: WorkerLog | None = None
+        self._has_messages = asyncio.Event()
 
     async def start(self) -> SamplerInfo:
         """Start the engine and a watchdog that cleans up its processes.
@@ -84,6 +89,8 @@ class Sampler:
             ResourceError: the engine did not start. The message ends with the engine's last error line.
         """
         settings, began, pid, node_id = self._settings, time.perf_counter(), os.getpid(), _node_id()
+        loop, notify = asyncio.get_running_loop(), self._has_messages.set
+        self._log = WorkerLog("quorum.rollout", lambda: loop.is_closed() or loop.call_soon_threadsafe(notify))
         import_plugins(settings.plugins)
         entry = ENGINES[settings.engine]
         engine: Engine = entry.target(settings, entry.options(**settings.engine_options))
@@ -101,6 +108,13 @@ class Sampler:
         self._engine = engine
         seconds = time.perf_counter() - began
         return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
+
+    async def next_messages(self) -> list[Message]:
+        """Wait until this sampler logs something, and return the new messages. After a long wait, return none."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._has_messages.wait(), _MESSAGE_SECONDS)
+        self._has_messages.clear()
+        return [] if self._log is None else self._log.take()
 
     async def generate(self, request: GroupRequest | bytes, *past: RolloutGroup) -> tuple[bytes, RolloutGroup]:
         """Generate a group (the completions of one prompt), or only those completions that the request selects.
@@ -184,7 +198,7 @@ class Sampler:
             if not self._has_complained:  # Warn only once, because every group would hit the same error.
                 self._has_complained = True
                 _LOG.warning(
-                    f"{self._name}: could not ask the voting worker whether the vote is decided ({type(exc).__name__}: "
+                    f"Could not ask the voting worker whether the vote is decided ({type(exc).__name__}: "
                     f"{first_line(exc)}). Without a reply, completions run to their end instead of stopping early."
                 )
 
@@ -315,12 +329,14 @@ class Sampler:
             if engine is not None:
                 await engine.stop()
         except TimeoutError:
-            _LOG.warning(f"{self._name}: its engine did not shut down in time and is being killed.")
+            _LOG.warning("The engine did not shut down in time and is being killed.")
         finally:
             self._sweep()
 
     def _sweep(self) -> None:
         """Kill the engine's remaining processes and remove their shared memory and temporary files."""
+        if self._log is not None:
+            self._log.close()
         watchdog.end_marked(self._mark)
         pid, self._watchdog = self._watchdog, None
         if pid is not None:

@@ -22,7 +22,9 @@ from typing import Any, Protocol
 
 from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
+from quorum.device_failures import DEVICE_FAILURE, as_device_failure, is_device_failure
 from quorum.errors import KILLED_FOR_MEMORY, QuorumError, ResourceError, RolloutError, is_actor_death, reason, translate
+from quorum.worker_log import Message, relay
 
 from . import watchdog
 from .engine import NO_VERSION, SamplerInfo, SamplerSettings
@@ -260,6 +262,8 @@ class SamplerSupervisor:
         """The most recent log messages, which `quorum scale` and `quorum top` show."""
         self.failure: QuorumError | None = None
         """The error that prevents the pool from continuing, if there is one."""
+        self.stops_on_device_failure = False
+        """Whether a sampler's device failure sets `failure`, so that the run can restart in safe mode."""
         self.num_lost = 0
         self._lost_at: deque[float] = deque()
         # By slot, the time at which the sampler was last killed for lack of memory.
@@ -313,10 +317,11 @@ class SamplerSupervisor:
         deadline = time.monotonic() + self._deadlines.start_seconds
         while starting := self.in_state(SamplerState.STARTING):
             if time.monotonic() >= deadline:
-                raise ResourceError(" ".join(map(self._why_late, starting)))
+                late = " ".join(map(self._why_late, starting))
+                raise as_device_failure(ResourceError(late), DEVICE_FAILURE in late)
             self._inbox.process_replies(max(0.0, min(POLL_SECONDS, deadline - time.monotonic())))
             if self.failure is not None:
-                raise ResourceError(str(self.failure))
+                raise self.failure
         self._is_up = True
 
     def check_health(self) -> None:
@@ -440,6 +445,8 @@ class SamplerSupervisor:
         elif is_busy and silent > limit:
             is_unresponsive = sampler.is_probed and now - sampler.probed_at > every
             why = "the actor does not respond" if is_unresponsive else "the actor responds, so the engine hangs"
+            if not is_unresponsive and sampler.settings.device == "cuda":
+                why += f" (probably a {DEVICE_FAILURE})"
             self.handle_failure(
                 sampler,
                 f"it has produced no token for {silent:.0f} s (deadlines.rollout_seconds {limit:g}) with groups "
@@ -476,10 +483,11 @@ class SamplerSupervisor:
             sampler.is_probed, sampler.asked_since = False, None
             sampler.probed_at = sampler.last_sign = time.monotonic()
 
-    def handle_failure(self, sampler: SamplerHandle, reason: str) -> None:
+    def handle_failure(self, sampler: SamplerHandle, reason: str, *, may_blame_device: bool = True) -> None:
         """Kill a failed sampler, requeue its requests and schedule a replacement. `reason` is logged.
 
-        No replacement is scheduled for a sampler that was already being removed.
+        No replacement is scheduled for a sampler that was already being removed. With `may_blame_device=False`, the
+        failure does not count as a device failure, whatever `reason` says.
         """
         if sampler.state in (SamplerState.DEAD, SamplerState.RETIRED):
             return
@@ -487,6 +495,9 @@ class SamplerSupervisor:
         self._kill_failed(sampler)
         self._count_loss()
         message = f"sampler {sampler.sampler_id} is lost: {reason.rstrip('.')}"
+        if may_blame_device and self._stop_for_device(message):
+            self._give_back(sampler, False)
+            return
         if groups := self._give_back(sampler, True):
             message += f"; {groups} were requeued"
         if was_leaving:
@@ -495,6 +506,12 @@ class SamplerSupervisor:
             message += f"; {self._schedule_replacement(sampler.slot, did_work)}"
         self.log_event(message)
         self._check_strength(sampler.slot, reason)
+
+    def _stop_for_device(self, message: str) -> bool:
+        """Set `failure` if `message` describes a device failure that must stop the pool. Return whether it does."""
+        if must_stop := self.stops_on_device_failure and is_device_failure(message):
+            self.failure = self.failure or as_device_failure(RolloutError(message))
+        return must_stop
 
     def remove(self, count: int) -> list[SamplerHandle]:
         """Shrink the pool by `count` samplers, and return those that are now marked for removal.
@@ -587,6 +604,7 @@ class SamplerSupervisor:
             why = str(translate(error, f"sampler {sampler.sampler_id}, while starting,", ResourceError))
             self._start_failed(sampler, why, was_killed=is_actor_death(error))
             return
+        self._relay_messages(sampler)
         sampler.info, sampler.version = info, sampler.settings.initial_version
         sampler.enter(SamplerState.STALE if sampler.version == NO_VERSION else SamplerState.READY)
         sampler.record_progress()
@@ -594,10 +612,22 @@ class SamplerSupervisor:
         if sampler.version == NO_VERSION and sampler.slot in self._replacement_slots.values():
             self.log_event(f"The replacement {sampler.sampler_id} has started and is waiting for the current weights.")
 
+    def _relay_messages(self, sampler: SamplerHandle) -> None:
+        """Log the sampler's messages in the driver as they arrive, until the sampler ends."""
+
+        def arrived(messages: list[Message] | None, _: BaseException | None) -> None:
+            if messages is not None:
+                relay(f"sampler {sampler.sampler_id}", messages)
+                self._relay_messages(sampler)
+
+        self._inbox.expect(sampler.actor.next_messages.remote(), arrived)
+
     def _start_failed(self, sampler: SamplerHandle, why: str, *, was_killed: bool = False) -> None:
         self._kill_failed(sampler)
         if not self._is_up:
-            self.failure = ResourceError(why)
+            self.failure = as_device_failure(ResourceError(why), is_device_failure(why))
+            return
+        if self._stop_for_device(why):
             return
         if was_killed:
             self._count_loss()  # An external kill does not count against the slot.
@@ -610,9 +640,10 @@ class SamplerSupervisor:
         """Explain why a sampler did not start within the timeout."""
         seconds, name = self._deadlines.start_seconds, sampler.sampler_id
         if sampler.placed_ref is None or _is_resolved(sampler.placed_ref):
+            otherwise = f" Otherwise, this is probably a {DEVICE_FAILURE}." if sampler.settings.device == "cuda" else ""
             return (
                 f"sampler {name}: its engine was not ready within {seconds:g} s (deadlines.start_seconds). Raise that "
-                "timeout if the model needs longer to load."
+                f"timeout if the model needs longer to load.{otherwise}"
             )
         return (
             f"sampler {name} could not be placed within {seconds:g} s: {self._placements.why_unplaced(sampler.slot)}. "
@@ -651,7 +682,7 @@ class SamplerSupervisor:
                 )
                 return
         if self.num_wanted < self._section.min_samplers:
-            self.failure = RolloutError(
+            self.failure = self.failure or RolloutError(
                 f"{self.num_wanted} samplers are left, but rollout.min_samplers is {self._section.min_samplers}, and "
                 f"no replacement will start. Fix the cause and resume the run. The last failure was: {reason}"
             )

@@ -25,7 +25,7 @@ TOKENS, COMPLETIONS = 1600, 10
 Each rank trains on one prompt. These sizes make that prompt's completions fill one micro-batch.
 """
 GIB = 2**30
-ENGINES, KERNELS = "engines", "kernels"
+ENGINES, KERNELS, LIGER = "engines", "kernels", "liger"
 MAX_PLANNER_ERROR = 0.03
 """The largest accepted relative difference between the planner's FLOPs and the counted ones."""
 PART_SECONDS = 1800
@@ -120,11 +120,11 @@ def update(shape: str, overrides: list[str]) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="make rehearse-gpu", description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("rehearsal.json"), help="JSON file for the results")
-    parser.add_argument("--only", choices=[ENGINES, KERNELS, *MODELS], help="run only this part")
+    parser.add_argument("--only", choices=[ENGINES, KERNELS, LIGER, *MODELS], help="run only this part")
     parser.add_argument("overrides", nargs="*", help="overrides for the preset srt, as section.name=value")
     options = parser.parse_args()
     results = {}
-    for name in [options.only] if options.only else [ENGINES, KERNELS, *MODELS]:
+    for name in [options.only] if options.only else [ENGINES, KERNELS, LIGER, *MODELS]:
         with BenchProcess(name, serve_part, name, options.overrides) as side:
             try:
                 results[name] = side.wait_for_reply(PART_SECONDS)
@@ -139,13 +139,18 @@ def main() -> None:
 def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
     """Run one GPU simulation in a child process, and send its result through `pipe`.
 
-    `name` is a model whose training step to simulate, `ENGINES` to check vLLM's configuration, or `KERNELS` to compile
-    the fused kernels. Each simulation needs a separate process, because it patches libraries.
+    `name` is a model whose training step to simulate, `ENGINES` to check vLLM's configuration, `KERNELS` to compile
+    the fused kernels, or `LIGER` to run Liger's kernels. Each needs a separate process, because it patches libraries.
     """
     if name == KERNELS:
         from .kernels import compile_kernels
 
         pipe.send(compile_kernels())
+    elif name == LIGER:
+        os.environ["TRITON_INTERPRET"] = "1"  # Triton reads this when a kernel is defined.
+        from .liger import check_liger
+
+        pipe.send(check_liger())
     else:
         pipe.send(engines() if name == ENGINES else update(name, overrides))
 

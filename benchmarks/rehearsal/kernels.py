@@ -16,7 +16,7 @@ import torch._inductor.config
 from torch import Tensor
 
 from quorum.errors import LearnerError
-from quorum.learner import head, kernels
+from quorum.learner import head, kernel_checks, kernels
 from quorum.learner.attention import AttentionShape
 
 from .update import GPU, STATISTICS_READS, fake_gpu, patched_cuda
@@ -35,7 +35,7 @@ def compile_kernels() -> dict[str, Any]:
     os.environ.update(FLASH_ATTENTION_ARCH="sm_90a", CUTE_DSL_ARCH="sm_90a")
     os.environ.update(FLASH_ATTENTION_NUM_SMS=str(GPU.multi_processor_count))
     _compile_attention()
-    rows = kernels.CHECKED_ROWS
+    rows = kernel_checks.CHECKED_ROWS[0]
     with fake_gpu():
         logits, statistics, upstream = (torch.empty(rows, width, device="cuda") for width in (VOCABULARY, 5, 3))
         targets = torch.empty(rows, dtype=torch.int64, device="cuda")
@@ -62,7 +62,7 @@ def _compile_attention() -> None:
     with patched_cuda():
         kernel = functools.partial(kernels.flash_attention_4, importlib.import_module(kernels.FLASH_ATTENTION_4))
     with fake_gpu():
-        kernels.check_attention(kernel, ATTENTION_SHAPE, "cuda")
+        kernel_checks.check_attention(kernel, ATTENTION_SHAPE, "cuda")
 
 
 def _count_passes(function: Callable[..., Tensor], *arguments: Any) -> dict[str, int]:

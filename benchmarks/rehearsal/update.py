@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -301,7 +301,8 @@ def _stand_in_kernels(traffic: LogitTraffic) -> Iterator[None]:
     Attention keeps torch's kernel, which has the same FLOPs as FlashAttention 4.
     """
     with (
-        mock.patch("quorum.learner.devices.apply_fused_kernels", _fuse_norms),
+        mock.patch("quorum.learner.devices.apply_liger", _fuse_norms),
+        mock.patch("quorum.learner.kernels.ModelCheck", lambda *_: lambda kernel: None),
         mock.patch("quorum.learner.kernels.compile_rowwise", traffic.fused),
         mock.patch("quorum.learner.kernels.check_head", lambda *_: None),
         mock.patch("quorum.learner.kernels.enable_flash_attention", lambda *_: None),
@@ -309,7 +310,7 @@ def _stand_in_kernels(traffic: LogitTraffic) -> Iterator[None]:
         yield
 
 
-def _fuse_norms(models: Iterable[nn.Module], device: str) -> None:
+def _fuse_norms(model: nn.Module) -> bool:
     """Use torch's RMSNorm in place of the Liger kernel, which cannot run on fake tensors.
 
     Both implementations save the same activations for the backward pass, so the memory count stays valid.
@@ -318,8 +319,9 @@ def _fuse_norms(models: Iterable[nn.Module], device: str) -> None:
     def forward(norm: Any, states: Tensor) -> Tensor:
         return torch.nn.functional.rms_norm(states, norm.weight.shape, norm.weight, norm.variance_epsilon)
 
-    for norm in (module for model in models for module in model.modules() if hasattr(module, "variance_epsilon")):
+    for norm in (module for module in model.modules() if hasattr(module, "variance_epsilon")):
         norm.forward = MethodType(forward, norm)
+    return True
 
 
 @contextmanager
@@ -330,7 +332,7 @@ def _patched_memory_stats(memory: PeakMemory) -> Iterator[None]:
         mock.patch("torch.cuda.reset_peak_memory_stats", lambda *_: memory.forget_peak()),
         mock.patch("torch.cuda.mem_get_info", lambda *_: (total - memory.peak, total)),
         mock.patch("torch.cuda.memory_reserved", lambda *_: memory.peak),
-        mock.patch("torch.cuda.max_memory_allocated", lambda *_: memory.peak),
+        mock.patch("torch.cuda.max_memory_reserved", lambda *_: memory.peak),
     ):
         yield
 

@@ -12,13 +12,14 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
+from quorum.device_failures import as_device_failure
 from quorum.errors import QuorumError, ResourceError
 from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.rollout.engine import NO_VERSION
@@ -85,6 +86,9 @@ class RunActors:
     teachers: SamplerPool | None
     start_learner: Callable[[RunConfig, str, Path | None], LearnerRanks]
     """Starts the learner ranks on their reserved resources, given a configuration, a Ray namespace and a checkpoint."""
+    stops_on_device_failure: bool = False
+    """Whether a device failure raises an error, so that the run can restart in safe mode."""
+    _has_warned_of_memory: bool = False
 
     @classmethod
     def start(cls, request: ActorsRequest) -> RunActors:
@@ -152,6 +156,12 @@ class RunActors:
             start_learner=start_learner,
         )
 
+    def stop_on_device_failure(self, is_on: bool) -> None:
+        """Choose whether a device failure raises an error. Otherwise, a failed sampler is replaced as usual."""
+        self.stops_on_device_failure = is_on
+        for pool in self.pools:
+            pool.supervisor.stops_on_device_failure = is_on
+
     def restart_voting(self, config: RunConfig, namespace: str) -> None:
         """Stop all voting workers and start new ones with the settings in `config.voting`.
 
@@ -194,12 +204,37 @@ class RunActors:
         """Free the learner's GPU memory and wake the samplers that share its GPUs.
 
         Return True if the samplers were asleep. The caller must then send them the weights again.
+
+        Raises:
+            ResourceError: the GPUs have too little free memory, and `stops_on_device_failure` is set.
         """
         if self.pool is None or self.learner is None or not self.pool.is_asleep:
             return False
-        self.learner.release_gpu_memory(offload=self.plan.offloads_learner)
+        self._make_room_for_engines(self.learner)
         self.pool.wake_up()
         return True
+
+    def _make_room_for_engines(self, learner: LearnerRanks) -> None:
+        """Free the ranks' GPU memory, and compare the measured free memory with what the engines will allocate.
+
+        If the memory is too small and the plan has no offload, the ranks offload their state from now on.
+        """
+        needed = self.plan.samplers[0].wake_bytes
+        free = learner.release_gpu_memory(offload=self.plan.offloads_learner)
+        if free is None or free >= needed:
+            return
+        problem = f"A waking engine needs {needed / 1e9:.1f} GB, but only {free / 1e9:.1f} GB of its GPU are free."
+        if not self.plan.offloads_learner:
+            self.plan = replace(self.plan, offloads_learner=True)
+            free = learner.release_gpu_memory(offload=True) or 0
+            if free >= needed:
+                _LOG.warning(f"{problem} The learner now offloads its optimizer state to the CPU during generation.")
+                return
+        if self.stops_on_device_failure:
+            raise as_device_failure(ResourceError(problem))
+        if not self._has_warned_of_memory:  # The need is partly an estimate, so the engines may still fit.
+            self._has_warned_of_memory = True
+            _LOG.warning(f"{problem} If the engine fails, lower rollout.engine.options.gpu_memory_utilization.")
 
     @property
     def pools(self) -> list[SamplerPool]:
@@ -306,7 +341,7 @@ def _start_after(
 ) -> LearnerRanks:
     """Start the learner. If samplers share its GPUs, first wait for them to start and put them to sleep."""
     if colocated is not None:
-        colocated.result(timeout=seconds + OWN_DEADLINE_MARGIN).sleep()
+        colocated.result(timeout=seconds + OWN_DEADLINE_MARGIN).sleep_after_start()
     return start()
 
 
@@ -363,7 +398,7 @@ def _steps(started: dict[str, Any], parts: Mapping[str, float]) -> dict[str, dic
     steps = {}
     for name, part in started.items():
         if isinstance(part, SamplerPool):
-            engine = max(s.info.start_seconds for s in part.samplers if s.info is not None)
+            engine = max((s.info.start_seconds for s in part.samplers if s.info is not None), default=0.0)
             steps[name] = {"process": parts.get(name, engine) - engine, "engine": engine}
         if isinstance(part, LearnerRanks):
             steps[name] = part.start_seconds

@@ -59,6 +59,10 @@ class SamplerPlan:
     """The largest fraction of each GPU's memory that vLLM may use. None if the GPU's or model's size is unknown."""
     kv_cache_bytes: int | None = None
     """The size of the KV cache on each GPU, in bytes. With None, the cache takes the rest of vLLM's GPU memory."""
+    sleeps: bool = True
+    """Whether a colocated engine frees its GPU memory while the learner works."""
+    wake_bytes: float = 0.0
+    """The bytes that a colocated engine allocates on each GPU when it wakes, or 0 if they are unknown."""
 
     @property
     def bundle(self) -> dict[str, float]:

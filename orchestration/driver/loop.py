@@ -28,6 +28,7 @@ from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
 from .adaptive import apply_weight, set_loss_weights, set_sampling_weight, update_history
 from .buffer import Buffer
 from .evaluation import Evaluator
+from .fallbacks import FIRST_STEPS
 from .guard_actions import GuardActions
 from .labels import needs_pairs
 from .prompt_scheduler import PromptScheduler
@@ -126,6 +127,8 @@ class TrainingLoop:
                 stepped = self.step()
                 if not self.run.times.is_over:
                     self._record_startup_times(has_updated=stepped["learn/num_updates"] > 0)
+                if self.state.step == self._first_step + FIRST_STEPS:
+                    self.actors.stop_on_device_failure(False)
                 self.checkpoints.poll()
                 self.run.signals.check()
                 self._evaluate_if_due()

@@ -14,6 +14,7 @@ from typing import Any, ParamSpec, TypeVar
 from quorum.configs.legacy import LATEX_REPAIR_VERSION
 from quorum.configs.schema import DataSource, ModelSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
+from quorum.configs.sections import changed
 from quorum.data.columns import ANSWER_COLUMNS, describe, fold, top_level
 from quorum.data.identity import resolved
 from quorum.data.json_escapes import latex_repair
@@ -46,7 +47,15 @@ from ..cluster.resources import ResourcePlan, Teacher, make_plan, teacher_of
 from ..cluster.running_cluster import nodes_at, total_resources
 from ..guard.guard import make_detectors
 from ..monitoring.trackers.registry import SINKS, temporary_store_problems
-from ..planning.capacity import check_disk_space, check_gpu_dtypes, check_memory, disk_lines, with_gpu_budget
+from ..planning.capacity import (
+    check_disk_space,
+    check_gpu_dtypes,
+    check_memory,
+    disk_lines,
+    fits_in_memory,
+    with_gpu_budget,
+)
+from ..planning.fit_suggestions import CHECKPOINTING_NOTE, checkpointing_to_fit
 from ..planning.lora_checks import check_lora
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import already_exists_error, cannot_create_error, readers_of, suffix_reader
@@ -162,6 +171,10 @@ class Preflight:
     """Lines that describe each component's estimated GPU or host memory. Empty if there is no estimate."""
     sample: PromptSample | None = None
     """The first prompt, exactly as the model receives it."""
+    gpus: Sequence[Gpu] = ()
+    """The GPUs that the run can use."""
+    overrides: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that the checks changed to make the run fit in memory. Apply them before the run starts."""
 
     @property
     def prompts_hash(self) -> str:
@@ -242,20 +255,34 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     notes += attempt(answer_notes, config.data.train, config.evaluation.data) or []
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     memory: list[str] = []
+    overrides: dict[str, Any] = {}
     if plan is not None and model is not None:
         prompts = train if train.prompts else evaluation
         longest = (prompts.longest if prompts else 0) or config.data.max_prompt_tokens
-        memory, memory_notes = attempt(check_memory, config, plan, model, longest, gpus) or ([], [])
+        overrides, memory, memory_notes = attempt(_fit_in_memory, config, plan, model, longest, gpus) or ({}, [], [])
         notes += memory_notes
     if found := problems.machine + problems.others:
         raise _combine_errors(found)
     assert plan is not None and model is not None
-    plan = with_gpu_budget(config, plan, gpus)
+    plan = with_gpu_budget(changed(config, overrides), plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
-    notes += unread
+    told = (*notes, *unread)
     return Preflight(
-        plan, model, train, evaluation, dispenser, teacher, source, base, tuple(notes), tuple(memory), sample
+        plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, overrides
     )
+
+
+def _fit_in_memory(
+    config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu]
+) -> tuple[dict[str, Any], list[str], list[str]]:
+    """Check that the run fits in memory, with gradient checkpointing if it needs that.
+
+    Returns:
+        The overrides that make the run fit, lines that describe its memory, and notes for the user.
+    """
+    overrides = checkpointing_to_fit(config, lambda one: fits_in_memory(one, plan, model, longest_prompt, gpus))
+    lines, notes = check_memory(changed(config, overrides), plan, model, longest_prompt, gpus)
+    return overrides, lines, [CHECKPOINTING_NOTE, *notes] if overrides else notes
 
 
 def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -> list[str]:

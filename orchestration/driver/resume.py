@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -17,11 +16,9 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin, Section, changed
 from quorum.data.source_names import with_distinct_names
-from quorum.errors import ConfigError, DataError, LearnerOutOfMemory
-from quorum.learner.batching import micro_batch_tokens
+from quorum.errors import ConfigError, DataError
 from quorum.learner.checkpoint import read_manifest
 from quorum.ray_job import is_ray_job
-from quorum.storage import write_atomic
 from quorum.terminal import shell_quote
 from quorum.types import GroupKey, Role
 
@@ -256,81 +253,3 @@ def mode_notes(config: RunConfig, checked: Preflight) -> list[str]:
     if config.evaluation.data:
         notes.append("Evaluation is skipped because the run has no samplers. Run `quorum eval RUN/model` afterwards.")
     return notes
-
-
-# ---- The micro-batch budget after an out-of-memory error. It is saved in the run directory for later attempts.
-#
-#     learned_budgets.json   {"configured": 16384, "max_tokens_per_micro_batch": 8192}
-
-LEARNED_BUDGETS = "learned_budgets.json"
-
-
-def with_learned_budgets(config: RunConfig, run_path: Path) -> RunConfig:
-    """Return the configuration with the smaller micro-batch size that the run chose after running out of memory.
-
-    The saved size is ignored if the user has since changed `learner.max_tokens_per_micro_batch`.
-
-    Raises:
-        DataError: learned_budgets.json cannot be read.
-    """
-    learned = _learned(run_path).get(config.learner.max_tokens_per_micro_batch)
-    if learned is None:
-        return config
-    learner = config.learner.model_copy(update={"max_tokens_per_micro_batch": learned})
-    return config.model_copy(update={"learner": learner})
-
-
-def budget_note(config: RunConfig, run_path: Path) -> list[str]:
-    """Return a note for the user if the run has lowered its tokens per micro-batch after running out of memory."""
-    held = config.learner.max_tokens_per_micro_batch
-    learned = with_learned_budgets(config, run_path).learner.max_tokens_per_micro_batch
-    if learned == held:
-        return []
-    return [f"Using learner.max_tokens_per_micro_batch={learned}, because the run ran out of memory with {held}."]
-
-
-def learn_from_out_of_memory(run_path: Path, config: RunConfig, device: str, error: LearnerOutOfMemory) -> str:
-    """Halve the tokens per micro-batch after the learner ran out of memory. Return a message for the user.
-
-    The new value is saved in the run directory, so that it also applies after a resume. It is halved only once.
-
-    Args:
-        config: the configuration that ran out of memory.
-        device: "cpu" or "cuda". On a CPU, the value that gets halved can be lower than the configured one.
-        error: the out-of-memory error.
-
-    Raises:
-        LearnerOutOfMemory: the value cannot be halved again. This is `error`, with advice added.
-        StorageError: the new value cannot be saved.
-    """
-    budget = config.learner.max_tokens_per_micro_batch
-    if budget in _learned(run_path).values() or budget < 2:
-        error.add_note(
-            f"The micro-batch budget was already halved, to {budget} tokens. Lower learner.max_tokens_per_micro_batch "
-            "or rollout.max_completion_tokens, set learner.gradient_checkpointing=true, use learner.zero_stage=3 with "
-            "learner.offload, or add learner ranks."
-        )
-        raise error
-    in_force = micro_batch_tokens(config.learner, device)
-    learned = {"configured": budget, "max_tokens_per_micro_batch": in_force // 2}
-    write_atomic(run_path / LEARNED_BUDGETS, json.dumps(learned) + "\n")
-    return (
-        f"The learner ran out of memory, so learner.max_tokens_per_micro_batch is halved from {in_force} to "
-        f"{in_force // 2} for the rest of this run (saved in {LEARNED_BUDGETS}). Results will no longer be bitwise "
-        f"identical to a run that uses {budget}."
-    )
-
-
-def _learned(run_path: Path) -> dict[int, int]:
-    """Read how the run reduced its tokens per micro-batch after running out of memory.
-
-    The result maps the configured value to the reduced one. It is empty if the run never reduced the value.
-    """
-    path = run_path / LEARNED_BUDGETS
-    if not path.exists():
-        return {}
-    try:
-        fields = json.loads(path.read_text(encoding="utf-8"))
-        return {int(fields["configured"]): int(fields["max_tokens_per_micro_batch"])}
-    except (OSError, ValueError, TypeError, KeyError) as exc:
-        raise DataError(f"Cannot read {path} ({exc}). Delete it to use the configured micro-batch budget.") from exc

@@ -1,7 +1,8 @@
 """The `train` entry point, which takes a new or resumed run from its configuration to a trained model and a report.
 
 A run consists of one or more attempts. If a learner rank fails, the ranks restart from the latest checkpoint as a new
-attempt with a new `TrainingLoop`. Samplers, voting workers and the process that measures accuracy keep running.
+attempt with a new `TrainingLoop`. Samplers, voting workers and the process that measures accuracy keep running. After
+a device failure in the first steps, all actors restart in safe mode instead.
 
 The new attempt repeats the steps after the checkpoint, and its records replace the earlier records of those steps. It
 reuses the groups that are already in the write-ahead log. In synchronous training, the result is bitwise identical to
@@ -13,12 +14,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.data.prompts import PromptSample
 from quorum.errors import (
     Interrupted,
@@ -39,6 +41,7 @@ from ..cluster.diagnostics import has_bfloat16_units
 from ..cluster.scaling import Scaling
 from ..monitoring.audit.audit import AuditProcess
 from ..monitoring.display import Display
+from ..planning.capacity import with_gpu_budget
 from ..records.checkpoint import checkpoint_steps
 from ..records.copy_process import background_copy
 from ..records.guard_record import GuardRecord
@@ -46,19 +49,18 @@ from ..records.remote_copy import check_copy_to
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
 from .export_model import write_model
+from .fallbacks import (
+    budget_note,
+    enter_safe_mode,
+    may_enter_safe_mode,
+    reduce_learner_memory,
+    safe_mode_notes,
+    with_learned_budgets,
+)
 from .guard_actions import RollbackOrdered, complete_rollback, with_safe_labels
 from .loop import TrainingLoop
 from .preflight import Preflight, preflight
-from .resume import (
-    budget_note,
-    checkpoint_to_load,
-    config_of_run,
-    dtype_notes,
-    learn_from_out_of_memory,
-    mode_notes,
-    resume_notes,
-    with_learned_budgets,
-)
+from .resume import checkpoint_to_load, config_of_run, dtype_notes, mode_notes, resume_notes
 from .run import Run
 
 _LOG = logging.getLogger(__name__)
@@ -101,6 +103,7 @@ def run_training(
     with StopSignals() as signals:
         resolved, path = config_of_run(config, overrides, resume)
         checked = preflight(resolved, new_run=path is None)
+        resolved = changed(resolved, checked.overrides)
         notes = resume_notes(path, resolved, checked) if path is not None else []
         check_copy_to(resolved, new_run=path is None)
         run_dir = (
@@ -113,7 +116,7 @@ def run_training(
             background_copy(resolved, run_dir.path, display.phase),
         ):
             with run_dir.recording_end(), signals.translate_errors():
-                found = [*checked.notes, *mode_notes(resolved, checked)]
+                found = [*checked.notes, *mode_notes(resolved, checked), *safe_mode_notes(resolved)]
                 found += dtype_notes(resolved, checked.plan.device, has_units=has_bfloat16_units())
                 for note in notes + found:
                     _LOG.info(note)
@@ -121,9 +124,37 @@ def run_training(
                     sample = TypeAdapter(PromptSample).dump_json(checked.sample, indent=2).decode()
                     write_atomic(run_dir.path / SAMPLE_FILE, sample)
                 times.mark(CHECKS)
-                with open_attempts(resolved, run_dir, checked, display, signals, times, open_stack) as attempts:
-                    num_steps = _drive(attempts)
+                num_steps = _train(run_dir, checked, display, signals, times, open_stack)
             yield FinishedRun(run_dir.path, num_steps, resolved.run.seed)
+
+
+def _train(
+    run_dir: RunDir,
+    checked: Preflight,
+    display: Display,
+    signals: StopSignals,
+    times: StartTimes,
+    open_stack: OpenActors,
+) -> int:
+    """Start the actors, train to the last step and return the number of steps.
+
+    After a device failure during the start or the first steps, this function starts over once, in safe mode.
+    """
+    while True:
+        config, attempts = run_dir.config, None
+        try:
+            with open_attempts(config, run_dir, checked, display, signals, times, open_stack) as attempts:
+                attempts.actors.stop_on_device_failure(config.run.safe_mode == "auto")
+                return _drive(attempts)
+        except QuorumError as error:
+            is_early = attempts is None or attempts.actors.stops_on_device_failure
+            if not (is_early and may_enter_safe_mode(config, error)):
+                if error.is_device_failure and not config.is_safe:
+                    error.add_note("Resuming with run.safe_mode=always may avoid this failure.")
+                raise
+            enter_safe_mode(run_dir, error)
+        signals.check()
+        checked = replace(checked, plan=with_gpu_budget(run_dir.config, checked.plan, checked.gpus))
 
 
 def _drive(attempts: Attempts) -> int:
@@ -241,17 +272,17 @@ class Attempts(Run):
     def restart(self, error: LearnerError) -> None:
         """Restart the learner ranks from the latest checkpoint after they have failed with `error`.
 
-        If the ranks ran out of memory, they restart with half as many tokens per micro-batch.
+        If the ranks ran out of memory, they restart with settings that need less.
 
         Raises:
-            LearnerError: no restarts are left, or a restart would not help. This is `error`, with a note added.
+            LearnerError: no restarts are left, or the run must restart in safe mode. This is `error`.
             Interrupted: a stop signal arrived.
         """
         while True:
             if isinstance(error, LearnerOutOfMemory):
-                device = self.checked.plan.device
-                _LOG.info(learn_from_out_of_memory(self.run_dir.path, self.config, device, error))
-                self.config = with_learned_budgets(self.config, self.run_dir.path)
+                self.config = reduce_learner_memory(self.run_dir, self.config, self.checked.plan.device, error)
+            elif error.is_device_failure and self.actors.stops_on_device_failure and self.config.learner.max_restarts:
+                raise error
             newest, limit = max(checkpoint_steps(self.run_dir.path), default=0), self.config.learner.max_restarts
             if newest != self.restarted_from:  # The run has made progress, so this is not a crash loop.
                 self.restarted_from, self.num_restarts = newest, 0

@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from quorum.configs.schema import RunConfig
-from quorum.errors import WeightSyncError, reason
+from quorum.device_failures import as_device_failure
+from quorum.errors import RankFailure, WeightSyncError, reason
 from quorum.learner.rank import WeightsOf
 from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.transfer import REPLY_SECONDS, Member, TransferRequest, TransferResult
@@ -31,6 +32,14 @@ from .run import Run
 MAX_FAILED_TRANSFERS = 3
 """Number of consecutive failed transfers after which a sampler is replaced."""
 _POLL_SECONDS = 0.5
+_OUT_OF_GPU_MEMORY = "CUDA out of memory"
+
+
+def transfer_advice(backend: str) -> str:
+    """Return a sentence that names the setting to change if transfers with `backend` keep failing."""
+    if backend == "gloo":
+        return "Raise deadlines.sync_seconds, or set sync.port to a port that the samplers can reach."
+    return f"To send the weights through the CPU instead of with {backend.upper()}, set sync.backend=gloo."
 
 
 def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mapping[str, str]) -> None:
@@ -50,7 +59,7 @@ def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mappin
         raise WeightSyncError(
             f"sampler {receipt.sampler_id} received corrupted weights: the checksums of {len(different)} of "
             f"{len(manifest.tensors)} tensors differ from the learner's, starting with {different[0]}. Resume the "
-            "run to send the weights again."
+            "run to send the weights again. If the error recurs, choose another sync.backend."
         )
 
 
@@ -205,7 +214,13 @@ class WeightSync:
         """
         assert self._under_way is not None
         members, wait = self._under_way
-        if (delivery := wait(seconds)) is None:
+        try:
+            delivery = wait(seconds)
+        except RankFailure as error:
+            if error.is_device_failure:
+                error.add_note(transfer_advice(members[0].settings.weight_backend))
+            raise
+        if delivery is None:
             return []
         self._under_way = None
         for member in members:
@@ -220,7 +235,7 @@ class WeightSync:
             check_receipt(receipt, self._manifest, delivery.checksums)
             self._pool.mark_ready(member, self._manifest.version)
         elif why := delivery.lost.get(member.sampler_id):
-            self._pool.supervisor.handle_failure(member, f"in the transfer of version {self.version}: {why}")
+            self._replace(member, f"in the transfer of version {self.version}: {why}")
         else:
             self._pool.mark_stale(member)
             # A lost sampler explains the others' errors. A sampler that was only interrupted is not in `failed`.
@@ -237,14 +252,20 @@ class WeightSync:
         hopeless = [one for one in members if one.failed_transfers >= MAX_FAILED_TRANSFERS]
         if len(hopeless) > 1 and all(one.version != self.version for one in self._pool.alive):
             causes = "; ".join(f"{name}: {why}" for name, why in sorted(failed.items()))
-            raise WeightSyncError(
+            error = WeightSyncError(
                 f"no sampler could take version {self.version} of the weights: {len(hopeless)} samplers failed "
                 f"{MAX_FAILED_TRANSFERS} transfers in a row. Check that the learner and the samplers can reach each "
-                f"other over the network. The samplers reported: {causes}"
+                f"other. {transfer_advice(hopeless[0].settings.weight_backend)} The samplers reported: {causes}"
             )
+            raise as_device_failure(error, _OUT_OF_GPU_MEMORY in causes)
         for member in hopeless:
             why = failed.get(member.sampler_id, "")
-            self._pool.supervisor.handle_failure(member, f"it failed {member.failed_transfers} transfers: {why}")
+            self._replace(member, f"it failed {member.failed_transfers} transfers: {why}")
+
+    def _replace(self, member: SamplerHandle, why: str) -> None:
+        """Replace a sampler that failed a transfer. Safe mode keeps the transport, so it only helps with memory."""
+        why = f"{why.rstrip('.')}. {transfer_advice(member.settings.weight_backend)}"
+        self._pool.supervisor.handle_failure(member, why, may_blame_device=_OUT_OF_GPU_MEMORY in why)
 
 
 class Weights:

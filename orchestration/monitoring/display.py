@@ -8,7 +8,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import zip_longest
 from pathlib import Path
 from types import TracebackType
@@ -17,6 +17,7 @@ from typing import IO, TYPE_CHECKING, Any
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StoppedByGuard, first_line
 from quorum.terminal import escape_control_characters
+from quorum.worker_log import relaying_once
 
 from .metrics import TIME_PARTS, format_value
 
@@ -90,6 +91,7 @@ class Display:
         self._live: Any = None
         self._log = _open_log_handler(run_path)
         self._handlers = [_DisplayHandler(self), self._log]
+        self._cleanup = ExitStack()
 
     def __enter__(self) -> Display:
         logger = logging.getLogger("quorum")
@@ -97,6 +99,7 @@ class Display:
             logger.setLevel(logging.INFO)
         for handler in self._handlers:
             logger.addHandler(handler)
+        self._cleanup.enter_context(relaying_once())
         if self._is_live:
             from rich.console import Console
             from rich.live import Live
@@ -122,6 +125,7 @@ class Display:
             where = None if is_requested_stop else (type(error), error, trace)
             level = logging.INFO if is_requested_stop else logging.ERROR
             self._log.handle(logging.LogRecord("quorum", level, "", 0, text, None, where))
+        self._cleanup.close()
         for handler in self._handlers:
             logging.getLogger("quorum").removeHandler(handler)
             handler.close()

@@ -71,7 +71,8 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
         ConfigError: The numbers of samplers and ranks contradict other settings.
     """
     config = _on_job_cluster(config)
-    found = changed(config, {name: _get(run, name) for name in _unset_settings(config, (*_NAMES, *_LAYOUT))})
+    names = (*_NAMES, *_LAYOUT, *(["learner.gradient_checkpointing"] if run.learner.gradient_checkpointing else []))
+    found = changed(config, {name: _get(run, name) for name in _unset_settings(config, names)})
     if problems := found.problems():
         raise ConfigError(problems)
     return found

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
@@ -19,7 +20,7 @@ from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
 from .auto_defaults import MAX_AUTO_GPUS
 from .estimate import Planner, faster_layout, fp8_note
 from .fit_suggestions import GB, HOST_HEADROOM, Hardware, explain_memory_shortfall
-from .gpu_budget import learner_gpu_bytes, offloaded_bytes, sampler_memory
+from .gpu_budget import SAFE_DEDICATED_SHARE, learner_gpu_bytes, offloaded_bytes, sampler_memory
 from .memory import (
     FLOAT,
     GIB,
@@ -123,6 +124,7 @@ def check_memory(
     Raises:
         ResourceError: the run does not fit. The message gives the sizes and the settings that would make it fit.
     """
+    config = with_safe_mode(config)
     is_small = (model.num_parameters or SMALL_MODEL + 1) <= SMALL_MODEL
     if config.rollout.engine.name == "vllm" and plan.device == "cuda" and not is_small:
         return _check_gpus(config, plan, gpus)
@@ -138,6 +140,17 @@ def check_memory(
         f"The run needs about {needed / GB:.1f} GB of memory: {'; '.join(lines[:-1])}. This machine has "
         f"{there / GB:.1f} GB, and Ray kills processes above {HOST_HEADROOM:.0%} of that. {LESS_MEMORY}."
     )
+
+
+def fits_in_memory(
+    config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu] = ()
+) -> bool:
+    """Return whether `check_memory` accepts the run."""
+    try:
+        check_memory(config, plan, model, longest_prompt, gpus)
+    except ResourceError:
+        return False
+    return True
 
 
 def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[list[str], list[str]]:
@@ -204,13 +217,15 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
     """Return `plan` with each sampler's GPU memory fraction and KV cache size filled in.
 
     The result also says whether the learner must offload its state to the CPU while the samplers generate. The cache
-    size stays unset if a sampler might be placed on a smaller GPU than expected. `plan` is returned unchanged if the
-    size of the GPUs or of the model is unknown.
+    size stays unset if a sampler might be placed on a smaller GPU than expected. If the size of the GPUs or of the
+    model is unknown, only safe mode changes `plan`.
     """
     known = _largest(config, plan, gpus) if plan.device == "cuda" and plan.samplers else None
     if known is None:
-        return plan
-    config, (shape, room) = _with_mode_of(config, plan), known
+        if not config.is_safe or plan.colocate:
+            return plan
+        return replace(plan, samplers=tuple(replace(one, gpu_share=SAFE_DEDICATED_SHARE) for one in plan.samplers))
+    config, (shape, room) = _with_mode_of(with_safe_mode(config), plan), known
     is_size_certain = not config.cluster.can_grow and room.gpus == len(gpus)
 
     def limited(sampler: SamplerPlan, *, colocate: bool) -> SamplerPlan:
@@ -221,7 +236,10 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
         )
         budget = sampler_memory(alike, shape, device_bytes=room.gpu_bytes)
         cache = budget.kv_cache_bytes if is_size_certain else None
-        return replace(sampler, gpu_share=budget.gpu_share, kv_cache_bytes=cache)
+        wakes = budget.wake_bytes if colocate and is_size_certain else 0.0
+        return replace(
+            sampler, gpu_share=budget.gpu_share, kv_cache_bytes=cache, sleeps=budget.sleeps, wake_bytes=wakes
+        )
 
     teacher = started_teacher(config)
     receives_weights = teacher is not None and teacher.is_average  # Other teachers keep vLLM's default limits.

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
 
+from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Section, changed
 from quorum.configs.validation import describe
@@ -414,7 +415,7 @@ class Estimate:
 
 def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
     """Estimate the memory and step time of a run, and search for faster layouts."""
-    shape, hardware = planner.shape, planner.hardware
+    config, shape, hardware = with_safe_mode(config), planner.shape, planner.hardware
     rates, configured, recommended = planner.rates(config), planner.step(config), planner.best_split(config)
     problems = [explain_memory_shortfall(config, shape, hardware)]
     if configured.gpus > hardware.gpus:
@@ -493,7 +494,8 @@ def _learner(plan: Estimate) -> Iterator[str]:
     yield _size("peak on the device", peak, f"{verdict} in {room / GB:.1f} GB ({HEADROOM:.0%} of the device)")
     if section.gradient_checkpointing:
         recomputed = recomputed_layers(plan.config, plan.shape, plan.hardware.gpu_bytes)
-        yield f"  {recomputed} of {plan.shape.layers} layers are recomputed; the others keep activations in free memory"
+        others = "; the others keep activations in free memory" if recomputed < plan.shape.layers else ""
+        yield f"  {recomputed} of {plan.shape.layers} layers are recomputed{others}"
     if plan.config.cluster.colocate:
         yield _size("offloaded while samplers generate", plan.offloaded_bytes)
     yield _size("peak on the host, all ranks of a node", plan.host_bytes_per_node)

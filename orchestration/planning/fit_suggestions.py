@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -107,6 +107,21 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 
 # ---- Suggested settings
 
+CHECKPOINTING_NOTE = (
+    "The run fits in memory only with activation checkpointing, so Quorum has set learner.gradient_checkpointing=true."
+)
+
+
+def checkpointing_to_fit(config: RunConfig, fits: Callable[[RunConfig], bool]) -> dict[str, Any]:
+    """Return the override that turns gradient checkpointing on if the user left it unset and that makes the run fit.
+
+    Otherwise, return no override. `fits` says whether a configuration fits in memory.
+    """
+    override = {"learner.gradient_checkpointing": True}
+    if "gradient_checkpointing" in config.learner.model_fields_set or fits(config):
+        return {}
+    return override if fits(changed(config, override)) else {}
+
 
 def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
     """Return a message that says why the run does not fit in memory and what to change, or None if it fits."""
@@ -194,7 +209,7 @@ def _rank_overrides(config: RunConfig) -> Iterator[dict[str, Any]]:
     tokens = config.learner.max_tokens_per_micro_batch
     while tokens > config.max_training_len:  # Halve the micro-batch, down to one sequence of maximum length.
         yield {"learner.max_tokens_per_micro_batch": (tokens := max(config.max_training_len, tokens // 2))}
-    yield {"learner.gradient_checkpointing": True}
+    yield {"learner.gradient_checkpointing": config.learner.gradient_checkpointing or True}
     yield from ({"learner.zero_stage": stage} for stage in range(config.learner.zero_stage + 1, 4))
     if not config.cluster.colocate:
         yield from ({"learner.num_ranks": config.learner.num_ranks * factor} for factor in (2, 4, 8, 16, 32))

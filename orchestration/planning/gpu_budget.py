@@ -16,6 +16,14 @@ from .shape import ModelShape
 
 HEADROOM = 0.92
 """The fraction of a GPU that a plan may fill. CUDA contexts, NCCL's buffers and fragmentation take the rest."""
+COLOCATED_SLACK = 0.08
+"""The fraction of a shared GPU that the engine leaves unused beyond HEADROOM, since the rank's size is an estimate."""
+SAFE_COLOCATED_SHARE, SAFE_DEDICATED_SHARE = 0.5, 0.8
+"""The fraction of a GPU that an engine takes in safe mode, unless its model needs more."""
+SAFE_SEQUENCES = 8
+"""In safe mode, a KV cache for this many sequences of maximum length is enough to do without sleep or offload."""
+SAFE_LEARNER_FACTOR = 1.5
+"""In safe mode, an engine does not sleep if it leaves this multiple of the rank's estimated peak memory free."""
 RUNTIME_BYTES = 2.0e9
 """The GPU memory reserved for the CUDA graphs and workspaces of one vLLM worker.
 
@@ -41,6 +49,8 @@ class SamplerMemory:
     """The KV cache size to request from vLLM. If None, vLLM fills the free part of `gpu_share` with its cache."""
     offloads_learner: bool
     """Whether the learner rank on the same GPU must move its optimizer state to the CPU during generation."""
+    sleeps: bool
+    """Whether the engine must free its memory while a learner rank on the same GPU trains."""
     kv_bytes_per_token: float
     cached_tokens: int
     concurrent_full: int
@@ -51,6 +61,11 @@ class SamplerMemory:
     @property
     def fits(self) -> bool:
         return self.concurrent_full >= 1
+
+    @property
+    def wake_bytes(self) -> float:
+        """The bytes that the engine allocates when it wakes and generates."""
+        return self.limit_bytes - RUNTIME_BYTES if self.sleeps else 0.0
 
 
 def is_colocated(config: RunConfig) -> bool:
@@ -75,6 +90,8 @@ def sampler_memory(
     The cache is made large enough for all sequences that the engine generates at once, as far as free memory allows. If
     a learner rank shares the GPU and leaves too little cache for one training step, the rank is offloaded to the host.
     Memory limits that the user sets in `rollout.engine.options` override these choices.
+
+    Safe mode lets vLLM size the cache within a smaller share of the GPU. It avoids offload and sleep where it can.
     """
     rollout, options = config.rollout, {**DEVICE_DEFAULTS["cuda"], **config.rollout.engine.options}
     width, max_sequences = FLOAT if rollout.dtype == "float32" else HALF, int(options["max_num_seqs"])
@@ -86,15 +103,20 @@ def sampler_memory(
     step_cache = per_token * (max(in_step * training, longest) + BLOCK_TOKENS)
     useful_cache = per_token * (at_most * longest + BLOCK_TOKENS)
     own_share, own_cache = options.get("gpu_memory_utilization"), options.get("kv_cache_memory_bytes")
-    if own_cache or not own_share:
-        wanted = fixed_bytes + (own_cache or step_cache)
-    else:
-        wanted = own_share * device_bytes
+    is_safe = config.is_safe and not own_share and not own_cache
+    if is_safe:
+        step_cache = min(step_cache, per_token * SAFE_SEQUENCES * longest)
+    wanted = own_share * device_bytes if own_share and not own_cache else fixed_bytes + (own_cache or step_cache)
     offloads = is_colocated(config) and wanted > share_left(config, shape, device_bytes, offloads=False) * device_bytes
     share = own_share or share_left(config, shape, device_bytes, offloads=offloads)
+    if not own_share and not own_cache:
+        share = _with_slack(config, share, (fixed_bytes + per_token * (longest + BLOCK_TOKENS)) / device_bytes)
+    beside_training = _share_beside_training(config, shape, device_bytes) if is_safe and is_colocated(config) else 0.0
+    sleeps = offloads or wanted > beside_training * device_bytes
+    share = share if sleeps else min(share, beside_training)
     room = max(0.0, share * device_bytes - fixed_bytes)
     has_recurrent_layers = shape.kv_layers < shape.layers  # vLLM keeps their state in the cache too, in larger blocks.
-    cache = own_cache or (room if own_share or has_recurrent_layers else min(room, useful_cache))
+    cache = own_cache or (room if own_share or is_safe or has_recurrent_layers else min(room, useful_cache))
     tokens = int(cache / per_token)
     return SamplerMemory(
         memory=Memory.of([*fixed, Part("KV cache", cache)]),
@@ -102,11 +124,29 @@ def sampler_memory(
         gpu_share=share,
         kv_cache_bytes=int(cache) if own_cache or cache < room else None,
         offloads_learner=offloads,
+        sleeps=sleeps,
         kv_bytes_per_token=per_token,
         cached_tokens=tokens,
         concurrent_full=min(max_sequences, tokens // config.max_model_len),
         concurrent_mean=min(max_sequences, int(tokens / (config.data.max_prompt_tokens / 2 + mean_completion_tokens))),
     )
+
+
+def _with_slack(config: RunConfig, most: float, least: float) -> float:
+    """Return the fraction of a GPU to give the engine, which needs the fraction `least` and could have `most`.
+
+    The slack never takes more than three quarters of the difference, so it cannot make a run too large for its GPUs.
+    """
+    preferred = most - COLOCATED_SLACK if is_colocated(config) else most
+    if config.is_safe:
+        preferred = min(preferred, SAFE_COLOCATED_SHARE if is_colocated(config) else SAFE_DEDICATED_SHARE)
+    return min(most, max(round(preferred, 2), math.ceil(100 * (least + (most - least) / 4)) / 100))
+
+
+def _share_beside_training(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> float:
+    """Return the fraction of a shared GPU that an engine can safely keep while the rank trains."""
+    rank = SAFE_LEARNER_FACTOR * learner_memory(config, shape, on_gpu=True).peak("device")
+    return math.floor(100 * (HEADROOM - (rank + transfer_bytes(config, shape).receiver) / gpu_bytes)) / 100
 
 
 def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens: int, sequences: int) -> list[Part]:

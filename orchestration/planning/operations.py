@@ -6,7 +6,7 @@ import math
 
 from quorum.configs.schema import RunConfig
 from quorum.learner.batching import MIN_REPEATED_SHARE, REPEATED_WEIGHT, micro_batch_tokens, needs_reference
-from quorum.learner.devices import DEVICES
+from quorum.learner.devices import DEVICES, USABLE_SPARE_SHARE
 
 from .gpu_budget import HEADROOM, learner_gpu_bytes
 from .memory import layer_activation_bytes
@@ -20,14 +20,16 @@ def recomputed_layers(config: RunConfig, shape: ModelShape, gpu_bytes: float) ->
     """Return how many of the policy's layers run a second time in the backward pass, on a GPU with `gpu_bytes`.
 
     With gradient checkpointing, the learner still keeps the activations of its last layer, and of as many further
-    layers as fit in the free GPU memory. Only the other layers are recomputed.
+    layers as fit in the free GPU memory. Only the other layers are recomputed. `full` recomputes all.
     """
     section = config.learner
     if not section.gradient_checkpointing:
         return 0
+    if section.gradient_checkpointing == "full":
+        return shape.layers
     longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
     per_layer = layer_activation_bytes(section, shape) * max(longest, micro_batch_tokens(section, "cuda"))
-    spare = max(0.0, HEADROOM * gpu_bytes - learner_gpu_bytes(config, shape))
+    spare = USABLE_SPARE_SHARE * max(0.0, HEADROOM * gpu_bytes - learner_gpu_bytes(config, shape))
     return shape.layers - int(min(shape.layers, 1 + spare / per_layer))
 
 
@@ -59,7 +61,7 @@ def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float, r
     update += backward * (weights + head) + ATTENTION_BACKWARD * attention
     before = (body + head) * (needs_reference(section.kl) + config.has_policy_pass)
     if section.algorithm.name == "ppo":  # The critic has no logits. It trains all its weights, even with LoRA.
-        update += body * (1 + section.gradient_checkpointing) + 2 * weights + ATTENTION_BACKWARD * attention
+        update += body * (1 + bool(section.gradient_checkpointing)) + 2 * weights + ATTENTION_BACKWARD * attention
         before += body
     return update * section.epochs_per_step + before
 

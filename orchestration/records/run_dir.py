@@ -22,6 +22,7 @@ from quorum.configs import legacy
 from quorum.configs.legacy import EXTRACTION_VERSION, SINGLE_FORMAT_VERSION
 from quorum.configs.load import dump_config, load_config
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.data.prompts import PromptSet
 from quorum.errors import (
     ConfigError,
@@ -169,6 +170,17 @@ class RunDir:
         Log rows carry this count, so that readers can pick the newer rows of a repeated step.
         """
         self._write_info(incarnation=self.info.incarnation + 1)
+
+    def begin_with_new_actors(self) -> None:
+        """Record in `run.json` that all actors restart, in a new Ray namespace. This counts as one restart."""
+        incarnation = self.info.incarnation + 1
+        self._write_info(incarnation=incarnation, namespace=_namespace(self.info.run_id, incarnation))
+
+    def change_setting(self, name: str, value: str) -> None:
+        """Store a new value for a setting that may change on resume, as if the user had resumed with that override."""
+        self.config = changed(self.config, {name: value})
+        write_atomic(self.path / "config.yaml", dump_config(as_stored(self.path, self.config)))
+        self._write_info(overrides=(*self.info.overrides, f"{name}={value}"))
 
     def begin_branch(self, branch: int) -> None:
         """Record a rollback in `run.json`, and count it as a restart. `branch` is the number of rollbacks so far.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..errors import ConfigError
-from ..terminal import print_escaped
+from ..terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig
@@ -116,8 +116,15 @@ def plan(
 
 
 def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None) -> Estimate:
+    from quorum.configs.safe_mode import with_safe_mode
+    from quorum.configs.sections import changed
     from quorum.orchestration.planning.auto_defaults import with_gpu_layout
     from quorum.orchestration.planning.estimate import Planner, make_estimate
+    from quorum.orchestration.planning.fit_suggestions import (
+        CHECKPOINTING_NOTE,
+        checkpointing_to_fit,
+        memory_shortfalls,
+    )
     from quorum.orchestration.planning.shape import read_shape
 
     if config.rollout.fleet:
@@ -127,7 +134,13 @@ def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tok
             "defines, run `quorum train --dry-run`."
         )
     planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
-    return make_estimate(with_gpu_layout(config, hardware.gpus), planner)
+    config = with_gpu_layout(config, hardware.gpus)
+    overrides = checkpointing_to_fit(
+        config, lambda one: not memory_shortfalls(with_safe_mode(one), planner.shape, hardware)
+    )
+    if overrides:
+        print_status(CHECKPOINTING_NOTE)
+    return make_estimate(changed(config, overrides), planner)
 
 
 def _load_rates(source: str) -> Rates:

@@ -142,6 +142,7 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
 
 def _print_plan(config: str | None, overrides: list[str], resume: str | None) -> None:
     from quorum.configs.load import dump_config
+    from quorum.configs.sections import changed
     from quorum.orchestration.driver.preflight import plan_lines, preflight
     from quorum.orchestration.driver.resume import config_of_run, resume_notes
     from quorum.orchestration.records.remote_copy import check_copy_to
@@ -149,6 +150,7 @@ def _print_plan(config: str | None, overrides: list[str], resume: str | None) ->
 
     resolved, path = config_of_run(config, overrides, resume)
     checked = preflight(resolved, new_run=path is None)
+    resolved = changed(resolved, checked.overrides)
     check_copy_to(resolved, new_run=path is None)
     notes = resume_notes(path, resolved, checked) if path is not None else []
     print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))

@@ -248,7 +248,7 @@ def _train(
     settings = OfflineSettings(
         **shared | {"model": section},
         precision=config.learner.precision,
-        gradient_checkpointing=config.learner.gradient_checkpointing,
+        gradient_checkpointing=bool(config.learner.gradient_checkpointing),
     )
     return train_offline(settings, columns, out, getattr(torch, config.rollout.dtype), say)
 

@@ -24,7 +24,7 @@ from quorum.data.voting_columns import columns_by_prompt
 from quorum.learner.rank_group import LearnerRanks
 from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.resume import budget_note, with_learned_budgets
+from quorum.orchestration.driver.fallbacks import budget_note, with_learned_budgets
 from quorum.orchestration.driver.step_report import learn_metrics
 from quorum.orchestration.driver.votes import kept_states, label_history, load_base_agreements, prompt_histories
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels

@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from quorum.device_failures import DEVICE_FAILURE, find_crash, is_device_failure
 from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError, first_line
 from quorum.registry import Options
 from quorum.types import (
@@ -104,6 +105,20 @@ def last_error_line(lines: Sequence[str]) -> str | None:
     found = [match[1].strip() for line in lines if (match := _ERROR_LINE.search(line))]
     causes = [line for line in found if not any(wrapper in line for wrapper in _WRAPPERS)]
     return (causes or found or [None])[-1]
+
+
+def cause_of_failure(lines: Sequence[str], default: str) -> str:
+    """Return the cause of an engine's failure from vLLM's log, or `default` if the log names none.
+
+    The result starts with `DEVICE_FAILURE` if only the rest of the log shows that the device failed.
+    """
+    output = "\n".join(lines)
+    if crash := find_crash(output):
+        return f"{DEVICE_FAILURE} ({crash})"
+    cause = last_error_line(lines) or default
+    # vLLM's outer processes raise the error again. Its first occurrence follows the original traceback.
+    is_hidden = cause in output and is_device_failure(cause, output.partition(cause)[0]) != is_device_failure(cause)
+    return f"{DEVICE_FAILURE} ({cause})" if is_hidden else cause
 
 
 # ---- The engine
@@ -195,8 +210,14 @@ class VllmEngine:
                 await self._answer(self._run([0] * _WARM_UP_TOKENS, params, "warm-up"), _WARM_UP_SECONDS)
             except Exception as exc:
                 await asyncio.sleep(_SETTLE_SECONDS)
-                cause = last_error_line(list(self._lines)) or f"{type(exc).__name__}: {first_line(exc)}"
+                cause = cause_of_failure(list(self._lines), f"{type(exc).__name__}: {first_line(exc)}")
                 raise ResourceError(cause) from exc
+        self._lines.clear()  # An error that the start survived must not be taken for the cause of a later failure.
+
+    async def _death(self, default: str = "it logged no error") -> EngineDied:
+        """Return the error for a dead engine process, with the cause from its output or else `default`."""
+        await asyncio.sleep(_SETTLE_SECONDS)
+        return EngineDied(f"The engine process died: {cause_of_failure(list(self._lines), default)}")
 
     async def stop(self) -> None:
         llm, self._llm = self._llm, None
@@ -226,11 +247,11 @@ class VllmEngine:
                 if task.done():
                     return await task
                 if llm.errored:
-                    raise EngineDied("The engine process died.")
+                    raise await self._death()
                 if left <= 0:
                     raise EngineTimeout(f"The engine process did not answer within {seconds:g} s.")
         except EngineDeadError as exc:
-            raise EngineDied("The engine process died.") from exc
+            raise await self._death() from exc
         finally:
             task.cancel()
 
@@ -335,8 +356,7 @@ class VllmEngine:
             await asyncio.sleep(_SETTLE_SECONDS)
             # A dead engine process can also surface as any error of the broken connection.
             if isinstance(exc, EngineDeadError) or self._llm is None or self._llm.errored:
-                cause = last_error_line(list(self._lines)) or first_line(exc)
-                raise EngineDied(f"The engine process died: {cause}") from exc
+                raise await self._death(first_line(exc)) from exc
             raise RolloutError(f"Request {name} failed: {type(exc).__name__}: {exc}") from exc
         if final is None or not final.finished:
             raise RolloutError(f"vLLM ended the generation request {name} without returning a finished completion.")
@@ -624,7 +644,7 @@ class VllmEngine:
 
     @property
     def _gives_memory_up(self) -> bool:
-        return self._settings.shares_device and self._settings.device == "cuda"
+        return self._settings.shares_device and self._settings.sleeps and self._settings.device == "cuda"
 
     async def _take_cache(self) -> None:
         if not self._has_cache:

@@ -116,6 +116,7 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
             del environ[name]
     environ["VLLM_LOGGING_LEVEL"] = "ERROR"
     environ["VLLM_NO_USAGE_STATS"] = "1"
+    environ["PYTHONFAULTHANDLER"] = "1"  # A crash of vLLM's processes then leaves a report, unlike a kill.
     if settings.is_batch_invariant:
         environ["VLLM_BATCH_INVARIANT"] = "1"
     if _would_compile(settings):
@@ -185,7 +186,7 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
 def _gpu_memory_arguments(settings: SamplerSettings) -> dict[str, Any]:
     # A limit that is not set keeps vLLM's default.
     limits = {"gpu_memory_utilization": settings.gpu_share, "kv_cache_memory_bytes": settings.kv_cache_bytes}
-    colocated = {"gpu_memory_utilization": UNPLANNED_COLOCATED_SHARE, "enable_sleep_mode": True}
+    colocated = {"gpu_memory_utilization": UNPLANNED_COLOCATED_SHARE, "enable_sleep_mode": settings.sleeps}
     return (colocated if settings.shares_device else {}) | {name: value for name, value in limits.items() if value}
 
 

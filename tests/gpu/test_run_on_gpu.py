@@ -26,6 +26,7 @@ SMALL = (
     "evaluation.completions_per_prompt=4",
     "cluster.device=cuda",
     "sync.verify_every=1",
+    "run.safe_mode=never",
 )
 
 

@@ -108,6 +108,7 @@ class SimulatedVllm:
         self._least_cache = settings.max_model_len * planned.kv_bytes_per_token
         self.sizes = {"weights": weights, "kv_cache": cache}
         self._may_sleep = arguments.get("enable_sleep_mode", False)
+        self.arguments = arguments
 
     def start(self):
         for gpu in self.gpus:
@@ -367,6 +368,7 @@ class GpuNode:
         scaled_host = self.host_bytes / SCALE
         replaced = {
             "torch.cuda.device_count": lambda: len(self.gpus),
+            "torch.cuda.mem_get_info": lambda: (SimulatedRank.current.rank.gpu.free_bytes, self.gpus[0].total_bytes),
             "torch.cuda.empty_cache": SimulatedRank.empty_cache,
             "quorum.orchestration.driver.preflight.cuda_devices": lambda: listed,
             "quorum.orchestration.driver.preflight.blocking_problems": lambda *_: [],
@@ -375,6 +377,7 @@ class GpuNode:
             "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
             "quorum.learner.policy.score_groups": score_groups,
             "quorum.learner.rank.Connection": SimulatedConnection,
+            "quorum.rollout.sampler.WorkerLog": lambda *_: None,  # In one process, it would repeat the driver's log.
             "quorum.rollout.sampler.gpus_of": gpus_of,
             "quorum.rollout.sampler.gc_paused": nullcontext,
             "quorum.rollout.sampler.tempfile": SimpleNamespace(mkdtemp=lambda prefix: ""),

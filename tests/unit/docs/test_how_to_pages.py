@@ -42,3 +42,13 @@ def test_documented_messages_are_in_the_source() -> None:
     parts = [part.strip() for message in re.findall(r"`([^`]+)`", cells) for part in message.split("...")]
     assert len(list(filter(None, parts))) >= 10
     assert [part for part in parts if part not in source] == []
+
+
+def test_the_first_gpu_run_uses_the_learner_of_a_real_run() -> None:
+    [command] = re.findall(
+        r"^quorum train demo (.*)$", read_page("how-to/use-gpus.md").replace("\\\n", ""), re.MULTILINE
+    )
+    config, real = load_run_config("demo", command.split()), load_run_config("srt")
+    assert config.cluster.colocate and config.rollout.dtype == real.rollout.dtype
+    for name in ("stage", "precision", "gradient_checkpointing"):
+        assert getattr(config.learner, name) == getattr(real.learner, name)

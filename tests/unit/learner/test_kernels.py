@@ -10,12 +10,122 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from quorum.configs.schema import LearnerSection  # noqa: E402
-from quorum.learner import attention, kernels  # noqa: E402
-from quorum.learner.attention import AttentionShape, Packing  # noqa: E402
+from quorum.configs.load import load_config  # noqa: E402
+from quorum.learner import attention, devices, kernels  # noqa: E402
+from quorum.learner.attention import Packing  # noqa: E402
+from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION  # noqa: E402
+from quorum.learner.lora import add_adapters  # noqa: E402
 from quorum.learner.policy import Policy  # noqa: E402
+from tests import fast_kernels  # noqa: E402
+from tests.families import FAMILIES, make_family  # noqa: E402
+from tests.fast_kernels import FAULTS, KERNELS  # noqa: E402
 from tests.unit.learner.test_attention import variable_lengths_by_hand  # noqa: E402
-from tests.unit.learner.test_policy import tiny_model  # noqa: E402
+from tests.unit.learner.test_policy import BATCH, tiny_model  # noqa: E402
+
+
+@pytest.fixture(autouse=True)
+def one_rank(monkeypatch):
+    monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: value)
+    monkeypatch.setattr(kernels.dist, "get_rank", lambda: 0)
+    monkeypatch.setattr(devices, "disabled_kernels", set())
+    monkeypatch.setattr(attention, "FASTER_KERNELS", {})
+
+
+def select(model, *overrides):
+    policy = Policy(model, temperature=1.0)
+    kernels.select_kernels(policy, load_config("srt", ["learner.flash_attention_4=true", *overrides]), "cpu")
+    return policy
+
+
+def in_use(policy):
+    """Return the names of the kernels that a forward pass of `policy` would use."""
+    cpu = torch.device("cpu")
+    flags = {
+        VARLEN_ATTENTION: devices.has_varlen_kernel(cpu, torch.bfloat16),
+        FLOAT32_LOGITS: devices.has_float32_product(cpu),
+        LIGER: "forward" in vars(policy.model.model.norm),
+        COMPILED_HEAD: policy.fused_head is not None,
+        FLASH_ATTENTION: bool(attention.FASTER_KERNELS),
+    }
+    return {name for name, is_used in flags.items() if is_used}
+
+
+@pytest.mark.parametrize("family", [*FAMILIES, "gemma2", "gpt2"])
+def test_right_kernels_pass_the_check_with_every_family_and_change_no_weight(monkeypatch, caplog, family):
+    model = make_family(family, vocab_size=1100, pad_token_id=1099, max_position_embeddings=512)
+    policy, before = Policy(model, temperature=1.0), {name: one.clone() for name, one in model.state_dict().items()}
+    fast_kernels.install(monkeypatch, {})
+    random_state = torch.get_rng_state()
+    kernels.select_kernels(policy, load_config("srt"), "cpu")
+    assert not devices.disabled_kernels and "cannot use" not in caplog.text
+    assert all(torch.equal(one, before[name]) for name, one in model.state_dict().items())
+    assert all(one.grad is None for one in model.parameters()) and torch.equal(random_state, torch.get_rng_state())
+
+
+def test_right_kernels_pass_the_check_with_lora_and_checkpointing(monkeypatch):
+    model = tiny_model().bfloat16().train()
+    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": True})
+    add_adapters(model, load_config("srt", ["learner.lora.rank=4"]).learner.lora)
+    fast_kernels.install(monkeypatch, {})
+    assert in_use(select(model)) == set(KERNELS)
+
+
+@pytest.mark.parametrize(
+    ("kernel", "fault"),  # The gradient of the float32 logits does not come from the kernel.
+    [(kernel, fault) for kernel in KERNELS for fault in FAULTS if (kernel, fault) != (FLOAT32_LOGITS, FAULTS[-1])],
+)
+def test_a_faulty_kernel_is_replaced_with_one_warning(monkeypatch, caplog, kernel, fault):
+    first, second = (Policy(tiny_model().bfloat16(), temperature=1.0) for _ in range(2))
+    expected = first(*BATCH)[0]
+    fast_kernels.install(monkeypatch, {kernel: fault})
+    config = load_config("srt", [f"learner.flash_attention_4={kernel != VARLEN_ATTENTION}"])
+    for policy in (first, second):
+        kernels.select_kernels(policy, config, "cpu")
+    [warning] = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert f"cannot use {kernel}, so all ranks use the plain computation" in warning
+    dependent = {VARLEN_ATTENTION: FLASH_ATTENTION, FLOAT32_LOGITS: COMPILED_HEAD}.get(kernel)
+    assert in_use(first) == in_use(second) == set(KERNELS) - {kernel, dependent}
+    torch.testing.assert_close(first(*BATCH)[0], expected, atol=0.02, rtol=0)
+
+
+def test_a_kernel_that_fails_on_another_rank_is_replaced_without_a_second_warning(monkeypatch, caplog):
+    fast_kernels.install(monkeypatch, {})
+    calls = iter([False, False, False, True, False, False, False])  # Rank 1 fails the fourth check, which is Liger's.
+    monkeypatch.setattr(kernels.memory, "min_over_ranks", lambda value, device: 1 if next(calls) else value)
+    assert in_use(select(tiny_model().bfloat16())) == set(KERNELS) - {LIGER}
+    assert "cannot use" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("override", "expected"),
+    [("run.safe_mode=always", set()), ("learner.fused_kernels=false", {VARLEN_ATTENTION, FLOAT32_LOGITS})],
+)
+def test_settings_turn_kernels_off(monkeypatch, caplog, override, expected):
+    fast_kernels.install(monkeypatch, {})
+    assert in_use(select(tiny_model().bfloat16(), override)) == expected
+    assert "WARNING" not in caplog.text
+
+
+def test_a_model_that_cannot_be_checked_gets_no_kernel(monkeypatch, caplog):
+    fast_kernels.install(monkeypatch, {})
+    monkeypatch.setattr(kernels, "ModelCheck", lambda *_: without_compiler(None))
+    assert in_use(select(tiny_model().bfloat16())) == set()
+    assert caplog.text.count("cannot use") == 1
+
+
+def test_liger_leaves_the_rotary_embedding_and_later_models_alone(monkeypatch):
+    """On an H100, Liger's rotary embedding compiles two kernels for every new number of tokens."""
+    from transformers.models.qwen2 import modeling_qwen2
+
+    def apply(model, rope=True, **_):
+        assert not rope
+        modeling_qwen2.Qwen2RMSNorm = None
+        model.model.norm.forward = lambda hidden: hidden
+
+    monkeypatch.setattr("transformers.utils.is_liger_kernel_available", lambda: True)
+    monkeypatch.setattr("transformers.integrations.liger.apply_liger_kernel", lambda one, given: apply(one, **given))
+    assert devices.apply_liger(tiny_model())
+    assert "forward" not in vars(tiny_model().model.norm)
 
 
 def without_compiler(function):
@@ -40,7 +150,6 @@ def scaled(name, factor):
 )
 def test_the_output_layer_is_fused_only_if_its_results_are_right(monkeypatch, caplog, dtype, compiler, warning):
     monkeypatch.setattr(kernels, "compile_rowwise", compiler)
-    monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: value)
     policy = Policy(tiny_model(vocab_size=1000).to(dtype), temperature=0.7)
     random_state = torch.get_rng_state()
     kernels.enable_fused_head(policy, "cpu")
@@ -49,39 +158,25 @@ def test_the_output_layer_is_fused_only_if_its_results_are_right(monkeypatch, ca
     assert warning in caplog.text if warning else "cannot use" not in caplog.text
 
 
-def test_no_rank_fuses_its_output_layer_if_the_check_fails_on_another_rank(monkeypatch):
-    monkeypatch.setattr(kernels, "compile_rowwise", lambda function: function)
-    monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: 0)
-    policy = Policy(tiny_model(), temperature=1.0)
-    kernels.enable_fused_head(policy, "cpu")
-    assert policy.fused_head is None
-
-
 def test_a_cpu_rank_uses_no_fused_kernels():
-    policy = Policy(tiny_model().bfloat16(), temperature=1.0)
-    kernels.enable_fused_kernels([policy], "cpu")
-    assert policy.fused_head is None and not attention.FASTER_KERNELS
+    assert in_use(select(tiny_model().bfloat16())) <= {FLOAT32_LOGITS}
 
 
 @pytest.mark.parametrize(
-    ("settings", "capability", "dtype", "is_tried"),
+    ("is_wanted", "capability", "dtype", "is_used"),
     [
-        ({}, 9, torch.bfloat16, False),
-        ({"flash_attention_4": True}, 9, torch.bfloat16, True),
-        ({"flash_attention_4": True}, 8, torch.bfloat16, False),
-        ({"flash_attention_4": True}, 9, None, False),
+        (False, 9, torch.bfloat16, False),
+        (True, 9, torch.bfloat16, True),
+        (True, 8, torch.bfloat16, False),
+        (True, 9, torch.float32, False),
     ],
 )
-def test_flash_attention_4_is_opt_in_and_warns_if_unusable(monkeypatch, caplog, settings, capability, dtype, is_tried):
-    tried = []
-    monkeypatch.setattr(kernels.devices, "apply_fused_kernels", lambda *_: None)
-    monkeypatch.setattr(kernels, "enable_fused_head", lambda *_: None)
-    monkeypatch.setattr(kernels, "enable_flash_attention", lambda shape, device: tried.append(shape))
+def test_flash_attention_4_is_opt_in_and_warns_if_unusable(monkeypatch, caplog, is_wanted, capability, dtype, is_used):
+    fast_kernels.install(monkeypatch, {})
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (capability, 0))
-    policy = Policy(tiny_model(), temperature=1.0, autocast=dtype)
-    kernels.enable_fused_kernels([policy], "cuda", want_flash_attention_4=LearnerSection(**settings).flash_attention_4)
-    assert bool(tried) == is_tried
-    assert ("has no effect" in caplog.text) == (bool(settings) and not is_tried)
+    policy = select(tiny_model().to(dtype), f"learner.flash_attention_4={is_wanted}")
+    assert (FLASH_ATTENTION in in_use(policy)) == is_used
+    assert ("has no effect" in caplog.text) == (is_wanted and not is_used)
 
 
 def flash_attention_module(window_error):
@@ -108,8 +203,9 @@ def flash_attention_module(window_error):
 def test_flash_attention_4_is_used_only_if_it_is_installed_and_right(monkeypatch, caplog, module, has_window, is_used):
     monkeypatch.setitem(sys.modules, kernels.FLASH_ATTENTION_4, module)
     monkeypatch.setattr(attention, "varlen_attn", variable_lengths_by_hand)
-    monkeypatch.setattr(attention, "FASTER_KERNELS", {})
-    kernels.enable_flash_attention(AttentionShape(2, 1, 8, has_window), "cpu")
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (9, 0))
+    windows = {"use_sliding_window": True, "sliding_window": 4, "max_window_layers": 0} if has_window else {}
+    kernels.enable_flash_attention(Policy(tiny_model(**windows).bfloat16(), temperature=1.0), "cpu")
     assert ("cannot use FlashAttention 4" in caplog.text) != is_used
 
     def is_faster(length, heads):

@@ -23,7 +23,8 @@ def test_releasing_gpu_memory_empties_the_cache_and_offloads_only_on_request(mon
     monkeypatch.setattr("quorum.learner.rank.os.environ", {})
     rank = Rank(settings_on_a_gpu(colocate=True))
     rank._models = SimpleNamespace(idle=lambda: [state])
-    rank.release_gpu_memory(offload)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda: (7, 80))
+    assert rank.release_gpu_memory(offload) == 7
     assert bytes_at_empty_cache == [0 if offload else 16]
 
 

@@ -3,7 +3,10 @@ import subprocess
 import sys
 import textwrap
 
-from quorum.rollout.engines.vllm import last_error_line
+import pytest
+
+from quorum.device_failures import is_device_failure
+from quorum.rollout.engines.vllm import cause_of_failure, last_error_line
 
 
 def test_root_cause_is_preferred_to_wrapper_errors() -> None:
@@ -22,6 +25,25 @@ def test_wrapper_error_is_the_fallback_and_other_lines_are_ignored() -> None:
     assert last_error_line(["RuntimeError: Engine core initialization failed."]) is not None
     assert last_error_line(["all is well", "Error rate: 3"]) is None
     assert last_error_line([]) is None
+
+
+WRAPPER = "RuntimeError: Engine core initialization failed. See root cause above."
+
+
+@pytest.mark.parametrize(
+    ("lines", "cause", "is_device"),
+    [
+        (["(Worker) ERROR RuntimeError: CUDA error: misaligned address", WRAPPER], "misaligned address", True),
+        (['File "/env/vllm/compilation/backends.py", line 5, in run', "KeyError: 'op'", WRAPPER], "KeyError", True),
+        (["Fatal Python error: Segmentation fault", WRAPPER], "Segmentation fault", True),
+        (['File "/env/vllm/config/model.py", line 5, in check', "ValueError: head_dim", WRAPPER], "head_dim", False),
+        ([WRAPPER], "Engine core initialization failed", False),
+        ([], "it logged no error", False),
+    ],
+)
+def test_cause_of_failure_shows_whether_the_device_failed(lines, cause, is_device):
+    found = cause_of_failure(lines, "it logged no error")
+    assert cause in found and is_device_failure(found) == is_device
 
 
 def test_child_output_is_captured_and_forwarded_and_stdout_is_restored(tmp_path: object) -> None:

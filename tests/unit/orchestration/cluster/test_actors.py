@@ -45,7 +45,7 @@ def test_transfer_backend_follows_device_and_colocation() -> None:
 
 def test_colocated_learner_starts_after_the_samplers_have_started_and_gone_to_sleep():
     samplers, calls = Future(), []
-    samplers.set_result(SimpleNamespace(sleep=lambda: calls.append("sleep")))
+    samplers.set_result(SimpleNamespace(sleep_after_start=lambda: calls.append("sleep")))
     actors._start_after(samplers, 1.0, lambda: calls.append("learner"))
     assert calls == ["sleep", "learner"]
     assert actors._start_after(None, 1.0, lambda: "learner") == "learner"

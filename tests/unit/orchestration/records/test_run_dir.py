@@ -22,10 +22,10 @@ from quorum.errors import (
 )
 from quorum.machine import SUBMITTED_AS
 from quorum.orchestration.driver import preflight
-from quorum.orchestration.driver.resume import (
+from quorum.orchestration.driver.fallbacks import (
     LEARNED_BUDGETS,
     budget_note,
-    learn_from_out_of_memory,
+    halve_micro_batch,
     with_learned_budgets,
 )
 from quorum.orchestration.records import start_times
@@ -154,7 +154,7 @@ def test_halved_token_budget_persists_unless_the_user_changes_the_setting(tmp_pa
     for configured, halved in ((2048, 1024), (4096, 2048)):
         config = run_config(learner={"max_tokens_per_micro_batch": configured})
         assert with_learned_budgets(config, tmp_path) == config and budget_note(config, tmp_path) == []
-        assert f"halved from {configured} to {halved}" in learn_from_out_of_memory(tmp_path, config, "cuda", out)
+        assert f"halved from {configured} to {halved}" in halve_micro_batch(tmp_path, config, "cuda", out)
         assert with_learned_budgets(config, tmp_path).learner.max_tokens_per_micro_batch == halved
         assert f"={halved}, because the run ran out of memory with {configured}." in budget_note(config, tmp_path)[0]
 

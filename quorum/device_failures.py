@@ -1,0 +1,57 @@
+"""Recognizes device failures, which are the failures of a rank or a sampler that safe mode may avoid.
+
+A device failure is an error that names CUDA or a kernel library, an error raised inside such a library, or a crash in
+native code. Errors of configuration or data, killed processes and lost nodes are not device failures.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TypeVar
+
+from .errors import QuorumError
+
+DEVICE_FAILURE = "device failure"
+"""Text that Quorum puts into a message if only a traceback, a log or a timeout shows that the device failed."""
+
+_DEVICE_WORDS = re.compile(
+    rf"{DEVICE_FAILURE}|\bcuda\b|\bcu(blas|dnn|mem)|\bnccl|triton|inductor|dynamo|flash[_ ]?(attention|attn|infer)"
+    r"|\b(torch\.OutOfMemory|Accelerator)Error|No available memory for the cache",
+    re.IGNORECASE,
+)
+_OTHER_CAUSES = re.compile(
+    r"ValidationError|remote process exited|ncclRemoteError|Connection (closed|reset)|died unexpectedly"
+)
+"""Matches a rejected option, and the errors that the death of another process causes."""
+_PATH = re.compile(r"\S*/\S*")
+_FRAME = re.compile(r'File "[^"]+", line \d+, in \S+')
+_DEVICE_FRAME = re.compile(
+    r"/(triton|liger_kernel|flashinfer|cutlass|torch/(_inductor|_dynamo|cuda))/"
+    r"|/vllm/(compilation|device_allocator|v1/attention)/"
+    r'|/deepspeed/runtime/zero/\w+\.py", line \d+, in (?!__init__|\w*load)'  # These two check options and checkpoints.
+)
+_CRASH = re.compile(
+    r"Fatal Python error: (Segmentation fault|Aborted|Bus error|Illegal instruction|Floating.point exception)"
+    r"|SIG(SEGV|ABRT|BUS|ILL|FPE) received"
+)
+
+AnyError = TypeVar("AnyError", bound=QuorumError)
+
+
+def is_device_failure(message: str, traceback: str = "") -> bool:
+    """Return whether an error's `message`, or the innermost frame of its `traceback`, shows a device failure."""
+    if _OTHER_CAUSES.search(message):
+        return False
+    frames = _FRAME.findall(traceback)
+    return bool(_DEVICE_WORDS.search(_PATH.sub("", message)) or (frames and _DEVICE_FRAME.search(frames[-1])))
+
+
+def find_crash(output: str) -> str | None:
+    """Return the report of a crash in native code from a process's output, or None. A kill leaves no such report."""
+    return found[0] if (found := _CRASH.search(output)) else None
+
+
+def as_device_failure(error: AnyError, is_so: bool = True) -> AnyError:
+    """Mark `error` as a device failure if `is_so` is true, and return it."""
+    error.is_device_failure = is_so
+    return error

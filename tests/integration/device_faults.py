@@ -1,0 +1,47 @@
+"""A plug-in that makes real samplers and ranks fail as they might on a GPU. `DEVICE_FAULTS` holds the faults as JSON.
+
+- "rank": "raises" or "crashes". The last rank fails in its backward pass unless overlapped communication is off.
+- "kernels": the faults of `tests.fast_kernels`, by kernel name. Only the last rank has them.
+- "warn": each sampler logs this warning for each request.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import logging
+import os
+
+import pytest
+
+from quorum.rollout.engines.vllm import VllmEngine
+
+VARIABLE = "DEVICE_FAULTS"
+FAULTS = json.loads(os.environ.get(VARIABLE, "{}"))
+IS_RANK = "WORLD_SIZE" in os.environ and "DS_ACCELERATOR" in os.environ
+IS_LAST_RANK = IS_RANK and int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1
+
+if "kernels" in FAULTS and IS_RANK:
+    from tests import fast_kernels
+
+    fast_kernels.install(pytest.MonkeyPatch(), FAULTS["kernels"] if IS_LAST_RANK else {})
+
+if "rank" in FAULTS and IS_LAST_RANK:
+    from quorum.learner.zero import ZeroEngine
+
+    def backward(self, loss, *, is_last, real=ZeroEngine.backward):
+        if self.section.deepspeed.get("zero_optimization", {}).get("overlap_comm", True):
+            if FAULTS["rank"] == "crashes":
+                ctypes.string_at(0)
+            raise RuntimeError("CUDA error: an illegal memory access was encountered")
+        real(self, loss, is_last=is_last)
+
+    ZeroEngine.backward = backward
+
+if "warn" in FAULTS:
+
+    async def generate(self, *arguments, real=VllmEngine.generate):
+        logging.getLogger("quorum.rollout.engines.vllm").warning(FAULTS["warn"])
+        return await real(self, *arguments)
+
+    VllmEngine.generate = generate

@@ -1,0 +1,67 @@
+"""Tests which errors count as device failures. The messages are those of torch, vLLM, NCCL and Ray."""
+
+import pickle
+
+import pytest
+
+from quorum.device_failures import as_device_failure, find_crash, is_device_failure
+from quorum.errors import RankFailure
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "AcceleratorError: CUDA error: an illegal memory access was encountered",
+        "RuntimeError: CUBLAS_STATUS_EXECUTION_FAILED when calling cublasGemmEx",
+        "RuntimeError: Expected all tensors to be on the same device, but found cuda:0 and cpu",
+        "RuntimeError: FlashAttention only supports Ampere GPUs or newer.",
+        "torch._inductor.exc.InductorError: CalledProcessError: Command '['/usr/bin/gcc']' returned 1.",
+        "DistBackendError: NCCL error in: /pytorch/ProcessGroupNCCL.cpp:3356, unhandled system error",
+        "ValueError: Free memory on device cuda:0 (9/80 GiB) on startup is less than desired GPU memory utilization",
+        "ValueError: No available memory for the cache blocks.",
+    ],
+)
+def test_errors_that_name_the_gpu_stack_are_device_failures(message):
+    assert is_device_failure(message)
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "ModuleNotFoundError: No module named 'my_rewards'",
+        "OSError: /models/triton-7b/cuda does not appear to have a file named config.json",
+        "ValidationError: 1 validation error for CompilationConfig: unknown CUDA graph mode",
+        "ValueError: To serve one request, 2 GiB KV cache is needed. Try increasing `gpu_memory_utilization`.",
+        "RuntimeError: DefaultCPUAllocator: can't allocate memory",
+        "DistBackendError: NCCL error in: x.cpp:3356, remote process exited or there was a network error",
+        "RuntimeError: Connection closed by peer [127.0.0.1]:4242",
+        "The actor died unexpectedly before finishing this task.",
+    ],
+)
+def test_errors_of_configuration_data_and_killed_processes_are_not(message):
+    assert not is_device_failure(message)
+
+
+@pytest.mark.parametrize(
+    ("frames", "expected"),
+    [
+        (["quorum/learner/update.py in run", "triton/runtime/jit.py in run"], True),
+        (["deepspeed/runtime/zero/stage3.py in reduce_ready_partitions"], True),
+        (["deepspeed/runtime/zero/stage3.py in __init__"], False),
+        (["deepspeed/runtime/zero/stage3.py in _rigid_load_state_dict"], False),
+        (["torch/_dynamo/eval_frame.py in call", "my_losses.py in loss"], False),
+    ],
+)
+def test_only_the_innermost_frame_of_a_traceback_counts(frames, expected):
+    lines = ['File "/env/{}", line 3, in {}'.format(*frame.split(" in ")) for frame in frames]
+    assert is_device_failure("AssertionError: no", "\n".join(lines)) == expected
+
+
+def test_a_crash_is_found_but_a_termination_is_not():
+    assert find_crash("*** SIGSEGV received at time=1 on cpu 0 ***") == "SIGSEGV received"
+    assert find_crash("*** SIGTERM received at time=1 on cpu 0 ***") is None
+
+
+def test_the_mark_survives_the_way_from_a_worker_to_the_driver():
+    assert pickle.loads(pickle.dumps(as_device_failure(RankFailure("x")))).is_device_failure
+    assert not RankFailure("x").is_device_failure

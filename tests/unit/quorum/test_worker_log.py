@@ -1,0 +1,25 @@
+"""Tests how the messages of ranks and samplers reach the terminal and run.log."""
+
+import io
+import logging
+from contextlib import closing
+
+from quorum.orchestration.monitoring.display import Display
+from quorum.worker_log import WorkerLog, relay
+from tests.builders import run_config
+
+
+def test_a_message_of_several_workers_is_shown_once_per_run(tmp_path):
+    with closing(WorkerLog("quorum.learner")) as log:
+        logging.getLogger("quorum.learner.kernels").warning("100%% of %s", "\x1b[2Jkernels")
+        logging.getLogger("quorum.learner.kernels").debug("a detail")
+        messages = log.take()
+        assert log.take() == []
+    for run in ("first", "second"):
+        (tmp_path / run).mkdir()
+        with Display(run_config(), tmp_path / run, live=False, stream=(terminal := io.StringIO())):
+            for worker in ("learner rank 0", "learner rank 1", "learner rank 0"):
+                relay(worker, messages)
+        [shown], [logged] = terminal.getvalue().splitlines(), (tmp_path / run / "run.log").read_text().splitlines()
+        assert "learner rank 0: 100% of " in shown and "\x1b" not in shown
+        assert "WARNING" in logged and "learner rank 0: 100% of " in logged
