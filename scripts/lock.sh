@@ -39,7 +39,16 @@ check_312() {
   echo "lock: cpu.lock resolves on Python 3.12 ($(wc -l <requirements/cpu.lock) pins)"
 }
 
+check_hashes() {
+  local pin
+  while read -r pin _; do
+    grep -qxF "$pin" requirements/cpu.lock ||
+      { echo "lock: hashes.txt has $pin, but cpu.lock does not; update the version and its hash (pip hash FILE)" >&2; return 1; }
+  done < <(grep '^[^#]' requirements/hashes.txt)
+}
+
 if [[ ${1:-} == --check ]]; then
+  check_hashes
   no_local_paths requirements/cpu.lock
   no_local_paths requirements/gpu.lock
   check_312
@@ -51,4 +60,5 @@ cp "$work/cpu.lock" requirements/cpu.lock
 compile requirements/gpu.in --python-version 3.12 --output-file "$work/gpu.lock" >/dev/null
 no_local_paths "$work/gpu.lock"
 cp "$work/gpu.lock" requirements/gpu.lock
+check_hashes
 check_312

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Literal
 import quorum
 from quorum.errors import ResourceError
 from quorum.machine import copy_environment, memory_bytes
-from quorum.stack_install import pins
+from quorum.stack_install import TORCH_INDEX, pins
 
 from .running_cluster import ask_cluster
 
@@ -88,7 +88,9 @@ def check_machine(address: str | None = None) -> Iterator[Check]:
 
 def check_packages() -> Iterator[Check]:
     """Check the training dependencies that `quorum install` installs."""
-    torch, version = check_package("torch"), _version("torch")
+    standard = pins("cpu")["torch"].partition("+")[0]
+    fix = f"{INSTALL_STACK}; if that cannot download torch's CPU build, run `pip install torch=={standard}` first"
+    torch, version = check_package("torch", fix), _version("torch")
     yield (
         replace(torch, detail=f"{version} ({'CPU' if _is_cpu_build(version) else 'CUDA'} build)") if version else torch
     )
@@ -171,8 +173,17 @@ def check_vllm() -> Check:
         # A CPU build of torch may lack the "+cpu" suffix, so without GPUs the mismatch is uncertain.
         is_certain = _is_cpu_build(torch) or cuda_devices()
         detail = f"{version} is a {build} build, but torch is not"
-        return Check("vLLM", "missing" if is_certain else "warn", detail, INSTALL_STACK)
+        fix = _cpu_torch_fix() if build == "CPU" else INSTALL_STACK
+        return Check("vLLM", "missing" if is_certain else "warn", detail, fix)
     return Check("vLLM", "ok", f"{version} ({build} build)")
+
+
+def _cpu_torch_fix() -> str:
+    """Return the advice for a CPU build of vLLM beside a standard torch, which `quorum install` may have kept."""
+    command = f"`pip install torch=={pins('cpu')['torch']} --index-url {TORCH_INDEX}`"
+    if cuda_devices():
+        return f"run `{INSTALL_STACK} cuda` to train on the GPUs, or {command} to train on the CPUs"
+    return f"none is needed, because torch's standard build also runs on CPUs; {command} installs the tested build"
 
 
 def _version(distribution: str) -> str | None:
