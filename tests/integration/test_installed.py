@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.reference_gap import assert_gap_is_only_rounding
 from tests.integration.run_helpers import ROOT, SIMULATED
 from tests.own_hub import NAME, own_hub
 from tests.source_rules import PACKAGES
@@ -118,13 +119,15 @@ def test_old_import_names_work_unless_another_package_uses_them(python, tmp_path
 
 
 PLUGGED = ("run.plugins=[my_votes]", "voting.extractor=mine", *SMALL)
+BFLOAT16 = ("rollout.dtype=bfloat16", "learner.precision=bfloat16")
+"""The precision of GPU runs. The model is small enough for CPUs that have to emulate it."""
 
 
 @pytest.fixture(scope="module")
 def trained(python, project, tmp_path_factory):
     """Train a model by its hub name. Return the command's output and the weight files that the hub served."""
     with own_hub(ROOT / "data/demo/base", seconds=2) as hub:
-        words = ("run.dir=runs/command", f"model.path={NAME}", *PLUGGED)
+        words = ("run.dir=runs/command", f"model.path={NAME}", *PLUGGED, *BFLOAT16)
         env = hub.environment(tmp_path_factory.mktemp("home"))
         return run(project, python.with_name("quorum"), "train", "demo", *words, **env), hub.fetched
 
@@ -132,6 +135,10 @@ def trained(python, project, tmp_path_factory):
 def test_a_command_trains_with_a_plug_in_that_imports_the_projects_packages(trained, project):
     assert "RESULT" in trained[0]
     assert (project / "runs/command/model/config.json").is_file()
+
+
+def test_sampler_and_learner_agree_in_bfloat16(trained, project):
+    assert_gap_is_only_rounding(project / "runs/command", ROOT / "data/demo/base")
 
 
 def test_a_model_is_downloaded_once_and_before_the_actors_start(trained, project):

@@ -13,14 +13,13 @@ from quorum.data.model_files import require_hub
 from quorum.errors import DataError
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
+from tests.integration.reference_gap import assert_gap_is_only_rounding
 from tests.integration.run_helpers import quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600)]
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS, PROMPTS = 2, 4
-LARGEST_GAP = 0.02
-"""The allowed sampler-learner mismatch in nats per token, in bfloat16. In float32, the mismatch is below 1e-4."""
 RENDERED = (
     "<|im_start|>system\nYou are a helpful AI assistant named SmolLM, trained by Hugging Face<|im_end|>\n"
     "<|im_start|>user\n{}<|im_end|>\n<|im_start|>assistant\n"
@@ -65,8 +64,9 @@ def test_pretrained_model_uses_its_own_chat_template_and_learns(tmp_path: Path, 
 
     rows = [row for row in read_metrics(run).to_pylist() if row["learn/num_updates"]]
     assert len(rows) == STEPS
-    assert max(row["sync/logprob_gap_mean"] for row in rows) < LARGEST_GAP
-    base = load_file(str(try_to_load_from_cache(MODEL, "model.safetensors")))
+    weights = Path(str(try_to_load_from_cache(MODEL, "model.safetensors")))
+    assert_gap_is_only_rounding(run, weights.parent)
+    base = load_file(weights)
     learnt = load_file(run / "model/model.safetensors")
     moved = [name for name, weight in learnt.items() if not weight.float().equal(base[name].float())]
     assert len(moved) > len(learnt) / 2

@@ -6,6 +6,7 @@ import re
 import textwrap
 from pathlib import Path
 
+from quorum.orchestration.monitoring.metrics import MAX_GAP_LIMIT
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 
@@ -19,8 +20,6 @@ COLLAPSE_SHARE = 0.5
 
 The warning also requires that the fraction is over 1.5 times its value at the start of the run.
 """
-LOGPROB_GAP = 0.02
-"""The summary warns if the mean difference between sampler and learner log-probabilities exceeds this, in nats."""
 _TURN = re.compile(
     r"<\|im_(?:start|end)\|>(?:user)?|<\|start_header_id\|>(?:user<\|end_header_id\|>)?|<\|eot_id\|>"
     r"|<(?:start|end)_of_turn>(?:user)?"
@@ -139,10 +138,10 @@ def _describe_warnings(view: RunView) -> list[str]:
             "nearly always right, the model has collapsed."
         )
     gap = view.ends("sync/logprob_gap_mean")
-    if gap is not None and gap[1] > LOGPROB_GAP:
+    if gap is not None and gap[1] > MAX_GAP_LIMIT:
         signs.append(
             f"Warning: the sampler's and the learner's log-probabilities differ by {number(gap[1])} nats per token, "
-            f"which is more than {LOGPROB_GAP}."
+            f"which is more than {MAX_GAP_LIMIT}."
         )
     no_label = view.ends("vote/no_label_share")
     if no_label is not None and no_label[1] > 0.5:

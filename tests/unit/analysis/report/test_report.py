@@ -226,6 +226,13 @@ def test_summary_warns_of_collapse_and_logprob_mismatch(tmp_path: Path) -> None:
     assert 'class="warning"' in write_report(run).read_text()
 
 
+def test_summary_accepts_the_logprob_mismatch_of_bfloat16(tmp_path: Path) -> None:
+    make_run(tmp_path / "run")
+    for step, gap in enumerate([0.038, 0.061]):
+        MetricsWriter(tmp_path / "run").log(step, 0, 0, {"sync/logprob_gap_mean": gap})
+    assert "log-probabilities differ" not in " ".join(sentences(RunView(tmp_path / "run")))
+
+
 def test_summary_warns_if_one_answer_wins_everywhere_from_the_start(tmp_path: Path) -> None:
     make_run(tmp_path / "run")
     for step, modal in enumerate([0.85, 1.0]):
