@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from ._compat.importer import install as _install_compat
+from .telemetry import opt_out as _opt_out
 
 if TYPE_CHECKING:
     from quorum.orchestration.config_loader import load_run_config as load_config
@@ -35,6 +36,7 @@ _HOMES = {
     "vote": "voting.api:vote",
 }
 _install_compat()
+_opt_out()  # Libraries read these variables when they are imported, in the driver and in every worker.
 
 
 def __getattr__(name: str) -> Any:

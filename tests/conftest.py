@@ -18,6 +18,7 @@ import pytest
 
 from quorum.orchestration.cluster.diagnostics import detect_device
 from quorum.rollout import watchdog
+from quorum.telemetry import RAY_START_ENVIRONMENT
 
 # A run starts a dozen processes, so always cache bytecode, even if the environment disables it.
 sys.dont_write_bytecode = False
@@ -26,7 +27,8 @@ os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ["XDG_CONFIG_HOME"] = tempfile.mkdtemp(prefix="quorum-test-config-")
 """Keeps the trust approvals that tests give out of the developer's own configuration."""
 atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True)
-os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+os.environ.update(RAY_START_ENVIRONMENT)
+os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # A Ray that starts implicitly would query cloud metadata.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 MARK = watchdog.new_mark("tests")
 """An environment marker that every process started by a test inherits."""

@@ -62,6 +62,8 @@ spec:
               # How long Ray keeps a terminating node alive while work still runs on it.
               env: &drain
                 - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "2490"}
+                # Stops Ray's usage reports and its queries to cloud metadata addresses.
+                - {name: RAY_START_HOOK, value: quorum.telemetry.disable_in_ray}
               lifecycle: # Before the head terminates, its runs save a checkpoint and stop.
                 preStop:
                   exec:

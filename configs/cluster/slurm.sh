@@ -64,6 +64,8 @@ finish() {
 }
 trap finish EXIT
 
+# Even with usage statistics off, Ray's head queries cloud metadata addresses and sends one report. The hook stops both.
+export RAY_START_HOOK="${RAY_START_HOOK:-quorum.telemetry.disable_in_ray}"
 srun --nodes=1 --ntasks=1 --no-kill -w "$head" ray start --head --block --disable-usage-stats \
   --node-ip-address="$head_ip" --port="$port" --dashboard-host="$head_ip" --dashboard-port="$dashboard_port" \
   --num-cpus="$cpus" --num-gpus="$gpus" &

@@ -23,6 +23,7 @@ from quorum.machine import KEPT_MEMORY, disable_spinning_if_busy
 from quorum.ray_job import without_job_config
 from quorum.rollout import watchdog
 from quorum.signals import HANDLED, signals_blocked_in_children, signals_postponed
+from quorum.telemetry import disable_in_ray
 
 from .resources import Demand, NodeResources, ResourcePlan, least_used, most_used, shortfall
 
@@ -39,7 +40,6 @@ Logical CPUs are only Ray's accounting. All actors share the machine's real core
 """
 ENVIRONMENT = {
     "RAY_ENABLE_AUTO_CONNECT": "0",  # A call after disconnecting must fail instead of starting a new Ray instance.
-    "RAY_USAGE_STATS_ENABLED": "0",
     # Calls to a retired sampler fail and their results are never read. Ray would print a traceback for each.
     "RAY_IGNORE_UNHANDLED_ERRORS": "1",
     # Ray's timing statistics for its own handlers take about 7% of the driver's time with 1,000 samplers.
@@ -429,6 +429,7 @@ def start_ray(mark: str, **options: Any) -> None:
     """
     import ray
 
+    disable_in_ray()
     for attempt in range(1, START_ATTEMPTS + 1):
         try:
             environment = watchdog.marking(mark, defaults=LOCAL_RAY_ENVIRONMENT)

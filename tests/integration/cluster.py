@@ -15,6 +15,7 @@ from typing import Any
 from unittest import mock
 
 from quorum.rollout import watchdog
+from quorum.telemetry import disable_in_ray
 
 START_SECONDS, CHANGE_SECONDS, STOP_SECONDS = 60.0, 30.0, 40.0
 OBJECT_STORE_BYTES = 80 << 20
@@ -103,6 +104,7 @@ def _prepare() -> None:
 def _start_head(num_cpus: int) -> tuple[str, str]:
     from ray.cluster_utils import Cluster
 
+    disable_in_ray()
     cluster = Cluster()
     _hosted["cluster"], _hosted["nodes"] = cluster, {}
     node = cluster.add_node(num_cpus=num_cpus, object_store_memory=OBJECT_STORE_BYTES, include_dashboard=False)

@@ -13,6 +13,7 @@ import pytest
 
 from tests.integration.exact_runs import STEPS, plain_arguments
 from tests.integration.run_helpers import Finished, quorum
+from tests.network_guard import guarded
 
 
 @dataclass(frozen=True)
@@ -35,7 +36,9 @@ def main_run(tmp_path_factory: pytest.TempPathFactory) -> MainRun:
         return MainRun(root / "run", root / "events", Finished(**json.loads(told.read_text())))
     shutil.rmtree(root, ignore_errors=True)  # Remove the remains of an interrupted run.
     watchers = [f"report.sinks=[{{name: tensorboard, options: {{log_dir: {root / 'events'}}}}}]", "report.trace=3"]
-    done = quorum(*plain_arguments(root / "run", *watchers, f"checkpoint.keep={STEPS}"))
+    online = {name: value for name, value in os.environ.items() if name != "HF_HUB_OFFLINE"}
+    env = guarded(root / "network", online)
+    done = quorum(*plain_arguments(root / "run", *watchers, f"checkpoint.keep={STEPS}"), env=env)
     assert done.code == 0, done.output[-3000:]
     told.write_text(json.dumps(asdict(done)))
     return MainRun(root / "run", root / "events", done)

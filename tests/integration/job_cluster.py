@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from quorum.rollout import watchdog
+from quorum.telemetry import RAY_START_ENVIRONMENT
 from tests.integration.run_helpers import ROOT, Finished, finish, quorum, start
 
 START_SECONDS = 90.0
@@ -100,6 +101,7 @@ def job_cluster(*cpus: int, env: Mapping[str, str] | None = None) -> Iterator[Jo
         "RAY_ENABLE_AUTO_CONNECT": "0",
         "RAY_health_check_period_ms": "1000",
         "PYTHONPATH": "",
+        **RAY_START_ENVIRONMENT,
     }
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     cluster = JobCluster(free_port(), free_port(), folder, inherited | settings | dict(env or {}))

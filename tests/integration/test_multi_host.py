@@ -21,6 +21,7 @@ from quorum.data.model_files import require_hub
 from quorum.errors import DataError
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.jsonl import read_rows
+from quorum.telemetry import RAY_START_ENVIRONMENT
 from tests.integration import update_gate
 from tests.integration.hosts import Host, Network, child_of, network, why_unavailable
 from tests.integration.run_helpers import ROOT, history, quorum
@@ -102,7 +103,7 @@ def cluster(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         "PYTHONPATH": str(ROOT),
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN": os.urandom(16).hex(),
-        "RAY_USAGE_STATS_ENABLED": "0",
+        **RAY_START_ENVIRONMENT,
         "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "1800",
         update_gate.VARIABLE: str(tmp_path),
     }

@@ -18,7 +18,9 @@ import pathlib, socket, time, urllib.request
 import ray
 from quorum.orchestration.monitoring.trackers.prometheus import PrometheusOptions, PrometheusSink
 from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
+from quorum.telemetry import disable_in_ray
 
+disable_in_ray()
 with socket.socket() as free:
     free.bind(("127.0.0.1", 0))
     port = free.getsockname()[1]

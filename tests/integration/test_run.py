@@ -18,6 +18,7 @@ from quorum.orchestration.records.start_times import read_start
 from tests.integration.conftest import MainRun
 from tests.integration.exact_runs import PROMPTS, STEPS, data_folder
 from tests.integration.run_helpers import quorum
+from tests.network_guard import RAY_IS_MOCKED, recorded
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("main")]
 
@@ -37,6 +38,10 @@ def test_run_writes_the_documented_files(main_run: MainRun) -> None:
     assert (run / "checkpoints" / "latest").read_text().strip() == f"step-{STEPS:06d}"
     assert list((run / "groups").glob("*.parquet"))
     assert not list((run / "groups").glob("*.arrow")), "streams of closed steps are removed"
+
+
+def test_a_local_run_contacts_no_other_machine(main_run: MainRun) -> None:
+    assert recorded(main_run.path.with_name("network")) == {RAY_IS_MOCKED}
 
 
 def test_sampler_and_learner_agree_on_every_step(main_run: MainRun) -> None:

@@ -127,7 +127,7 @@ def test_worker_groups_have_consistent_limits_mounts_and_token_auth(spec):
             container["resources"]["limits"].get("nvidia.com/gpu", 0)
         )
         values = {variable["name"] for variable in container.get("env", [])}
-        assert values <= {DRAIN}, "secrets must come from a Secret through envFrom"
+        assert values <= {DRAIN, "RAY_START_HOOK"}, "secrets must come from a Secret through envFrom"
 
 
 @pytest.mark.parametrize("spec", clusters())
@@ -159,8 +159,8 @@ def test_head_and_learner_grace_periods_allow_a_checkpoint(spec):
     learners = next(group for group in spec["workerGroupSpecs"] if group["groupName"] == "learners")
     for group in (spec["headGroupSpec"], learners):
         pod = group["template"]["spec"]
-        (variable,) = pod["containers"][0]["env"]
-        assert variable["name"] == DRAIN and needed <= int(variable["value"]) < pod["terminationGracePeriodSeconds"]
+        (variable,) = (one for one in pod["containers"][0]["env"] if one["name"] == DRAIN)
+        assert needed <= int(variable["value"]) < pod["terminationGracePeriodSeconds"]
     (head,) = spec["headGroupSpec"]["template"]["spec"]["containers"]
     assert head["lifecycle"]["preStop"]["exec"]["command"] == ["python", "-m", prestop.__name__]
 
