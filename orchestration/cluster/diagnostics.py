@@ -88,9 +88,10 @@ def check_machine(address: str | None = None) -> Iterator[Check]:
 
 def check_packages() -> Iterator[Check]:
     """Check the training dependencies that `quorum install` installs."""
-    standard = pins("cpu")["torch"].partition("+")[0]
-    fix = f"{INSTALL_STACK}; if that cannot download torch's CPU build, run `pip install torch=={standard}` first"
-    torch, version = check_package("torch", fix), _version("torch")
+    torch, version = check_package("torch"), _version("torch")
+    if torch.status == "missing":
+        command = f"pip install torch=={pins('cpu')['torch'].partition('+')[0]}"
+        torch = replace(torch, fix=f"{INSTALL_STACK}; if that cannot download torch's CPU build, run `{command}` first")
     yield (
         replace(torch, detail=f"{version} ({'CPU' if _is_cpu_build(version) else 'CUDA'} build)") if version else torch
     )

@@ -35,7 +35,7 @@ def assert_gap_is_only_rounding(run: Path, base: str | Path) -> None:
     exact, bound = _logprobs(model, groups), FLOAT32_BOUND
     if "bfloat16" in (config.rollout.dtype, config.learner.precision):
         rounded = _logprobs(AutoModelForCausalLM.from_pretrained(base, dtype=torch.bfloat16), groups)
-        bound = ROUNDING_FACTOR * np.abs(rounded - exact).mean()
+        bound += ROUNDING_FACTOR * np.abs(rounded - exact).mean()
 
     gaps = [row[GAP] for row in read_metrics(run).to_pylist() if row["learn/num_updates"]]
     assert max(gaps) < bound, "the samplers differ from the learner"

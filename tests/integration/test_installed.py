@@ -53,7 +53,7 @@ def wheel(tmp_path_factory):
     source.mkdir()
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    for name in ("scripts", *PACKAGES):
+    for name in ("scripts", "requirements", *PACKAGES):
         shutil.copytree(ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     words = [sys.executable, "-m", "pip", "wheel", "-qq", "--no-deps", "--no-build-isolation", "-w", ".", "."]
     subprocess.run(words, cwd=source, check=True, timeout=200)
@@ -111,6 +111,11 @@ def test_the_wheel_has_one_package(wheel):
     assert {name for name in names if not name.endswith(".dist-info")} == {"quorum", "quorum-old-names.pth"}
 
 
+def test_the_wheel_has_the_files_that_quorum_install_reads(wheel):
+    needed = {f"quorum/requirements/{name}" for name in ("cpu.lock", "gpu.lock", "hashes.txt", "sdists.txt")}
+    assert needed <= set(zipfile.ZipFile(wheel).namelist())
+
+
 def test_old_import_names_work_unless_another_package_uses_them(python, tmp_path):
     code = "from voting import vote; import quorum, orchestration; print(vote is quorum.vote, quorum.__file__)"
     same, file = run(tmp_path, python, "-c", code).split()
@@ -128,6 +133,7 @@ def trained(python, project, tmp_path_factory):
     """Train a model by its hub name. Return the command's output and the weight files that the hub served."""
     with own_hub(ROOT / "data/demo/base", seconds=2) as hub:
         words = ("run.dir=runs/command", f"model.path={NAME}", *PLUGGED, *BFLOAT16)
+        words += ("rollout.prompts_per_step=16",)  # Few tokens would give a noisy estimate of the rounding error.
         env = hub.environment(tmp_path_factory.mktemp("home"))
         return run(project, python.with_name("quorum"), "train", "demo", *words, **env), hub.fetched
 
