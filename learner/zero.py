@@ -336,13 +336,14 @@ class ZeroEngine:
     def idle(self) -> Iterator[Tensor]:
         """Yield the tensors that no forward pass needs, so that they can be offloaded between updates.
 
-        These are Adam's moments, the master weights and ZeRO-3's gradient buffer.
+        These are the master weights, Adam's moments and ZeRO-3's gradient buffer. Adam has no state before the first
+        update, but the master weights exist from the start. Master weights that are the model's own weights stay.
         """
         if self.section.offload != "none":
             return
         weights = {storage_of(local_shard(parameter)) for parameter in self._engine.module.parameters()}
-        states = self._engine.basic_optimizer.state
-        held = [*states, *(value for state in states.values() for value in state.values())]
+        states = self._engine.basic_optimizer.state.values()
+        held = [*self._masters(), *(value for state in states for value in state.values())]
         if self.section.stage == 3:
             held.append(self._engine.optimizer.grad_partitions_flat_buffer)
         for one in held:

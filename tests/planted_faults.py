@@ -64,6 +64,13 @@ FAULTS = (
         f"{_STACK}/test_in_flight.py",
     ),
     Fault(
+        "master weights stay on the GPU until the first update",
+        "learner/zero.py",
+        "        held = [*self._masters(), ",
+        "        held = [*self._engine.basic_optimizer.state, ",
+        f"{_STACK}/test_learner_stack.py::test_offloading_between_steps_does_not_change_the_results",
+    ),
+    Fault(
         "a token is older than the bound",
         "orchestration/driver/buffer.py",
         "return (self.max_off_policy_steps + 1) * self.prompts_per_step - self.num_carried",

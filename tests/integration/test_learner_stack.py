@@ -149,7 +149,12 @@ def test_gradients_on_several_cpu_threads_are_bitwise_reproducible(model):
 
 
 class SharedRank(Rank):
-    """A rank that offloads between steps, as if it were colocated with a sampler."""
+    """A rank that offloads after its start and between steps, as if it were colocated with a sampler."""
+
+    def start(self, *address):
+        started = super().start(*address)
+        self.release_gpu_memory(offload=True)
+        return started
 
     def step(self, orders, groups):
         sums = super().step(orders, groups)
@@ -177,6 +182,8 @@ def test_offloading_between_steps_does_not_change_the_results(model, tmp_path, p
     weights = []
     for kind in (Rank, SharedRank):
         with Ranks(config, kind) as ranks:
+            if kind is SharedRank:
+                offloaded_at_start = ranks.all("offloaded_bytes")
             for step, batch in enumerate(batches()):
                 ranks.step(batch)
                 if step == 1:
@@ -186,6 +193,8 @@ def test_offloading_between_steps_does_not_change_the_results(model, tmp_path, p
                 offloaded = ranks.all("offloaded_bytes")
     assert torch.equal(*weights)
     assert offloaded == pytest.approx([share * len(weights[0])] * 2, rel=0.1)
+    moments = 8 / 2 if zero_stage else 8  # Only Adam's moments do not exist before the first update.
+    assert offloaded_at_start == pytest.approx([(share - moments) * len(weights[0])] * 2, rel=0.1)
 
 
 class RoomyRank(Rank):
