@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from statistics import median
 from typing import Any
 from unittest import mock
 
-from quorum.learner.batching import StepSums, plan_step
+from quorum.learner.batching import plan_step
 
 from .harness import learner_config
 from .models import SHAPES, SyntheticBatch, save_model
@@ -23,17 +23,18 @@ _COORDINATOR = "deepspeed.runtime.zero.partitioned_param_coordinator.Partitioned
 def compare_kernels(root: Path, device: str, is_tiny: bool) -> Figures:
     """Measure how much the fused output layer and FlashAttention 4 each speed up a ZeRO-3 step of Qwen2.5-1.5B.
 
-    The learning rate is 0, so steps with and without these kernels must give the same gradient norm and entropy up to
-    rounding. A kernel that fails its check at startup counts as a fallback.
+    Every timed step has new sequence lengths. One further batch runs with and without these kernels. The learning rate
+    is 0, so that batch must give the same gradient norm and entropy up to rounding. A kernel that fails its check at
+    startup counts as a fallback.
     """
     import torch
 
     from quorum.learner import attention, kernels
     from quorum.learner.head import FusedHead
 
-    from .learn import open_rank
+    from .learn import open_rank, time_steps
 
-    name, length = ("tiny", 48) if is_tiny else ("qwen2.5-1.5b", 8000)
+    name, length = ("tiny", 120) if is_tiny else ("qwen2.5-1.5b", 8000)
     model = save_model(root / "model", SHAPES[name], dtype="bfloat16", device=device)
     section: dict[str, Any] = {"zero_stage": 3, "gradient_checkpointing": True, "learning_rate": 0.0}
     section |= {"flash_attention_4": True, "entropy_coefficient": 0.01}  # The bonus exercises the entropy's gradient.
@@ -46,30 +47,28 @@ def compare_kernels(root: Path, device: str, is_tiny: bool) -> Figures:
     supports_attention = device == "cuda" and torch.cuda.get_device_capability()[0] in kernels.FLASH_ATTENTION_4_GPUS
     num_fallbacks = (policy.fused_head is None) + (supports_attention and not attention.FASTER_KERNELS)
 
-    def timed_steps() -> tuple[float, StepSums]:
-        seconds = []
-        for _ in range(6):  # In the first three steps, the learner tunes its memory and records its prefetch order.
-            began = time.perf_counter()
-            sums = rank.step(plan, groups)
-            seconds.append(time.perf_counter() - began)
-        return median(seconds[3:]), sums
+    steps = time_steps(rank, work)
 
-    fused_seconds, fused = timed_steps()
+    def tokens_per_second() -> float:
+        # In the first three steps, the learner tunes its memory and records its prefetch order.
+        return median(step.tokens_per_second for step in islice(steps, 3, 6))
+
+    fused_rate, fused = tokens_per_second(), rank.step(plan, groups)
     shorter = replace(work, tokens=length // 2).batch()
     with count_prefetch_resets() as resets:
         rank.step(plan_step(shorter, config, device)[0], dict(enumerate(shorter.groups)))
     attention.FASTER_KERNELS.clear()
-    head_seconds, _ = timed_steps()
+    head_rate = tokens_per_second()
     policy.fused_head = None
-    plain_seconds, plain = timed_steps()
+    plain_rate, plain = tokens_per_second(), rank.step(plan, groups)
     rank.stop()
     return {
         "num_fallbacks": num_fallbacks,
         "prefetch_resets": resets.call_count,
         "grad_norm_error": abs(fused.grad_norm / plain.grad_norm - 1),
         "entropy_error": abs(fused.mean("entropy") / plain.mean("entropy") - 1),
-        "head_speedup": plain_seconds / head_seconds,
-        "attention_speedup": head_seconds / fused_seconds,
+        "head_speedup": head_rate / plain_rate,
+        "attention_speedup": fused_rate / head_rate,
     }
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import median
@@ -18,6 +19,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 from quorum.api import train
+from quorum.learner.batching import Row
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.shape import ModelShape, make_shape
@@ -196,7 +198,7 @@ def share_of_peak(
     tokens: int = 8192,
     **learner: Any,
 ) -> Figures:
-    """Measure the model FLOPs utilization (MFU) of one learner rank on sequences of 2,048 random tokens.
+    """Measure the model FLOPs utilization (MFU) of one learner rank on sequences of up to 2,048 random tokens.
 
     Args:
         name: The model architecture. Its weights are random.
@@ -206,7 +208,7 @@ def share_of_peak(
     """
     import torch
 
-    from .learn import matmul_rate, open_rank
+    from .learn import matmul_rate, open_rank, time_steps
 
     name, length = ("tiny", 64) if is_tiny else (name, 2048)
     shape = make_shape(name, SHAPES[name])
@@ -215,25 +217,23 @@ def share_of_peak(
     model = save_model(root / "model", SHAPES[name], dtype="bfloat16", device=device)
     limits = {"max_completion_tokens": length}
     config = learner_config(model, cores=usable_cores(), rollout=limits, **{**usual, **learner})
-    rank, orders, groups = open_rank(config, work, device)
+    rank, *_ = open_rank(config, work, device)
     if device == "cuda":  # Exclude the memory that creating the model used.
         torch.cuda.empty_cache()
         torch.cuda.reset_peak_memory_stats()
-    seconds = []
-    for _ in range(4):
-        began = time.perf_counter()
-        rank.step(orders, groups)  # The result is copied to the host, so the device has finished.
-        seconds.append(time.perf_counter() - began)
+    steps = list(islice(time_steps(rank, work), 1, 4))  # The first step is a warm-up.
     rank.stop()
-    rows = [row for share in orders.updates for part in share.micro_batches for row in part]
-    scored = sum(row.num_tokens - row.prompt_tokens for row in rows)
     adapters = shape.adapter_parameters(config.learner.lora) if config.learner.lora.rank else None
-    operations = training_operations(shape, [row.num_tokens for row in rows], scored, adapters)
+
+    def operations(rows: Sequence[Row]) -> float:
+        scored = sum(row.completion_tokens for row in rows)
+        return training_operations(shape, [row.num_tokens for row in rows], scored, adapters)
+
     peak = PEAK_OPERATIONS if device == "cuda" else matmul_rate(shape.hidden)
     return {
-        "mfu": operations / median(seconds[1:]) / peak,
-        "update_seconds": median(seconds[1:]),
-        "tokens_per_second": sum(row.num_tokens for row in rows) / median(seconds[1:]),
+        "mfu": median(operations(step.rows) / step.seconds for step in steps) / peak,
+        "update_seconds": median(step.seconds for step in steps),
+        "tokens_per_second": median(step.tokens_per_second for step in steps),
         "peak_gib": torch.cuda.max_memory_allocated() / 2**30 if device == "cuda" else 0.0,
     }
 

@@ -15,14 +15,15 @@ from __future__ import annotations
 
 import statistics
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
-from quorum.learner.batching import RankBatchPlan, plan_step
+from quorum.learner.batching import RankBatchPlan, Row, plan_step
 from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.planning.shape import Sizes, make_shape
@@ -130,6 +131,34 @@ def open_rank(
     batch = work.batch()
     [orders] = plan_step(batch, config, device)
     return rank, orders, dict(enumerate(batch.groups))
+
+
+class TimedStep(NamedTuple):
+    """The duration of one learner step, and the sequences that the step trained on."""
+
+    seconds: float
+    rows: list[Row]
+
+    @property
+    def tokens_per_second(self) -> float:
+        return sum(row.num_tokens for row in self.rows) / self.seconds
+
+
+def time_steps(rank: Rank, work: SyntheticBatch) -> Iterator[TimedStep]:
+    """Train one step on a variant of `work` for each item that the caller takes, and yield the step's duration.
+
+    In a real run, nearly every micro-batch has a new length. Repeating one batch would hide the cost of a kernel that
+    is compiled for each length. The completions therefore start at `work.tokens` tokens, and each one is one token
+    shorter than the one before it, also from one step to the next.
+    """
+    count = work.prompts * work.k
+    for tokens in range(work.tokens, count - 1, -count):
+        batch = replace(work, tokens=tokens, is_descending=True).batch()
+        [plan], groups = plan_step(batch, rank.settings.config, rank.settings.device), dict(enumerate(batch.groups))
+        began = time.perf_counter()
+        rank.step(plan, groups)  # The result is copied to the host, so the device has finished.
+        seconds = time.perf_counter() - began
+        yield TimedStep(seconds, [row for share in plan.updates for part in share.micro_batches for row in part])
 
 
 def matmul_rate(hidden: int) -> float:

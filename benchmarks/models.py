@@ -172,12 +172,14 @@ class SyntheticBatch:
     """The length of every completion. With 0, lengths follow a geometric distribution capped at 192 tokens."""
     is_short: bool = False
     """Whether completion lengths are drawn uniformly from 4 to 30 tokens instead of from a geometric distribution."""
+    is_descending: bool = False
+    """Whether only the first completion has `tokens` tokens, and each further one is one token shorter."""
 
     def lengths(self) -> list[list[int]]:
         """Return the length of each completion, with shape [prompts][k]."""
         rng, shape = np.random.default_rng(self.seed), (self.prompts, self.k)
         if self.tokens:
-            return np.full(shape, self.tokens).tolist()
+            return (self.tokens - self.is_descending * np.arange(self.prompts * self.k).reshape(shape)).tolist()
         if self.is_short:
             return rng.integers(4, 31, shape).tolist()
         return np.minimum(rng.geometric(END_PROBABILITY, shape), MAX_COMPLETION_TOKENS).tolist()

@@ -8,16 +8,24 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
-from quorum.benchmarks import gpu_faults
+from quorum.benchmarks import gpu_faults, gpu_kernels, gpu_stages, learn
 from quorum.benchmarks.gpu_check import code_hash
 from quorum.benchmarks.gpu_stages import ROOT, STAGES, Stage, is_met, step_figures, training_operations
+from quorum.benchmarks.models import SyntheticBatch
 from quorum.configs.load import load_config
+from quorum.configs.schema import RunConfig
 from quorum.errors import DataError
+from quorum.learner.batching import RankBatchPlan, computed_tokens
+from quorum.learner.rank import RankSettings
 from quorum.orchestration.cluster.diagnostics import Gpu
 from quorum.orchestration.planning.gpu_budget import sampler_memory
 from quorum.orchestration.planning.shape import PUBLISHED, make_shape, model_sizes
@@ -160,6 +168,53 @@ def test_stage_reports_missing_hardware_and_a_missing_figure_fails_its_bound() -
     assert stage.obstacle("cpu", []) == "cannot run on a CPU"
     assert is_met("ratio <= 1.25", {"ratio": 1.25}) and not is_met("mfu >= 0.4", {"mfu": 0.3})
     assert not is_met("mfu >= 0.4", {})
+
+
+class RecordingRank:
+    """Records the micro-batch lengths of each step instead of training."""
+
+    def __init__(self, settings: RankSettings) -> None:
+        self.settings, self._models = settings, mock.Mock()
+        self.lengths: list[list[int]] = []
+
+    def step(self, plan: RankBatchPlan, groups: object) -> mock.Mock:
+        self.lengths.append([computed_tokens(part) for share in plan.updates for part in share.micro_batches])
+        return mock.Mock(grad_norm=1.0, mean=lambda name: 1.0)
+
+    def start(self) -> None: ...
+
+    def stop(self) -> None: ...
+
+    def open_rendezvous(self) -> tuple[()]:
+        return ()
+
+
+@pytest.mark.parametrize("name", [name for name in STAGES if name.startswith(("kernels", "mfu"))])
+def test_every_timed_micro_batch_has_a_new_length(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A kernel that is compiled for each length costs nothing when a length is repeated."""
+    pytest.importorskip("transformers")
+    ranks, timed, open_rank = [], [], learn.open_rank
+
+    def open_recording_rank(config: RunConfig, work: SyntheticBatch, device: str) -> object:
+        ranks.append(open_rank(config, work, "cuda", RecordingRank))  # The micro-batches have their size on a GPU.
+        return ranks[0]
+
+    def clock() -> float:
+        timed.append(len(ranks[0][0].lengths))
+        return float(len(timed))
+
+    monkeypatch.setattr(learn, "open_rank", open_recording_rank)
+    monkeypatch.setattr(learn, "matmul_rate", lambda hidden: 1.0)
+    monkeypatch.setattr(learn, "time", SimpleNamespace(perf_counter=clock))
+    monkeypatch.setattr(gpu_kernels, "count_prefetch_resets", lambda: nullcontext(mock.Mock()))
+    for module in (gpu_stages, gpu_kernels):
+        monkeypatch.setattr(module, "save_model", lambda directory, *_, **__: directory)
+    STAGES[name].measure(tmp_path, "cpu", False)
+    steps = ranks[0][0].lengths
+    uses = Counter(length for step in steps for length in step)
+    timed_steps = [steps[number] for number in timed[::2]]
+    assert len(timed_steps) >= 4 and {uses[length] for step in timed_steps for length in step} == {1}
+    assert min(map(sum, timed_steps)) >= 0.95 * max(map(sum, timed_steps))
 
 
 def test_update_flops_match_a_worked_example() -> None:
