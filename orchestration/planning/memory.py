@@ -27,17 +27,18 @@ FLOAT, HALF = 4, 2
 GIB = 2**30
 
 Place = Literal["device", "host"]
-Phase = Literal["always", "passes", "forward", "backward", "step", "sync", "score"]
+Phase = Literal["always", "update", "passes", "forward", "backward", "step", "sync", "score"]
 """The period of a training step during which an allocation exists.
 
-"passes" covers both the forward and the backward pass. "step" is the optimizer step, and "sync" is the weight transfer.
-"score" is the extra forward pass in which the learner computes confidence scores for some vote rules.
+"passes" covers both the forward and the backward pass. "step" is the optimizer step, and "update" covers the passes and
+the step. "sync" is the weight transfer. "score" is the extra forward pass in which the learner computes confidence
+scores for some vote rules.
 """
 # For each part of a training step, the `Phase` tags of all allocations that exist during that part.
 PHASES = {
-    "forward": ("always", "passes", "forward"),
-    "backward": ("always", "passes", "backward"),
-    "step": ("always", "step"),
+    "forward": ("always", "update", "passes", "forward"),
+    "backward": ("always", "update", "passes", "backward"),
+    "step": ("always", "update", "step"),
     "sync": ("always", "sync"),
     "score": ("always", "score"),
 }
@@ -253,8 +254,11 @@ class _Sharded:
         place: Place = "device" if offload == "none" else "host"
         weights = (self.trained + self.frozen) * self.weight_share * self.weight
         yield Part("weights", weights, "host" if offload == "all" else "device")
-        yield Part("gradients", whole if stage == 0 or self.is_reduced_late else share)
-        if self.is_reduced_late:
+        if stage == 3:
+            yield Part("gradients", share, place)
+        else:  # Only ZeRO-3 keeps its gradient buffer after the optimizer step.
+            yield Part("gradients", whole if stage == 0 or self.is_reduced_late else share, phase="update")
+        if self.is_reduced_late or offload != "none":
             yield Part("gradients of this rank's share", share, place, "step" if offload == "none" else "always")
         if stage and (self.weight < FLOAT or offload != "none"):
             yield Part("master weights", share, place)
@@ -279,7 +283,7 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
     `load` gives the token counts of a micro-batch, and defaults to the largest that the configuration allows. Any
     reference model, critic or moving average is assumed to be as large as the policy.
     """
-    section, whole = config.learner, shape.num_parameters
+    section = config.learner
     policy = _policy(section, shape)
     parts = [*policy.state(), *_buckets(policy, shape, on_gpu), *policy.gathered()]
     load = load or largest_micro_batch(config, "cuda" if on_gpu else "cpu")
@@ -290,7 +294,7 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
         parts.append(Part("scoring pass for the vote", _scoring_bytes(policy, shape, load, on_gpu), phase="score"))
     if on_gpu:
         parts.append(Part("weight transfer buffers", transfer_bytes(config, shape).sender, phase="sync"))
-    return Memory.of([*parts, *_other_models(config, policy, whole)])
+    return Memory.of([*parts, *_other_models(config, policy, shape, on_gpu)])
 
 
 def _scoring_bytes(policy: _Sharded, shape: ModelShape, load: MicroBatchSize, on_gpu: bool) -> float:
@@ -341,32 +345,36 @@ def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
 
 
 def _buckets(policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]:
-    """Yield the memory of DeepSpeed's buffers for reducing gradients across ranks.
+    """Yield the memory of DeepSpeed's buffers for reducing gradients across ranks and for copies to and from the host.
 
-    On a GPU, ZeRO stages 1 and 2 allocate two buffers, so that one can be filled while the other is being reduced.
+    On a GPU, ZeRO stages 1 and 2 allocate two reduction buffers, so that one can be filled while the other is being
+    reduced. These stages free the buffers after each update, and ZeRO-3 keeps its buffer.
     """
     section = policy.section
     if section.stage == 0:
         return
     count = 2 if on_gpu and section.stage < 3 else 1
-    largest = 0 if section.stage == 3 or section.lora.rank else shape.vocabulary * shape.hidden
+    largest = 0 if section.stage == 3 or policy.frozen else max(math.prod(size) for _, size in shape.parameters)
     width = FLOAT if section.stage == 3 else policy.weight  # ZeRO-3 reduces in float32.
     elements = bucket_elements(policy.trained, largest, section)
-    yield Part(BUCKETS, count * elements * width, phase="step" if policy.is_reduced_late else "always")
+    phase: Phase = "always" if section.stage == 3 else "step" if policy.is_reduced_late else "update"
+    yield Part(BUCKETS, count * elements * width, phase=phase)
+    if section.stage < 3 and section.offload != "none":
+        yield Part("offload buffer", largest * width)
+        yield Part("offload buffers", (largest + policy.trained / section.num_ranks) * width, "host")
     # DeepSpeed reduces float32 copies of a full bucket. A bucket that holds the whole model fills after the passes.
     num_copies = 2 if section.stage == 3 else int(policy.weight < FLOAT)
     copies = num_copies * FLOAT * min(elements, policy.trained)
     yield Part("copies for gradient reduction", copies, phase="backward" if elements < policy.trained else "step")
 
 
-def _other_models(config: RunConfig, policy: _Sharded, whole: int) -> Iterator[Part]:
+def _other_models(config: RunConfig, policy: _Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]:
     """Yield the memory of the KL reference model, the policy's moving average and the critic, if the run has them.
 
     With ZeRO-3, each of these models also needs room for its gathered parameters.
-
-    `whole` is the number of parameters in the full model.
     """
-    section, held = config.learner, whole * policy.weight_share
+    section, whole = config.learner, shape.num_parameters
+    held = whole * policy.weight_share
     live = min(LIVE_ELEMENTS, whole) if section.stage == 3 else 0
     kl, is_average = needs_reference(section.kl), section.kl.reference == "average"
     if _keeps_average(config):
@@ -377,7 +385,9 @@ def _other_models(config: RunConfig, policy: _Sharded, whole: int) -> Iterator[P
         yield Part("gathered reference", policy.weight * live, phase="passes")
     if section.algorithm.name == "ppo":  # The whole critic is trained. Its activations never coexist with the policy's.
         critic = _Sharded(section, whole)
-        yield from (replace(part, name=f"critic: {part.name}") for part in (*critic.state(), *critic.gathered()))
+        buffers = (part for part in _buckets(critic, shape, on_gpu) if part.phase == "always")
+        for part in (*critic.state(), *buffers, *critic.gathered()):
+            yield replace(part, name=f"critic: {part.name}")
 
 
 def _keeps_average(config: RunConfig) -> bool:

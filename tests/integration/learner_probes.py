@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 from numpy.typing import NDArray
@@ -144,3 +146,48 @@ class ChunkingRank(Rank):
     def start(self, *address: Any) -> Any:
         devices.DEVICES["cpu"] = devices.DEVICES["cpu"]._replace(max_logits=4 * 64)
         return super().start(*address)
+
+
+class ResidentRank(Rank):
+    """Measures the tensor memory that stays allocated between calls, as it would on a GPU.
+
+    A CPU rank can keep tensors that point into a file, and the offload cannot free those. A GPU rank copies them to
+    its device. This rank makes the same copies, of a loaded model and of Adam's loaded state.
+    """
+
+    def start(self, *address: Any) -> Any:
+        from quorum.learner import models
+
+        def load_copy(*arguments: Any, load: Any = models.load_policy_model, **options: Any) -> Any:
+            model = load(*arguments, **options)
+            for parameter in model.parameters():
+                parameter.data = parameter.data.clone()
+            return model
+
+        gc.freeze()  # `gc.get_objects` omits frozen objects. The imports are frozen for speed, but the models are not.
+        with mock.patch("gc.freeze"), mock.patch.object(models, "load_policy_model", load_copy):
+            return super().start(*address)
+
+    def load(self, path: str) -> dict[str, Any]:
+        from torch.optim import Optimizer
+
+        name = "_process_value_according_to_param_policy"
+        to_device = getattr(Optimizer, name)
+        with mock.patch.object(Optimizer, name, lambda *arguments: to_device(*arguments).clone()):
+            return super().load(path)
+
+    def resident_bytes(self) -> int:
+        """Return the bytes of all live tensor storages, without the host buffers that hold offloaded state."""
+        import torch
+
+        from quorum.learner.memory import storage_of
+
+        gc.collect()
+        tensors = [one for one in gc.get_objects() if issubclass(type(one), torch.Tensor) and not one.is_meta]
+        tensors += [one.grad for one in tensors if one.is_leaf and one.grad is not None]
+        sizes = {storage_of(one): one.untyped_storage().nbytes() for one in tensors}
+        return sum(sizes.values()) - self.offloaded_bytes()
+
+    def offloaded_bytes(self) -> int:
+        """Return the size of the host buffers for offloaded state."""
+        return sum(buffer.numel() for buffer in self._offloader._buffers.values()) if self._offloader else 0

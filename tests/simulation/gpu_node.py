@@ -1,8 +1,9 @@
 """A simulated GPU node on which the real driver trains.
 
 Engines and ranks book the planner's bytes for real model shapes, and a booking that does not fit fails as in CUDA.
-The driver, the sampler pool, `Sampler`, the sleep logic of `VllmEngine`, `Rank` and its CPU offload are the real
-code. vLLM's workers, the models and the weight transfer are simulated.
+The driver, the sampler pool, `Sampler`, the sleep logic of `VllmEngine`, `Rank`, its choice of tensors to offload and
+the offload itself are the real code. vLLM's workers, the models and the weight transfer are simulated.
+`tests/integration/test_resident_memory.py` compares the simulated models' memory with that of real ranks.
 """
 
 from __future__ import annotations
@@ -23,9 +24,11 @@ import torch
 
 from quorum.configs.sections import changed
 from quorum.learner.batching import StepSums
+from quorum.learner.models import LearnerModels
 from quorum.learner.objective import SUMS
 from quorum.learner.rank import Rank
 from quorum.learner.transfer import TransferResult
+from quorum.learner.zero import ZeroEngine
 from quorum.orchestration.cluster import actors
 from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.diagnostics import Gpu
@@ -47,8 +50,6 @@ SCALE = 1e6
 NO_PROCESS = 2**23
 """A process id above Linux's maximum. The driver signals the processes of ranks that it stops."""
 VLLM_DEFAULT_SHARE = 0.92
-OFFLOADABLE = ("master weights", "Adam's moments", "reference model")
-"""Parts that `LearnerModels` reports as unused between updates. Under ZeRO-3 the gradients are unused too."""
 
 
 class SimulatedGpu:
@@ -189,6 +190,10 @@ class SimulatedSampler(Sampler):
         await super().stop()
 
 
+def module_of(weights):
+    return SimpleNamespace(parameters=lambda: [weights], named_parameters=lambda: [("weights", weights)])
+
+
 class SimulatedModels:
     """Stands in for a rank's models and its updater."""
 
@@ -216,13 +221,37 @@ class SimulatedModels:
         self._node.record(name)
 
     def idle(self):
-        names = (*OFFLOADABLE, *(["gradients"] if self._node.config.learner.stage == 3 else []))
-        return [tensor for name, tensor in self._tensors.items() if name.removeprefix("critic: ") in names]
+        """Run the real `LearnerModels.idle` on the simulated tensors."""
+        reference = self._tensors.get("reference model")
+        models = SimpleNamespace(
+            engine=self._zero_engine(""),
+            critic_engine=self._zero_engine("critic: ") if "critic: weights" in self._tensors else None,
+            frozen=None if reference is None else SimpleNamespace(module=module_of(reference)),
+        )
+        return LearnerModels.idle(models)
+
+    def _zero_engine(self, prefix):
+        """Return a real `ZeroEngine` that finds the simulated tensors where DeepSpeed keeps the real ones."""
+        weights = self._tensors.get(f"{prefix}weights")
+        master = self._tensors.get(f"{prefix}master weights", weights)
+        moments = self._tensors.get(f"{prefix}Adam's moments")
+        engine = object.__new__(ZeroEngine)
+        engine.section = self._node.config.learner
+        engine._engine = SimpleNamespace(
+            module=module_of(weights),
+            basic_optimizer=SimpleNamespace(state={} if moments is None else {master: {"exp_avg": moments}}),
+            optimizer=SimpleNamespace(
+                single_partition_of_fp32_groups=[master],
+                fp32_partitioned_groups_flat=[master],
+                grad_partitions_flat_buffer=self._tensors.get(f"{prefix}gradients"),
+            ),
+        )
+        return engine
 
     def run(self, orders, groups):
         self.allocate(with_moments=True)
-        for phases in (("passes", "forward"), ("passes", "backward"), ("step",)):
-            self.cache("update", phases)
+        for name in ("forward", "backward", "step"):
+            self.cache("update", set(planner.PHASES[name]) - {"always"})
         self.num_updates += 1
         return StepSums(1, 0, 1, 0.0, 1.0, 1e-6, 0.0, dict.fromkeys(SUMS, 0.0))
 

@@ -63,6 +63,13 @@ def test_zero_divides_optimizer_gradients_and_weights(large: ModelShape, stage: 
     assert sum(map(memory.bytes_of_part, names)) == pytest.approx(per_parameter * large.num_parameters)
 
 
+@pytest.mark.parametrize(("stage", "per_parameter"), [(0, 12), (1, 4 + 8 / 4), (2, 2 + 12 / 4), (3, 18 / 4)])
+def test_only_zero_3_keeps_gradients_between_updates(large: ModelShape, stage: int, per_parameter: float) -> None:
+    memory = learner_memory(make_config(num_ranks=4, zero_stage=stage), large, on_gpu=True, load=LOAD)
+    bucket = memory.bytes_of_part("reduction buckets") if stage == 3 else 0
+    assert memory.during("always") == pytest.approx(per_parameter * large.num_parameters + bucket)
+
+
 def test_checkpointing_keeps_one_hidden_state_per_layer_and_token(shape: ModelShape) -> None:
     plain, saving = (
         next(activations(make_config(gradient_checkpointing=on, zero_stage=2).learner, shape, LOAD, on_gpu=True))
@@ -96,7 +103,7 @@ def test_sampler_that_does_not_fit_gets_a_larger_tensor_parallel_size_suggested(
         ({"num_ranks": 7, "zero_stage": 2}, {}, 8, 80, "learner.max_tokens_per_micro_batch="),
         ({"num_ranks": 2, "zero_stage": 3, "gradient_checkpointing": True}, {}, 16, 75, "learner.num_ranks=4"),
         ({"num_ranks": 1, "zero_stage": 3}, {"colocate": True}, 1, 141, "learner.offload=optimizer"),
-        ({"num_ranks": 8, "gradient_checkpointing": True}, {"colocate": True}, 8, 45, "learner.zero_stage=3"),
+        ({"num_ranks": 8, "gradient_checkpointing": True}, {"colocate": True}, 8, 40, "learner.zero_stage=3"),
     ],
 )
 def test_suggested_settings_make_the_run_fit(
@@ -128,12 +135,12 @@ def test_offloaded_optimizer_and_a_loaded_checkpoint_must_fit_in_host_memory(lar
     config = make_config(num_ranks=1, zero_stage=3, gradient_checkpointing=True)
     config = changed(config, {"cluster.colocate": True})
     words = explain_memory_shortfall(config, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=64e9))
-    # 12 bytes per parameter stay on the host, a checkpoint has 14, and 95% of the host is usable.
-    assert words is not None and "at least 209 GB of host memory, and set learner.offload=optimizer" in words
+    # 20 bytes per parameter stay on the host (8 of them gradients), a checkpoint has 14, and 95% of the host is usable.
+    assert words is not None and "at least 273 GB of host memory, and set learner.offload=optimizer" in words
     offloaded = changed(config, {"learner.offload": "optimizer"})
-    assert explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=209e9)) is None
-    too_small = explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=208e9))
-    assert too_small is not None and "need 208.4 GB of host memory" in too_small
+    assert explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=273e9)) is None
+    too_small = explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=272e9))
+    assert too_small is not None and "need 272.6 GB of host memory" in too_small
 
 
 def test_colocated_kv_cache_holds_one_step_and_the_learner_is_not_offloaded(large: ModelShape) -> None:
