@@ -1,4 +1,4 @@
-"""Lets vLLM generate text with a model that also has a vision tower, on machines without torchvision."""
+"""Chooses the vLLM arguments for models with a vision tower or with recurrent layers."""
 
 from __future__ import annotations
 
@@ -10,31 +10,40 @@ from typing import Any
 
 RUNS_WITHOUT_TORCHVISION = frozenset(("gemma3",))
 """The vision-language models, by Hugging Face `model_type`, that can generate text without torchvision."""
+_TOWER_NOT_IN_LEARNER = frozenset(("qwen3_5", "qwen3_5_moe"))
+"""The vision-language models of which the learner loads only the language model."""
+_RECURRENT_LAYER_TYPES = frozenset(("linear_attention", "mamba", "conv"))
 
 
 def has_torchvision() -> bool:
     return find_spec("torchvision") is not None
 
 
-def text_only_arguments(model: str, revision: str | None) -> dict[str, Any]:
-    """Return the vLLM arguments that let a vision-language model generate text when torchvision is not installed.
+def model_arguments(model: str, revision: str | None, device: str) -> dict[str, Any]:
+    """Return the vLLM arguments that a model needs beyond the device's defaults. Most models need none.
 
-    The result is empty if torchvision is installed, or if the model's type is not in RUNS_WITHOUT_TORCHVISION. `model`
-    is a directory, or the Hub name of a downloaded model.
-
-    vLLM's own implementations of these models import torchvision even for text. Its Transformers backend does not.
+    `model` is a directory, or the Hub name of a downloaded model.
     """
-    if has_torchvision() or _model_type(model, revision) not in RUNS_WITHOUT_TORCHVISION:
-        return {}
-    return {"model_impl": "transformers", "language_model_only": True}
+    config, arguments = _read_config(model, revision), dict[str, Any]()
+    if config.get("model_type") in RUNS_WITHOUT_TORCHVISION and not has_torchvision():
+        # vLLM's own implementations import torchvision even for text. Its Transformers backend does not.
+        arguments |= {"model_impl": "transformers", "language_model_only": True}
+    if config.get("model_type") in _TOWER_NOT_IN_LEARNER:
+        # The memory plan has no room for the tower, and a weight sync does not restore it after the engine has slept.
+        arguments["language_model_only"] = True
+    layer_types = (config.get("text_config") or config).get("layer_types") or ()
+    if device == "cpu" and _RECURRENT_LAYER_TYPES.intersection(layer_types):
+        # vLLM can cache recurrent state only with chunked prefill, which is off on a CPU.
+        arguments["enable_prefix_caching"] = False
+    return arguments
 
 
-def _model_type(model: str, revision: str | None) -> str | None:
+def _read_config(model: str, revision: str | None) -> dict[str, Any]:
     from huggingface_hub import try_to_load_from_cache
 
     with suppress(OSError, ValueError):  # vLLM reports a missing or damaged configuration.
         file = Path(model) / "config.json"
         if not file.is_file():
             file = Path(str(try_to_load_from_cache(model, "config.json", revision=revision)))
-        return str(json.loads(file.read_bytes()).get("model_type"))
-    return None
+        return dict(json.loads(file.read_bytes()))
+    return {}

@@ -43,7 +43,6 @@ from quorum.wire import TransferAborted
 from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
 from ..transfer import register
 from ..transfer.progress import ProgressFile
-from .vision import text_only_arguments
 from .vllm_completions import draft_arguments, finished_text, sampling_params
 from .vllm_options import engine_arguments, set_environment
 
@@ -195,9 +194,7 @@ class VllmEngine:
         register()
         with overheard(self._lines):
             try:
-                arguments = text_only_arguments(self._settings.model, self._settings.revision)
-                arguments |= engine_arguments(self._settings)
-                self._llm = llm = AsyncLLM.from_engine_args(AsyncEngineArgs(**arguments))
+                self._llm = llm = AsyncLLM.from_engine_args(AsyncEngineArgs(**engine_arguments(self._settings)))
                 self._tokenizer = llm.get_tokenizer()
                 await self._answer(llm.update_weight_version(self.stamp), _REPLY_SECONDS)
                 await self._answer(llm.collective_rpc("quorum_empty_cache"), _REPLY_SECONDS)

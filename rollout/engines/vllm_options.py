@@ -22,6 +22,7 @@ from quorum.wire import select_nccl_interface
 
 from ..engine import SamplerSettings
 from ..transfer import ENGINE_NAMES
+from .vision import model_arguments
 
 
 class VllmOptions(Options):
@@ -152,7 +153,8 @@ def can_draft() -> bool:
 def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
     """Return the arguments for `AsyncEngineArgs`.
 
-    The user's options override the device defaults, and the arguments that Quorum sets itself override both.
+    The user's options override the defaults for the device and the model. The arguments that Quorum sets itself
+    override both.
     """
     arguments: dict[str, Any] = {"disable_log_stats": True, **DEVICE_DEFAULTS[settings.device]}
     if settings.device == "cpu":
@@ -169,6 +171,7 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
         arguments.pop("hf_overrides", None)  # Batch-invariant matrix products cannot output float32.
     if _would_compile(settings):
         arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
+    arguments |= model_arguments(settings.model, settings.revision, settings.device)
     return merged(arguments, settings.engine_options) | {
         "model": settings.model,
         "revision": settings.revision,

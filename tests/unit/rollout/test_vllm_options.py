@@ -1,3 +1,4 @@
+import json
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,6 +22,14 @@ def test_cpu_environment_is_deterministic_and_disables_compilation() -> None:
     assert environ["VLLM_CPU_OMP_THREADS_BIND"] == "1-3"
     assert environ["OMP_NUM_THREADS"] == "3"
     assert "VLLM_CPU_KVCACHE_SPACE" not in environ
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_qwen3_5_runs_without_its_vision_tower_and_caches_prefixes_only_on_a_gpu(tmp_path: Path, device: str) -> None:
+    text = {"layer_types": ["linear_attention", "full_attention"]}
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "qwen3_5", "text_config": text}))
+    arguments = engine_arguments(settings(model=str(tmp_path), device=device))
+    assert arguments["language_model_only"] and arguments["enable_prefix_caching"] == (device == "cuda")
 
 
 def test_gpu_environment_keeps_vllm_defaults() -> None:
