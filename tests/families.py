@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from quorum.benchmarks.models import save_tokenizer
 from tests.integration.tiny_models import VOCABULARY, make_tokenizer
 
 _ALL = {
@@ -57,3 +58,54 @@ def save_family(name: str, directory: Path, **sizes: int) -> Any:
     model.save_pretrained(directory)
     make_tokenizer().save_pretrained(directory)
     return model
+
+
+_HYBRID = {
+    "vocab_size": 96,
+    "head_dim": 64,
+    "layer_types": ["linear_attention", "full_attention"],
+    "linear_num_key_heads": 1,
+    "linear_num_value_heads": 2,
+    "linear_key_head_dim": 128,  # vLLM's CPU kernel refuses small heads.
+    "linear_value_head_dim": 128,
+    "rope_parameters": {
+        "rope_type": "default",
+        "rope_theta": 1e7,
+        "partial_rotary_factor": 0.25,
+        "mrope_interleaved": True,
+        "mrope_section": [3, 3, 2],
+    },
+}
+_TOWER = {"depth": 1, "hidden_size": 64, "intermediate_size": 64, "num_heads": 2, "num_position_embeddings": 16}
+_IMAGE_TOKENS = {"image_token_id": 92, "video_token_id": 93, "vision_start_token_id": 94, "vision_end_token_id": 95}
+
+
+def save_qwen3_5(directory: Path, *, has_experts: bool = False) -> Path:
+    """Save a Qwen3.5 model with one linear-attention layer and one full-attention layer, and return `directory`.
+
+    The layout is that of a vision-language checkpoint. The language model's tensors are named `model.language_model.*`
+    and the vision tower's `model.visual.*`. The recurrent state decays slowly, so that a leak of it is visible.
+    The dense model has tied embeddings, and the mixture of experts does not.
+    """
+    import torch
+    from transformers import AutoConfig, AutoModelForImageTextToText
+
+    torch.manual_seed(0)
+    experts = {**_EXPERTS, "num_experts": 4, "shared_expert_intermediate_size": 32} if has_experts else {}
+    config = AutoConfig.for_model(
+        "qwen3_5_moe" if has_experts else "qwen3_5",
+        text_config={**_ALL, **_HYBRID, **experts, "tie_word_embeddings": not has_experts},
+        vision_config={**_TOWER, "out_hidden_size": _ALL["hidden_size"], "patch_size": 4},
+        tie_word_embeddings=not has_experts,
+        **_IMAGE_TOKENS,
+    )
+    model = AutoModelForImageTextToText.from_config(config, dtype=torch.bfloat16)
+    with torch.no_grad():
+        for name, tensor in model.state_dict().items():
+            if tensor.dim() == 1:
+                tensor.add_(torch.randn_like(tensor) * 0.05 - (5 if name.endswith("A_log") else 0))
+            elif name.endswith("conv1d.weight"):
+                tensor.normal_(std=0.5)
+    model.save_pretrained(directory, save_original_format=False)  # A layer's experts stay in one tensor.
+    save_tokenizer(directory, size=_HYBRID["vocab_size"])
+    return directory

@@ -6,11 +6,14 @@ import math
 
 import pytest
 
+from quorum.configs.schema import ModelSection
+from quorum.learner.attention import PACKED
 from quorum.learner.batching import Row, computed_tokens
 from quorum.learner.models import ValueModel
 from quorum.learner.packed import collate
-from quorum.learner.policy import Forward, Policy, score
+from quorum.learner.policy import Forward, Policy, load_policy_model, score
 from tests.builders import make_group, make_prompt
+from tests.families import save_qwen3_5
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
@@ -171,6 +174,16 @@ def test_values_and_gradients_are_the_same_with_a_shared_prompt(kind, is_critic)
     assert (found[0][0], found[1][0]) == (34, 20)
     for plain, shared in zip(found[0][1:], found[1][1:], strict=True):
         assert float((shared - plain).norm() / plain.norm()) <= 1e-5
+
+
+def test_recurrent_state_does_not_pass_from_one_sequence_to_the_next(tmp_path):
+    model = load_policy_model(ModelSection(path=str(save_qwen3_5(tmp_path))), torch.float32)
+    policy = Policy(model, temperature=1.0)
+    logprobs, _ = policy(*BATCH)
+    assert not policy.shares_prompts(torch.device("cpu"))
+    torch.testing.assert_close(logprobs, reference(model)[0], rtol=1e-5, atol=1e-6)
+    model.set_attn_implementation(PACKED)  # This separates the sequences only in the attention layer.
+    assert abs(policy(*BATCH)[0][-1] - logprobs[-1]) > 1e-3
 
 
 def test_prompt_sharing_requires_packed_attention():
