@@ -11,7 +11,7 @@ from typing import Any
 from .schema import DataSource, Plugin, RunConfig
 from .sections import changed
 
-EXTRACTION_VERSION = 5
+EXTRACTION_VERSION = 6
 """Current version of the logic that extracts answers and renders prompts.
 
 Each run stores this number in run.json, so that it behaves the same after Quorum is upgraded.
@@ -22,7 +22,10 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
 - Version 4 stopped asking for an answer format in prompts that already ask for one.
 - Version 5 stopped merging evaluation sets whose files have the same name. It also repairs more LaTeX commands
   that were typed with a single backslash in a JSON file, and turns `learner.skip` on by default.
+- Version 6 lets ineligible answers, such as an empty list, stop another answer from becoming the pseudo-label.
 """
+INELIGIBLE_VERSION = 6
+"""In runs with an older `EXTRACTION_VERSION`, a completion with an ineligible answer abstains as unparsed."""
 SKIPPING_VERSION = 5
 """Runs with an older `EXTRACTION_VERSION` keep `learner.skip` off, so that they replay and resume bit for bit."""
 LATEX_REPAIR_VERSION = 5
@@ -48,10 +51,13 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
 
     `readers` is the `EXTRACTION_VERSION` stored in the run's run.json. Components that have changed since that version
     get the suffix `_1`, so `boxed` becomes `boxed_1`. An extractor or equivalence check that the user sets in
-    `overrides` keeps its name. An older run also keeps `learner.skip` off, unless the user sets it.
+    `overrides` keeps its name. An older run also keeps `learner.skip` off, unless the user sets it, and its
+    ineligible answers simply abstain.
     """
     if readers < SKIPPING_VERSION and not config.learner.skip.model_fields_set:
         config = changed(config, {"learner.skip.enabled": False})
+    if readers < INELIGIBLE_VERSION:
+        config = changed(config, {"voting": config.voting.ignoring_ineligible()})
     named = [text.partition("=")[0].strip() for text in overrides]
     kept = {field for field in ("voting.extractor", "voting.equivalence") if any(n.startswith(field) for n in named)}
     return _renamed(config, readers, lambda name, known: f"{name}_1" if name in known else name, kept)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field, PrivateAttr, field_validator
 
 from .reward_sections import SELF_CERTAINTY, TOTAL, VERIFIER, VOTE, RewardFunction, RewardTerm
 from .sections import (
@@ -229,7 +229,9 @@ class AlarmSection(Section):
     """
 
     unparsed: Share = 0.5
-    """Raise an alarm if more than this fraction of completions has no extractable answer."""
+    """Raise an alarm if more than this fraction of completions has no extractable answer. The same limit applies to
+    ineligible answers, such as empty lists.
+    """
     truncated: Share = 0.5
     """Raise an alarm if more than this fraction of completions is truncated at the token limit."""
     timed_out: Share = 0.01
@@ -282,6 +284,7 @@ class VotingSection(Section):
     """Number of voting workers and their time limits."""
     alarms: AlarmSection = AlarmSection()
     """Alarm thresholds for failed answer extraction."""
+    _counts_ineligible: bool = PrivateAttr(default=True)
 
     @field_validator("rewards")
     @classmethod
@@ -301,6 +304,20 @@ class VotingSection(Section):
                 f"only log the listed rewards, add `{VOTE}` to the list."
             )
         return terms
+
+    @property
+    def counts_ineligible(self) -> bool:
+        """Whether answers that cannot win, such as an empty list, can stop another answer from winning.
+
+        This is not a setting, and is never stored. It is False only for a run that an earlier release started.
+        """
+        return self._counts_ineligible
+
+    def ignoring_ineligible(self) -> VotingSection:
+        """Return a copy of these settings in which a completion with an ineligible answer simply abstains."""
+        copy = self.model_copy()
+        copy._counts_ineligible = False
+        return copy
 
     @property
     def functions(self) -> dict[str, RewardFunction]:

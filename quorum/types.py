@@ -172,6 +172,8 @@ class Outcome(StrEnum):
     ERROR = "error"
     STOPPED = "stopped"
     """Generation was aborted because the vote's winner was already certain. Counts as not agreeing with it."""
+    INELIGIBLE = "ineligible"
+    """The answer is well formed but cannot win, such as an empty list. It can stop another answer from winning."""
 
 
 class EndState(StrEnum):
@@ -548,6 +550,14 @@ class Tally:
     """
     terms: tuple[TermValues, ...] = ()
     """The results of the configured reward functions and verifier, sorted by name."""
+    ineligible: tuple[str | None, ...] = ()
+    """[k] The answer of each completion with the outcome INELIGIBLE, and None for the others. Empty if there is none.
+
+    The answer is "" if the completion declines or finds nothing. If it equals an answer in `representatives`, it has
+    that spelling.
+    """
+    jury_ineligible: tuple[str, ...] = ()
+    """The ineligible answers of the external voters, one per voter that gave such an answer."""
 
     @property
     def num_stopped(self) -> int:

@@ -92,6 +92,13 @@ FAULTS = (
         f"{_UNIT}/voting/test_api.py",
     ),
     Fault(
+        "an invented answer wins a tie with empty answers",
+        "voting/ineligible.py",
+        "totals[rival] >= totals[name]",
+        "totals[rival] > totals[name]",
+        f"{_UNIT}/voting/test_ineligible.py",
+    ),
+    Fault(
         "a draft is read instead of the answer",
         "voting/extractors/boxed.py",
         "end = len(text)\n    for _ in range(_MAX_BOXES):",

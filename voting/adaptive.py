@@ -104,7 +104,7 @@ def _closes_vote(config: RunConfig, plan: SamplingPlan, tally: Tally, index: int
     source, _ = make_source(config.voting.labels)
     if source.supply not in ("teacher", "revealed"):
         return True
-    wave = replace(tally, cluster=(number,) * size, outcomes=(Outcome.ANSWERED,) * size, weights=())
+    wave = replace(tally, cluster=(number,) * size, outcomes=(Outcome.ANSWERED,) * size, weights=(), ineligible=())
     return largest_cluster([round(votes) for votes in source.ballots(wave).votes]) == number
 
 

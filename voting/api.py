@@ -96,13 +96,17 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
         >>> made.rule.options, made.elect.min_agreement, made.elect.denominator
         ({'denominator': 'all'}, 0.5, 'all')
     """
-    return _changed(section.model_dump(), rule, options)
+    return _changed(section, section.model_dump(), rule, options)
 
 
-def _changed(tree: dict[str, Any], rule: str | None, options: Mapping[str, Any] | None) -> VotingSection:
+def _changed(
+    base: VotingSection, tree: dict[str, Any], rule: str | None, options: Mapping[str, Any] | None
+) -> VotingSection:
     """Return validated voting settings, built from the dictionary `tree` with a new vote rule and changed values.
 
     `rule` is the name of the new rule, or None to keep the current one. `options` maps setting names to new values.
+    `base` is the section that `tree` came from. If it belongs to an older run, the result treats ineligible answers as
+    that run did, unless `options` selects an extractor.
     """
     if rule is not None:
         tree["rule"] = {"name": rule, "options": {}}
@@ -127,7 +131,7 @@ def _changed(tree: dict[str, Any], rule: str | None, options: Mapping[str, Any] 
         raise ConfigError(describe(error, prefix=("voting",))) from error
     if problems := check(made):
         raise ConfigError(problems)
-    return made
+    return made if base.counts_ineligible or "extractor" in (options or {}) else made.ignoring_ineligible()
 
 
 def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
@@ -627,13 +631,14 @@ def vote(
         raise ValueError(f"The argument rewards must be a list of terms, got {rewards!r}. Wrap it in a list.")
     inputs = _with_prompts(with_columns(groups, columns or {}), prompts)
     terms, callables = name_callables([*(rewards or ()), *([] if verifier is None else [verifier])])
-    tree = (section or default_section()).model_dump()
+    base = section or default_section()
+    tree = base.model_dump()
     tree["columns"] = list(dict.fromkeys([*tree["columns"], *(name for group in inputs for name in group.columns)]))
     if verifier is not None:
         tree["verifier"] = terms.pop()
     if rewards is not None:
         tree["rewards"] = terms
-    with Voting(_changed(tree, rule, changes), plugins=plugins, is_kept=True, callables=callables) as voting:
+    with Voting(_changed(base, tree, rule, changes), plugins=plugins, is_kept=True, callables=callables) as voting:
         made = voting.vote(inputs, juries)
         voting.leave()
     return made

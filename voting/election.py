@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import repeat
 from typing import Literal
 
 from quorum.configs.voting_sections import ElectionSection
@@ -47,6 +48,8 @@ class Ballots:
     It is set if only outside voters, such as a teacher model, select the label, and follows the order of their answers.
     It is empty if the policy's completions vote. The lowest index then comes first.
     """
+    ineligible: Mapping[str, float] = field(default_factory=dict, repr=False, compare=False)
+    """The total weight of the votes for each ineligible answer. These votes are not part of `votes`."""
 
     @property
     def num_parsed(self) -> float:
@@ -92,7 +95,26 @@ def count(tally: Tally, electorate: Electorate, min_backing: int = 1) -> Ballots
         math.fsum(weight for _, weight in voters),
         math.fsum(stopped),
         order=() if is_own else tuple(dict.fromkeys(number for number in tally.jury if number >= 0)),
+        ineligible=_count_ineligible(tally, electorate, min_backing),
     )
+
+
+def _count_ineligible(tally: Tally, electorate: Electorate, min_backing: int) -> dict[str, float]:
+    """Return the total vote weight of each ineligible answer, among the same voters as `count`.
+
+    Only the voters who select the label can block it. The policy's completions therefore never block a teacher's label.
+    """
+    own = zip(tally.ineligible, tally.weights or repeat(1.0), strict=False) if electorate != "jury" else ()
+    voters = [(answer, weight) for answer, weight in own if answer is not None]
+    if electorate == "backed" and voters:
+        backing = [*tally.jury_ineligible, *(tally.representatives[number] for number in tally.jury if number >= 0)]
+        voters = [(answer, weight) for answer, weight in voters if backing.count(answer) >= min_backing]
+    elif electorate in ("jury", "pooled"):
+        voters += [(answer, 1.0) for answer in tally.jury_ineligible]
+    by_answer: dict[str, list[float]] = {}
+    for answer, weight in voters:
+        by_answer.setdefault(answer, []).append(weight)
+    return {answer: math.fsum(weights) for answer, weights in by_answer.items()}
 
 
 def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: object = None) -> Resolution:
@@ -114,7 +136,7 @@ def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: obj
         raise ValueError(f"Cannot vote because group {tally.group_id} has no completions. Pass at least one.")
     winner = _winner(tally, ballots, section)
     if winner == NOBODY:
-        return resolution(tally, NOBODY, 0.0, 0.0, EndState.NO_LABEL)
+        return no_label(tally)
     denominator = ballots.denominator(section)
     runner_up = max((votes for number, votes in enumerate(ballots.votes) if number != winner), default=0.0)
     agreement = ballots.votes[winner] / denominator
@@ -177,6 +199,11 @@ def resolution(tally: Tally, winner: int, agreement: float, margin: float, end: 
         end_state=end,
         is_paid=end is None,
     )
+
+
+def no_label(tally: Tally) -> Resolution:
+    """Build the result of a vote that has no winner."""
+    return resolution(tally, NOBODY, 0.0, 0.0, EndState.NO_LABEL)
 
 
 def _winner(tally: Tally, ballots: Ballots, section: ElectionSection) -> int:

@@ -302,7 +302,7 @@ class SqlOptions(Options):
 class Sql(Equivalence):
     """Treats two SQL queries as equivalent if they return the same rows on each of the prompt's SQLite databases.
 
-    A query casts no vote if it fails, exceeds a limit, reads no table or has an empty result.
+    A query casts no vote if it fails, exceeds a limit or reads no table. An empty result is an ineligible answer.
     """
 
     preload = ("quorum.voting.sql_execution",)

@@ -3,6 +3,8 @@
 An extractor returns None if it finds no answer, and the completion then casts no vote. An empty answer also counts as
 no answer, except with the `boxed_raw` extractor. An extractor registered with `is_linear=True` promises to run in
 linear time and never to raise, so it runs without a timeout.
+
+A completion without an answer can still have an ineligible one, such as an empty list (see `ineligible.py`).
 """
 
 from __future__ import annotations
@@ -21,9 +23,9 @@ from quorum.registry import Entry, Options, Registry
 
 from .answers.comparison import is_no_answer
 from .extractors import legacy
-from .extractors.auto import extract_auto
+from .extractors.auto import extract_auto, read_unmarked_record
 from .extractors.boxed import extract_boxed, extract_boxed_raw
-from .extractors.json_record import JsonOptions, extract_json
+from .extractors.json_record import JsonOptions, extract_json, read_empty_record
 from .extractors.label import LabelOptions, extract_label
 from .extractors.last_number import extract_last_number
 from .extractors.marked import (
@@ -39,7 +41,7 @@ from .extractors.marked import (
 from .extractors.repetition import MIN_LOOP_CHARACTERS, without_loop
 from .extractors.sql import extract_sql
 from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
-from .extractors.tool_call import ToolCallOptions, extract_tool_call
+from .extractors.tool_call import ToolCallOptions, extract_tool_call, read_declined_call
 
 ExtractorFunction = Callable[[str, Any], str | None]
 """The signature of an extractor: it takes the text and validated options, and returns the stripped answer or None."""
@@ -58,6 +60,8 @@ class ExtractorEntry(Entry[ExtractorFunction]):
     Such an extractor runs directly in the voting process. Any other extractor runs in a worker process with a timeout.
     If safety depends on the extractor's options, give a function that takes the options and returns a bool.
     """
+    ineligible: ExtractorFunction | None = None
+    """A function that finds an ineligible answer in a completion for which the extractor returned None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +73,7 @@ class BoundExtractor:
     """The validated options. Their JSON form, `model_dump(mode="json")`, is enough to rebuild the extractor."""
     is_linear: bool
     function: ExtractorFunction = field(repr=False)
+    ineligible: ExtractorFunction | None = field(default=None, repr=False)
 
     @property
     def is_canonical(self) -> bool:
@@ -83,13 +88,30 @@ class BoundExtractor:
         ending in `_1` skip both checks. A JSON record may rightly repeat a value, and the others must reproduce
         existing code.
         """
+        return self._read_answer(text)[0]
+
+    def read(self, text: str) -> tuple[str | None, str | None]:
+        r"""Return a completion's answer and its ineligible answer. At least one of the two is None.
+
+        Example:
+            >>> make_extractor(Plugin(name="boxed")).read(r"\boxed{12}" * 17)
+            (None, '12')
+        """
+        answer, repeated = self._read_answer(text)
+        if answer is None and repeated is None and self.ineligible is not None:
+            return None, self.ineligible(text, self.options)
+        return answer, repeated
+
+    def _read_answer(self, text: str) -> tuple[str | None, str | None]:
+        """Return (answer, None), or (None, answer) if the answer is given only inside a loop."""
         answer = self.function(text, self.options)
-        if not isinstance(answer, str) or self.name == "json":
-            return answer
-        is_loop = len(answer) >= MIN_LOOP_CHARACTERS and without_loop(answer) is not None
-        if not is_loop and (rest := without_loop(text)) is not None:
-            is_loop = self.function(rest, self.options) != answer
-        return None if is_loop and self.name != "boxed_raw" and not self.name.endswith("_1") else answer
+        if not isinstance(answer, str) or self.name in ("json", "boxed_raw") or self.name.endswith("_1"):
+            return answer, None
+        if len(answer) >= MIN_LOOP_CHARACTERS and without_loop(answer) is not None:
+            return None, None
+        if (rest := without_loop(text)) is not None and self.function(rest, self.options) != answer:
+            return None, answer or None
+        return answer, None
 
 
 def extract_text(text: str, options: Options | None = None) -> str | None:
@@ -163,12 +185,18 @@ def first_answer(text: str, options: ChainOptions) -> tuple[str, str] | None:
     return None
 
 
+def _first_ineligible(text: str, options: ChainOptions) -> str | None:
+    """Return the first ineligible answer that an extractor in the chain finds, or None."""
+    found = (member.read(text)[1] for member in options.members)
+    return next((answer for answer in found if answer is not None), None)
+
+
 def _is_linear_chain(options: ChainOptions) -> bool:
     return all(member.is_linear for member in options.members)
 
 
 EXTRACTORS: Registry = {
-    "auto": ExtractorEntry(extract_auto, is_linear=True),
+    "auto": ExtractorEntry(extract_auto, is_linear=True, ineligible=read_unmarked_record),
     "boxed": ExtractorEntry(extract_boxed, is_linear=True),
     "boxed_raw": ExtractorEntry(extract_boxed_raw, is_linear=True),
     "answer_tags": ExtractorEntry(extract_answer_tags, TagOptions, is_linear=True),
@@ -180,10 +208,12 @@ EXTRACTORS: Registry = {
     "sql": ExtractorEntry(extract_sql, is_linear=True),
     "regex": ExtractorEntry(extract_regex, RegexOptions),
     "json_field": ExtractorEntry(extract_json_field, JsonFieldOptions),
-    "json": ExtractorEntry(extract_json, JsonOptions, is_linear=lambda options: options.json_schema is None),
-    "tool_call": ExtractorEntry(extract_tool_call, ToolCallOptions),
+    "json": ExtractorEntry(
+        extract_json, JsonOptions, is_linear=lambda options: options.json_schema is None, ineligible=read_empty_record
+    ),
+    "tool_call": ExtractorEntry(extract_tool_call, ToolCallOptions, ineligible=read_declined_call),
     "label": ExtractorEntry(extract_label, LabelOptions, is_linear=True),
-    "chain": ExtractorEntry(extract_chain, ChainOptions, is_linear=_is_linear_chain),
+    "chain": ExtractorEntry(extract_chain, ChainOptions, is_linear=_is_linear_chain, ineligible=_first_ineligible),
     "boxed_1": ExtractorEntry(legacy.extract_boxed, is_linear=True),
     "answer_tags_1": ExtractorEntry(legacy.extract_answer_tags, TagOptions, is_linear=True),
     "final_answer_1": ExtractorEntry(legacy.extract_final_answer, is_linear=True),
@@ -217,20 +247,22 @@ def make_extractor(plugin: Plugin) -> BoundExtractor:
     """
     target, options = choose(EXTRACTORS, plugin, "voting.extractor")
     entry = EXTRACTORS[plugin.name]
-    is_linear = entry.is_linear if isinstance(entry, ExtractorEntry) else False
-    return BoundExtractor(plugin.name, options, is_linear(options) if callable(is_linear) else is_linear, target)
+    if not isinstance(entry, ExtractorEntry):
+        return BoundExtractor(plugin.name, options, False, target)
+    is_linear = entry.is_linear(options) if callable(entry.is_linear) else entry.is_linear
+    return BoundExtractor(plugin.name, options, is_linear, target, entry.ineligible)
 
 
-def extract_with(name: str, options: dict[str, Any], text: str) -> str | None:
-    """Extract the answer from one completion, given an extractor's name and JSON options.
+def extract_with(name: str, options: dict[str, Any], text: str) -> tuple[str | None, str | None]:
+    """Return one completion's answer and its ineligible answer, given an extractor's name and JSON options.
 
     Worker processes call this function. It caches the extractors that it builds.
 
     Example:
         >>> extract_with("regex", {"pattern": "is (.)"}, "It is 7.")
-        '7'
+        ('7', None)
     """
-    return _bound(name, json.dumps(options, sort_keys=True))(text)
+    return _bound(name, json.dumps(options, sort_keys=True)).read(text)
 
 
 @lru_cache(maxsize=64)

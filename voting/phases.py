@@ -142,6 +142,7 @@ class Phases:
             truncated=self._section.truncated,
             jury=jury,
             jury_alone=self._source.electorate == "jury",
+            counts_ineligible=self._section.counts_ineligible,
         )
         return await self.run(steps)
 

@@ -26,12 +26,13 @@ from quorum.configs.validation import check_plugin
 from quorum.configs.voting_sections import FlipSection, GateSection, PromptSection
 from quorum.types import EndState, Resolution, Tally
 
-from .election import MAJORITY, NOBODY, Ballots, lot
+from .election import MAJORITY, NOBODY, Ballots, lot, no_label
 from .equivalence import EQUIVALENCES, make_equivalence
 from .extract import EXTRACTORS
+from .ineligible import is_blocked
 from .rewards import checked_rule_rewards, earns_without_label, sum_terms
-from .rules import VOTE_RULES, make_rule, mix_minority_rewards
-from .similarity import similarity_problems
+from .rules import VOTE_RULES, VoteRule, make_rule, mix_minority_rewards
+from .similarity import similarity_problems, support
 from .sources import LABEL_SOURCES, make_source
 from .sql_execution import RESULT
 
@@ -177,15 +178,23 @@ def winning_answers(answers: Sequence[str | None], cluster: Sequence[int], winne
 
 MAX_STORED_ANSWERS = 32
 """The maximum number of distinct answers whose votes are stored per prompt. The most frequent ones are kept."""
+INELIGIBLE_PREFIX = "\0"
+"""Marks an ineligible answer in a prompt's stored votes."""
 
 
 def update_vote_counts(past: Mapping[str, int], tally: Tally) -> dict[str, int]:
     """Return a prompt's vote count per answer: the earlier counts in `past` plus the new answers in `tally`.
 
-    Only the `MAX_STORED_ANSWERS` most frequent answers are kept.
+    Only the `MAX_STORED_ANSWERS` most frequent answers are kept. Ineligible answers are stored too. Otherwise, rare
+    invented answers would add up over the steps until they outnumber the completions that decline in one step.
     """
     votes = Counter(past)
     votes.update(answer for answer in tally.answers if answer is not None)
+    # The representative of an SQL query is the query, but its stored answer is the query's result.
+    stored = {
+        tally.representatives[n]: answer for n, answer in zip(tally.cluster, tally.answers, strict=True) if answer
+    }
+    votes.update(INELIGIBLE_PREFIX + stored.get(one, one) for one in tally.ineligible if one is not None)
     return dict(sorted(votes.items(), key=lambda item: (-item[1], item[0]))[:MAX_STORED_ANSWERS])
 
 
@@ -198,13 +207,19 @@ def add_past_votes(tally: Tally, past: PromptPast) -> Tally:
     """
     own = sum(size > 0 for size in tally.sizes)  # Clusters with only external votes come after these.
     number_of = {answer: n for answer, n in zip(tally.answers, tally.cluster, strict=True) if answer is not None}
-    names = [*tally.representatives[:own], *(answer for answer in past.votes if answer not in number_of)]
+    votes = {answer: count for answer, count in past.votes.items() if not answer.startswith(INELIGIBLE_PREFIX)}
+    ineligible = [
+        answer.removeprefix(INELIGIBLE_PREFIX) for answer in Counter(past.votes).elements() if answer not in votes
+    ]
+    names = [*tally.representatives[:own], *(answer for answer in votes if answer not in number_of)]
     number_of |= {name: own + n for n, name in enumerate(names[own:])}
     return replace(
         tally,
         sizes=(*tally.sizes[:own], *(0 for _ in names[own:])),
         representatives=tuple(names),
-        jury=tuple(number_of[answer] for answer, count in past.votes.items() for _ in range(count)),
+        jury=tuple(number_of[answer] for answer, count in votes.items() for _ in range(count))
+        + (NOBODY,) * len(ineligible),
+        jury_ineligible=tuple(names[number_of[answer]] if answer in number_of else answer for answer in ineligible),
         jury_provenance="remembered" if past.votes else "",
     )
 
@@ -232,7 +247,7 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
 
     def decide(tally: Tally, past: PromptPast) -> Resolution:
         ballots = source.ballots(tally)
-        decided = rule.elect(tally, ballots, section.elect, options)
+        decided = _block_outvoted(rule.elect(tally, ballots, section.elect, options), tally, ballots, rule)
         if tally.jury_provenance and source.voters(tally) != "own":
             decided = replace(decided, provenance=tally.jury_provenance)
         if decided.end_state is not None:
@@ -254,6 +269,23 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
     if section.prompts.flips is not None:
         decided = _drop_relocked(decided, tallies, pasts, section.prompts.flips)
     return _keep_fraction(decided, section.batch.keep_fraction)
+
+
+def _block_outvoted(decided: Resolution, tally: Tally, ballots: Ballots, rule: VoteRule) -> Resolution:
+    """Return a vote result without a label or rewards if ineligible answers block the winner, and else `decided`.
+
+    Some rules reward a group without selecting a label. All answers with the most votes then count as winners.
+    """
+    if not ballots.ineligible:
+        return decided
+    votes = support(tally, ballots.votes) if rule.measure is not None else ballots.votes
+    voted = [number for number, count in enumerate(ballots.votes) if count]
+    most = max((votes[number] for number in voted), default=0.0)
+    tied = [number for number in voted if votes[number] == most]
+    leaders = tied if decided.label_cluster == NOBODY else [decided.label_cluster]
+    if is_blocked(leaders, votes, tally.representatives, ballots.ineligible):
+        return no_label(tally)
+    return decided
 
 
 def _lacks_signal(decided: Resolution, tally: Tally, ballots: Ballots, section: VotingSection) -> bool:

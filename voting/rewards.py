@@ -137,10 +137,16 @@ def apply_verifier(tally: Tally) -> Tally:
     """Multiply the weight of each completion's vote by the score that the function `voting.verifier` gave it.
 
     `tally` holds the weights and the scores, and an updated copy is returned. A vote without a score keeps its weight.
+
+    The verifier does not score ineligible answers. Each counts as much as the answer with the highest score, so that
+    the scale of the scores does not decide whether they block the label.
     """
     values = next((term.values for term in tally.terms if term.name == VERIFIER), None)
     if values is None:
         return tally
+    if tally.ineligible:
+        best = max((value for value in values if value is not None), default=None)
+        values = tuple(value if one is None else best for value, one in zip(values, tally.ineligible, strict=True))
     pairs = zip(tally.weights or (1.0,) * len(values), values, strict=True)
     return replace(tally, weights=tuple(weight if value is None else weight * value for weight, value in pairs))
 

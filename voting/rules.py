@@ -21,7 +21,7 @@ from quorum.configs.sections import Share
 from quorum.configs.validation import choose
 from quorum.configs.voting_sections import ElectionSection
 from quorum.registry import Entry, Options, Registry
-from quorum.types import Completion, Float32Array, Resolution, RolloutGroup, Tally
+from quorum.types import Completion, Float32Array, Outcome, Resolution, RolloutGroup, Tally
 
 from .election import NOBODY, Ballots, elect, elect_shared, lot, majority_decided, resolution
 from .job_runner import Ask, JobResult, JobStatus, Steps
@@ -293,7 +293,8 @@ def judge_official(group: RolloutGroup, tally: Tally, resolution: Resolution, op
     rewards = np.zeros(k, dtype=np.float64)
     late = set()
     for position, ((label, _), result) in enumerate(zip(subjects, results, strict=True)):
-        rewards[position % k] += labels[label] * (result.value is True)
+        if tally.outcomes[position % k] is not Outcome.INELIGIBLE:
+            rewards[position % k] += labels[label] * (result.value is True)
         if result.status is not JobStatus.DONE:
             late.add(position % k)
     return rewards.astype(np.float32), len(late)

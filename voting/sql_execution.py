@@ -121,7 +121,8 @@ def run_query(
     Returns:
         The value of an `Outcome`, and a summary such as "2 rows: 'Ann', 'Bob' #1f0c6e3a9b7d5c42". The summary shows the
         first rows and ends with a hash of all rows, so equal summaries mean equal results. It is None if the query
-        fails, exceeds a limit, reads no table, or returns nothing but NULL on every database.
+        fails, exceeds a limit, reads no table, or returns nothing but NULL on every database. In the last case, the
+        outcome is INELIGIBLE.
     """
     execution = _Execution(max_steps, max_rows)
     try:
@@ -131,8 +132,10 @@ def run_query(
     except (sqlite3.Error, UnicodeError) as error:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The higher bits only refine the kind of error.
         return _OUTCOMES.get(code, Outcome.UNPARSED).value, None
-    if not (execution.has_read_table and execution.has_value):
+    if not execution.has_read_table:
         return Outcome.UNPARSED.value, None
+    if not execution.has_value:
+        return Outcome.INELIGIBLE.value, None
     return Outcome.ANSWERED.value, _summarize(results if ordered else [sorted(rows) for rows in results])
 
 

@@ -20,9 +20,10 @@ from quorum.types import Outcome, Tally
 from .election import lot
 from .equivalence import EQUIVALENCES, Equivalence, make_equivalence
 from .extract import BoundExtractor
+from .ineligible import count_ineligible, is_blocked
 from .job_runner import Steps
 from .rules import make_rule
-from .tally import Finished, read_answers
+from .tally import Finished, ineligible_of_finished, read_answers
 
 
 def choose_trained(tally: Tally, section: TrainSubsetSection) -> NDArray[np.bool_]:
@@ -168,20 +169,29 @@ def is_decided(
     (see `stop_problems`).
 
     If an answer's extraction failed or timed out, the result is False until all completions have finished. The final
-    vote repeats the extraction, which might then succeed and change the winner.
+    vote repeats the extraction, which might then succeed and change the winner. The result is also False while
+    the unfinished completions could still block the winner with ineligible answers.
     """
     whole = [completion for completion in finished if completion.finish_reason != "abort"]
     remaining = num_completions - len(whole)
     if remaining >= len(whole) and remaining:
         return False
-    answers, outcomes = yield from read_answers(whole, extract, section.truncated)
+    answers, outcomes, ineligible = yield from read_answers(whole, extract, section.truncated)
     if remaining and (Outcome.TIMED_OUT in outcomes or Outcome.ERROR in outcomes):
         return False
-    keys = (answer if answer is None or extract.is_canonical else equivalence.key(answer) for answer in answers)
+    normalize = str if extract.is_canonical else equivalence.key
+    counts = Counter(key for answer in answers if answer is not None and (key := normalize(answer)) is not None)
+    if remaining and counts and section.counts_ineligible:
+        given = ineligible_of_finished(whole, ineligible).values()
+        against = count_ineligible(answer and (normalize(answer) or None) for answer in given)
+        # Giving all unfinished completions to a rival has the same effect as taking as many votes from the leader.
+        (leader, most), *others = counts.most_common()
+        if is_blocked([0], [most - remaining, *(n for _, n in others)], [leader, *(key for key, _ in others)], against):
+            return False
     rule, options = make_rule(section.rule)
     decided = rule.decided(options)
     assert decided is not None
-    return decided(list(Counter(key for key in keys if key is not None).values()), remaining)
+    return decided(list(counts.values()), remaining)
 
 
 def _describe_plugin(plugin: Plugin) -> str:

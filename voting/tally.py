@@ -18,6 +18,7 @@ from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, Rollo
 from .answers.ground_truth import matches_ground_truth
 from .equivalence import Equivalence, Raw, Relation, outcome_of
 from .extract import BoundExtractor
+from .ineligible import NOTHING
 from .job_runner import Ask, Steps
 
 MAX_COMPARED = 1024
@@ -47,6 +48,7 @@ def tally(
     truncated: Literal["abstain", "vote"] = "abstain",
     jury: Jury | None = None,
     jury_alone: bool = False,
+    counts_ineligible: bool = True,
 ) -> Steps[Tally]:
     """Extract the answer of each completion and cluster equivalent answers.
 
@@ -60,18 +62,20 @@ def tally(
         jury: Votes from outside the group, such as a teacher's answers. They are clustered with the group's own.
         jury_alone: Whether only the outside votes select the label. If True, the group's own answers affect neither the
             clustering of the outside answers nor the spelling of the label.
+        counts_ineligible: Whether to record ineligible answers. If False, their completions count as unparsed.
 
     Returns:
         The answers and their clusters. The order of the completions affects only how the clusters are numbered, not
             which answers share a cluster.
     """
     jury = jury or Jury("")
-    jurors = [completion for other in jury.groups for completion in other.completions]
-    answers, outcomes = yield from read_answers([*group.completions, *jurors], extract, truncated)
+    voters = [*group.completions, *(completion for other in jury.groups for completion in other.completions)]
+    answers, outcomes, ineligible = yield from read_answers(voters, extract, truncated)
     labels: list[str | None] = [label.answer for label in jury.revealed]
     if extract.is_canonical:
         equivalence = Raw()
-        labels, _ = yield from read_answers([Finished(one.answer, "stop") for one in jury.revealed], extract, truncated)
+        given = [Finished(one.answer, "stop") for one in jury.revealed]
+        labels = (yield from read_answers(given, extract, truncated)).answers
     return (
         yield from cluster(
             group.group_id,
@@ -82,6 +86,7 @@ def tally(
             jury_alone=jury_alone,
             jury_provenance=jury.provenance,
             num_labels=0 if extract.is_canonical else len(jury.revealed),
+            ineligible=ineligible_of_finished(voters, ineligible) if counts_ineligible else {},
         )
     )
 
@@ -93,9 +98,28 @@ class Finished(NamedTuple):
     finish_reason: FinishReason
 
 
+class Readings(NamedTuple):
+    """The result of running an extractor on several completions. Each list has one entry per completion."""
+
+    answers: list[str | None]
+    outcomes: list[Outcome]
+    ineligible: list[str | None]
+    """The ineligible answer of each completion, or None if it has none."""
+
+
+def ineligible_of_finished(
+    completions: Sequence[Completion | Finished], ineligible: Sequence[str | None]
+) -> dict[int, str | None]:
+    """Map the index of each completion that was not cut off to its entry in `ineligible`.
+
+    A completion that was cut off has not declined, because it might have gone on to answer.
+    """
+    return {i: ineligible[i] for i, completion in enumerate(completions) if completion.finish_reason == "stop"}
+
+
 def read_answers(
     completions: Sequence[Completion | Finished], extract: BoundExtractor, truncated: Literal["abstain", "vote"]
-) -> Steps[tuple[list[str | None], list[Outcome]]]:
+) -> Steps[Readings]:
     """Extract the answer of each completion. Return the answers (None if missing) and a status for each completion.
 
     The status is ANSWERED if the extractor ran successfully, even if it found no answer. It is STOPPED if generation
@@ -103,6 +127,7 @@ def read_answers(
     that hit the length limit. The answers are not yet normalized.
     """
     answers: list[str | None] = [None] * len(completions)
+    ineligible: list[str | None] = [None] * len(completions)
     outcomes = [Outcome.ANSWERED] * len(completions)
     read = []
     for i, completion in enumerate(completions):
@@ -112,7 +137,7 @@ def read_answers(
             outcomes[i] = Outcome.TRUNCATED
         elif extract.is_linear:
             try:
-                answers[i] = extract(completion.text)
+                answers[i], ineligible[i] = extract.read(completion.text)
             except Exception:  # noqa: BLE001 - one unreadable completion must not fail the whole group
                 outcomes[i] = Outcome.ERROR
         else:
@@ -128,11 +153,11 @@ def read_answers(
             result = by_text[completions[i].text]
             outcomes[i] = outcome_of(result)
             if outcomes[i] is Outcome.ANSWERED:
-                if isinstance(result.value, str | None):
-                    answers[i] = result.value
+                if isinstance(result.value[0], str | None):
+                    answers[i], ineligible[i] = result.value
                 else:
                     outcomes[i] = Outcome.ERROR
-    return answers, outcomes
+    return Readings(answers, outcomes, ineligible)
 
 
 def cluster(
@@ -145,6 +170,7 @@ def cluster(
     jury_alone: bool = False,
     jury_provenance: str = "",
     num_labels: int = 0,
+    ineligible: Mapping[int, str | None] | None = None,
 ) -> Steps[Tally]:
     """Cluster the k answers of one group, together with j answers from outside voters such as a teacher.
 
@@ -166,10 +192,10 @@ def cluster(
         jury_provenance: The name of the source of the external votes.
         num_labels: How many answers at the end of `answers` are given labels, such as ground truth. A label also
             matches the answers that differ from it only in notation, so "43.0" matches "43" under any equivalence.
+        ineligible: The indices of the voters that may give an ineligible answer, each with the one extracted, if any.
     """
     keys = [None if answer is None else equivalence.key(answer) for answer in answers]
     k = len(keys) if num_own is None else num_own
-    final = list(outcomes or [Outcome.ANSWERED] * len(keys))
     counts = Counter(key for key in keys if key is not None)
     distinct = sorted(counts)
     relation = yield from _compare_keys(equivalence, distinct, counts)
@@ -179,29 +205,98 @@ def cluster(
     chosen = Counter(key for key in keys[k:] if key is not None) if jury_alone else counts
     ranked = {i for i, key in enumerate(distinct) if key in chosen} if jury_alone else set()
     roots = _components([chosen[key] or counts[key] for key in distinct], relation, ranked)
-    failed = {key: o for key, o in zip(distinct, relation.outcomes, strict=True) if o is not Outcome.ANSWERED}
-    for i, key in enumerate(keys):
-        if key is None:
-            final[i] = Outcome.UNPARSED if final[i] is Outcome.ANSWERED else final[i]
-        elif key in failed:
-            final[i], keys[i] = failed[key], None
+    keys, final = _without_failed(keys, outcomes, dict(zip(distinct, relation.outcomes, strict=True)))
     root_of = dict(zip(distinct, roots, strict=True))
     numbers: dict[int, int] = {}
     number_of = {key: numbers.setdefault(root_of[key], len(numbers)) for key in dict.fromkeys(keys) if key is not None}
     clusters = [-1 if key is None else number_of[key] for key in keys]
     sizes = Counter(clusters[:k])
+    representatives = _representatives(number_of, chosen, counts, len(numbers))
+    names = {key: representatives[number] for key, number in number_of.items()}
+    named, final = yield from _name_ineligible(ineligible or {}, final, equivalence, names, counts)
     return Tally(
         group_id=group_id,
         answers=tuple(key and relation.results.get(key, key) for key in keys[:k]),
         outcomes=tuple(final[:k]),
         cluster=tuple(clusters[:k]),
         sizes=tuple(sizes[number] for number in range(len(numbers))),
-        representatives=_representatives(number_of, chosen, counts, len(numbers)),
+        representatives=representatives,
         num_intransitive_merges=_count_intransitive(roots, relation.pairs),
         num_undecided_pairs=relation.num_undecided,
         jury=tuple(clusters[k:]),
         jury_provenance=jury_provenance,
+        ineligible=tuple(map(named.get, range(k))) if Outcome.INELIGIBLE in final[:k] else (),
+        jury_ineligible=tuple(name for i, name in named.items() if i >= k),
     )
+
+
+def _without_failed(
+    keys: Sequence[str | None], outcomes: Sequence[Outcome] | None, compared: Mapping[str, Outcome]
+) -> tuple[list[str | None], list[Outcome]]:
+    """Return each voter's normalized answer, or None if it cannot vote, and each voter's outcome.
+
+    `outcomes` holds the outcomes of extraction. `compared` holds the outcome of comparing each normalized answer.
+    """
+    final = list(outcomes or [Outcome.ANSWERED] * len(keys))
+    kept = list(keys)
+    for i, key in enumerate(keys):
+        if key is None:
+            final[i] = Outcome.UNPARSED if final[i] is Outcome.ANSWERED else final[i]
+        elif compared[key] is not Outcome.ANSWERED:
+            final[i], kept[i] = compared[key], None
+    return kept, final
+
+
+def _name_ineligible(
+    extracted: Mapping[int, str | None],
+    outcomes: list[Outcome],
+    equivalence: Equivalence,
+    names: Mapping[str, str],
+    counts: Counter[str],
+) -> Steps[tuple[dict[int, str], list[Outcome]]]:
+    """Return the ineligible answers by voter index, with one spelling for equivalent ones, and the updated outcomes.
+
+    Args:
+        extracted: The indices of the voters that may give an ineligible answer, each with the one extracted, if any.
+        outcomes: Each voter's outcome. It is INELIGIBLE if the equivalence found the answer's result to be empty.
+        equivalence: Decides which answers are the same.
+        names: The representative of each eligible, normalized answer.
+        counts: The number of votes for each of those answers.
+    """
+    given = {i: NOTHING if outcomes[i] is Outcome.INELIGIBLE else answer for i, answer in extracted.items()}
+    keys = {i: answer and (equivalence.key(answer) or None) for i, answer in given.items() if answer is not None}
+    if not keys and Outcome.INELIGIBLE not in outcomes:
+        return {}, outcomes
+    spellings = {NOTHING: NOTHING, **names}
+    if new := {key for key in keys.values() if key and key not in names}:
+        spellings |= yield from _match_keys(new, equivalence, names, counts)
+    named = {i: spellings[key] for i, key in keys.items() if key is not None and key in spellings}
+    others = [Outcome.UNPARSED if outcome is Outcome.INELIGIBLE else outcome for outcome in outcomes]
+    return named, [Outcome.INELIGIBLE if i in named else outcome for i, outcome in enumerate(others)]
+
+
+def _match_keys(
+    new: set[str], equivalence: Equivalence, names: Mapping[str, str], counts: Counter[str]
+) -> Steps[dict[str, str]]:
+    """Return a spelling for each normalized ineligible answer in `new`. Answers that cannot be compared are omitted.
+
+    An answer takes the representative (in `names`) of the most frequent eligible answer that it equals. This comparison
+    is separate from clustering, so that an ineligible answer can neither merge two clusters nor spell the label.
+    """
+    distinct = sorted({*new, *names})
+    relation = yield from _compare_keys(equivalence, distinct, counts)
+    equals = {key: [key] for key in distinct}
+    for i, j in relation.pairs:
+        equals[distinct[i]].append(distinct[j])
+        equals[distinct[j]].append(distinct[i])
+    spellings = {}
+    for key, outcome in zip(distinct, relation.outcomes, strict=True):
+        if key in new and outcome is Outcome.ANSWERED:
+            best = min(equals[key], key=lambda other: (other not in names, -counts[other], len(other), other))
+            spellings[key] = names.get(best, relation.results.get(best, best))
+        elif key in new and outcome is Outcome.INELIGIBLE:
+            spellings[key] = NOTHING
+    return spellings
 
 
 def _compare_keys(equivalence: Equivalence, distinct: Sequence[str], counts: Mapping[str, int]) -> Steps[Relation]:

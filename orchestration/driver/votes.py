@@ -214,7 +214,8 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
     examples, advice = _examples(vote, log), ADVICE[metric]
     shown = "".join(f"\n  | {_short(text)}" for text in examples)
     suggested = next(filter(None, map(suggest_extractor, examples)), None)
-    if metric == "vote/unparsed_share" and suggested and config.voting.extractor.name == "auto":
+    is_unread = metric in ("vote/unparsed_share", "vote/ineligible_share")
+    if is_unread and suggested and config.voting.extractor.name == "auto":
         advice = (
             "The completions contain records, function calls or SQL queries, which the extractor auto does not read. "
             f"Set voting.extractor={suggested}" + (" and voting.equivalence=sql." if suggested == "sql" else ".")
@@ -292,7 +293,9 @@ def explain_empty_step(vote: StepVote, stats: UpdateStats) -> str:
         )
     states = [*(made.end_state for made in vote.resolutions), *(group.end_state for group in vote.skipped)]
     ends = ", ".join(sorted({str(state) for state in states if state}))
-    return (
-        f"had no trainable group, because the vote dropped every group (last step: {ends}). Check voting.extractor "
-        "against the completions in the run's groups/ directory."
-    )
+    outcomes = [outcome for tally in vote.tallies for outcome in tally.outcomes]
+    advice = "Check voting.extractor against the completions in the run's groups/ directory"
+    if outcomes and 2 * outcomes.count(Outcome.INELIGIBLE) >= len(outcomes):
+        metric = OUTCOME_METRICS[Outcome.INELIGIBLE]
+        advice = f"{metric} is {outcomes.count(Outcome.INELIGIBLE) / len(outcomes):.0%}: {ADVICE[metric]}"
+    return f"had no trainable group, because the vote dropped every group (last step: {ends}). {advice}."

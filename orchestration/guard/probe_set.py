@@ -21,7 +21,7 @@ from pathlib import Path
 import numpy as np
 
 from quorum.types import Outcome, Tally
-from quorum.voting.resolve import largest_cluster
+from quorum.voting.ineligible import majority_cluster
 from quorum.voting.similarity import support
 
 from ..monitoring.metrics import fraction_standard_error, modal_answers
@@ -98,9 +98,9 @@ def majorities(tallies: Sequence[Tally], prompt_ids: Sequence[str]) -> dict[str,
 def majority_texts(tally: Tally) -> frozenset[str]:
     """Return the equivalent forms of a prompt's majority answer, such as {"0.5", "1/2"}, from its vote counts.
 
-    The set is empty if there is a tie or no answer.
+    The set is empty if there is a tie or no answer, or if ineligible answers block the most common one.
     """
-    winner = largest_cluster(tally.sizes)
+    winner = majority_cluster(tally.sizes, tally.representatives, tally.ineligible)
     return frozenset() if winner is None else _texts(tally, [winner])
 
 

@@ -10,14 +10,14 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import median
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
 from quorum.configs.voting_sections import AlarmSection
 from quorum.errors import nearest
 from quorum.types import Outcome, Resolution, ScoreReceipt, Tally
-from quorum.voting.resolve import largest_cluster
+from quorum.voting.ineligible import majority_cluster
 
 from ..records.jsonl import PLACE
 from ..records.run_reader import RunReader
@@ -66,6 +66,7 @@ vote/majority_ratio_mean | share | Mean fraction of a group's completions that g
 vote/abstain_share | share | Fraction of completions that finished but cast no vote
 vote/answered_share | share | Fraction of completions whose answer was counted in the vote
 vote/unparsed_share | share | Fraction of completions in which no answer was found
+vote/ineligible_share | share | Fraction of completions whose answer can block a label but cannot become one
 vote/truncated_share | share | Fraction of completions that did not vote because they hit the length limit
 vote/timed_out_share | share | Fraction of completions whose answer timed out during extraction or comparison
 vote/error_share | share | Fraction of completions whose answer raised an error during extraction or comparison
@@ -245,13 +246,13 @@ to the label sources (values of `voting.labels`) for which the metric is compute
 """
 
 
-def majority_of(sizes: Sequence[int], representatives: Sequence[str]) -> str | None:
-    """Return the most common answer to a prompt, or None if there is a tie or no answer.
+def majority_of(row: Mapping[str, Any]) -> str | None:
+    """Return the most common answer to a prompt, or None if there is none, it ties or ineligible answers block it.
 
-    `representatives` lists the distinct answers, and `sizes` gives the number of votes for each.
+    `row` is the prompt's row in a group file, with the columns `sizes`, `representatives` and `ineligible`.
     """
-    winner = largest_cluster(sizes)
-    return None if winner is None else representatives[winner]
+    winner = majority_cluster(row["sizes"], row["representatives"], row["ineligible"])
+    return None if winner is None else str(row["representatives"][winner])
 
 
 def by_cluster(cluster: Iterable[int]) -> dict[int, list[int]]:
@@ -380,8 +381,9 @@ def _agrees_with_jury(tally: Tally) -> bool:
 
     `tally` holds the votes of both sides. A tie on either side gives False.
     """
-    own = largest_cluster(tally.sizes)
-    return own is not None and own == largest_cluster([tally.jury.count(n) for n in range(len(tally.sizes))])
+    own = majority_cluster(tally.sizes, tally.representatives, tally.ineligible)
+    external = [tally.jury.count(number) for number in range(len(tally.sizes))]
+    return own is not None and own == majority_cluster(external, tally.representatives, tally.jury_ineligible)
 
 
 def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counter[str]:
@@ -434,6 +436,12 @@ ADVICE = {
         "data.prompt_suffix. For records, function calls or queries, use the extractor json, tool_call or sql. "
         "The completions are stored in groups/"
     ),
+    "vote/ineligible_share": (
+        "These completions make no tool call, return an empty result, repeat their answer in a loop or put it in a "
+        "JSON record that voting.extractor does not read. They never earn the vote's reward, and a group in which "
+        "they lead gets no label. Read them with `quorum inspect`. If they are right to give nothing, train on prompts "
+        "that have an answer. Otherwise correct the prompts or voting.extractor"
+    ),
     "vote/truncated_share": _TRUNCATION_ADVICE,
     "vote/timed_out_share": (
         "Check the answers with the outcome timed_out in groups/, or increase voting.service.cpu_seconds"
@@ -442,8 +450,10 @@ ADVICE = {
     "vote/doubtful_share": (
         'The extractor may be returning only part of the answer. See "Answer extraction" in report.html'
     ),
-    "vote/abstain_share": "See which of vote/unparsed_share, truncated_share, timed_out_share and error_share is high",
-    "vote/no_label_share": "Check vote/majority_ratio_mean and the options of voting.rule",
+    "vote/abstain_share": (
+        "See which of vote/unparsed_share, ineligible_share, truncated_share, timed_out_share and error_share is high"
+    ),
+    "vote/no_label_share": "Check vote/majority_ratio_mean, vote/ineligible_share and the options of voting.rule",
     "vote/unanimous_share": (
         "These groups give no learning signal. Either the prompts are too easy or the policy has collapsed"
     ),
@@ -528,7 +538,8 @@ def _alarm_message(name: str, value: float, limit: float) -> str:
 
 def alarm_limits(section: AlarmSection) -> dict[str, float]:
     """Return the configured alarm limits, keyed by metric name."""
-    return {f"vote/{name}_share": limit for name, limit in section.model_dump().items()}
+    limits = section.model_dump() | {"ineligible": section.unparsed}
+    return {f"vote/{name}_share": limit for name, limit in limits.items()}
 
 
 class GapLimit:

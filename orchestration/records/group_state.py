@@ -24,13 +24,13 @@ from quorum.types import (
     Tally,
 )
 from quorum.voting.adaptive import GroupVote, SamplingPlan
+from quorum.voting.ineligible import majority_cluster
 from quorum.voting.resolve import (
     PromptPast,
     Streak,
     answer_key,
     has_flipped,
     label_to_remember,
-    largest_cluster,
     update_vote_counts,
     winning_answers,
 )
@@ -284,7 +284,7 @@ class LabelHistory:
     def _is_supported(self, prompt_id: str, tally: Tally, full_size: int) -> bool | None:
         if tally.similarities:  # With partial credit, a new but similar answer is no sign of a collapse.
             return None
-        past, winner = self.past(prompt_id), largest_cluster(tally.sizes)
+        past, winner = self.past(prompt_id), majority_cluster(tally.sizes, tally.representatives, tally.ineligible)
         if past.first:
             keys = map(answer_key, winning_answers(tally.answers, tally.cluster, -1 if winner is None else winner))
             return None if winner is None else not set(past.first).isdisjoint(keys)

@@ -75,6 +75,8 @@ VOTE_FIELDS = [
     ("jury", _list_of(pa.int32())),
     ("jury_provenance", pa.string()),
     ("terms", _list_of(TERM)),
+    ("ineligible", _list_of(pa.string())),
+    ("jury_ineligible", _list_of(pa.string())),
     ("label_cluster", pa.int32()),
     ("pseudo_label", pa.string()),
     ("provenance", pa.string()),
@@ -92,7 +94,7 @@ VOTE_FIELDS = [
 """The table columns that hold a prompt's vote results and rewards. They are null until those have been computed."""
 _TALLY_FIELDS = (
     *("answers", "outcomes", "cluster", "sizes", "representatives", "num_intransitive_merges", "num_undecided_pairs"),
-    "similarities",
+    *("similarities", "ineligible", "jury_ineligible"),
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "terms"),
 )
 _RESOLUTION_FIELDS = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin", "is_paid")

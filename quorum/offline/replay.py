@@ -57,7 +57,7 @@ _ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_LABEL, *_REWA
 _PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
 # Older releases did not write these columns. A replay skips any of them that holds only nulls.
 _NEWER_COLUMNS = (
-    "similarities",
+    *("similarities", "ineligible", "jury_ineligible"),
     *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
     *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty", "terms"),
 )

@@ -444,7 +444,16 @@ If a rule drops a prompt from training, `rewards` is null and `end_state` gives 
 """
 # Scoring against ground truth needs these extra columns. It requires `completions` to exist but does not read its
 # contents, so that column holds empty lists.
-_SCORING_COLUMNS = ("data_source", "answers", "outcomes", "cluster", "sizes", "representatives", "completions")
+_SCORING_COLUMNS = (
+    "data_source",
+    "answers",
+    "outcomes",
+    "cluster",
+    "sizes",
+    "representatives",
+    "ineligible",
+    "completions",
+)
 _TEMPORARY_SCHEMA = pa.schema([GROUP_SCHEMA.field(name) for name in (*_OUT, *_SCORING_COLUMNS)])
 
 

@@ -38,7 +38,7 @@ def first(tally: Tally, size: int) -> Tally:
     """Return the tally of a group's first `size` completions."""
     cluster = tally.cluster[:size]
     sizes = tuple(cluster.count(number) for number in range(len(tally.sizes)))
-    own = {name: getattr(tally, name)[:size] for name in ("answers", "outcomes", "weights")}
+    own = {name: getattr(tally, name)[:size] for name in ("answers", "outcomes", "weights", "ineligible")}
     return replace(tally, cluster=cluster, sizes=sizes, **own)
 
 

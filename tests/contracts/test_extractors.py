@@ -94,7 +94,9 @@ def test_answer_is_valid_utf8_and_identical_in_a_worker(name: str, text: str) ->
     extract = default_extractor(name)
     answer = extract(text)
     assert (answer or "").encode("utf-8").decode("utf-8") == (answer or "")
-    assert extract_with(name, json.loads(json.dumps(extract.options.model_dump(mode="json"))), text) == answer
+    assert extract_with(name, json.loads(json.dumps(extract.options.model_dump(mode="json"))), text) == extract.read(
+        text
+    )
 
 
 @every_extractor

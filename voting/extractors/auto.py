@@ -13,7 +13,9 @@ from collections import deque
 from quorum.registry import Options
 
 from ..answers.spelling import to_halfwidth
+from ..ineligible import NOTHING
 from .boxed import extract_boxed, last_match
+from .json_record import is_blank, leaves, read_record
 from .repetition import MIN_LOOP_CHARACTERS
 from .sentence import (
     IMPOSSIBLE,
@@ -71,6 +73,7 @@ _COMMENT_KEY = re.compile(
     r"(?i)\w*(?:reason|explan|step|thought|think|rationale|confiden|work|calcul|question|unit)\w*"
 )
 """Matches the name of a field that only accompanies an answer, such as "reasoning"."""
+_TOTAL_KEY = re.compile(r"(?i)answer|result|total")
 _PLAIN_VALUE = re.compile(r"-?[0-9][0-9./]*%?|[A-J]|[A-Z][a-z]+")
 _BLANK = re.compile(
     r"(?:\\(?:[hv]?phantom|hspace)\{[^{}]*\}|\\(?:boxed|fbox|framebox|text[a-z]*|math[a-z]+|q?quad|underline|displaystyle)"
@@ -220,7 +223,7 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
                 break
         else:
             return only[1]
-    thoughts, said = _split_thinking(_END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0])
+    thoughts, said = _thinking_and_reply(text)
     if thoughts and not any(map(str.isalnum, said)):
         ending = thoughts[-_WINDOW_CHARACTERS:]
         return _clean_answer(_read_box(ending) or _read_answer_heading(ending) or "")
@@ -228,6 +231,34 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     starts = (question.start() for question in _NEXT_QUESTION.finditer(said)) if asks else ()
     first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _follows_bullet_list(said, at)), None)
     return (_try_formats(said[:first]) if first else None) or _try_formats(said)
+
+
+def read_unmarked_record(text: str, options: Options | None = None) -> str | None:
+    """Return the likely answer in a well-formed JSON object that marks none, or None if there is no such object.
+
+    The value is too uncertain to become a label, but it tells whether the completion agrees with other answers. It is
+    the last value that is not commentary, preferably from a field such as "total". An empty record gives `NOTHING`.
+
+    Example:
+        >>> [read_unmarked_record(text) for text in ('{"total": 12, "unit": "kg"}', '{"people": []}', '{"total": 1')]
+        ['12', '', None]
+    """
+    if '"' not in text or "{" not in text:
+        return None
+    said = _thinking_and_reply(text)[1]
+    if {found.extractor for found in find_structures(said)} != {"json"}:
+        return None
+    paths = [([key for key in path if isinstance(key, str)], value) for path, value in leaves(read_record(said))]
+    fields = [(keys[-1], value) for keys, value in paths if keys and not _COMMENT_KEY.fullmatch(keys[0])]
+    if not fields:
+        return None
+    value = ([field for field in fields if _TOTAL_KEY.search(field[0])] or fields)[-1][1]
+    return NOTHING if is_blank(value) else _clean_answer(str(value))
+
+
+def _thinking_and_reply(text: str) -> tuple[str, str]:
+    """Split a completion into (thinking, reply), without any text after an end-of-text marker."""
+    return _split_thinking(_END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0])
 
 
 def _follows_bullet_list(text: str, place: int) -> bool:

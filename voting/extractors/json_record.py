@@ -17,6 +17,7 @@ from pydantic import field_validator
 
 from quorum.registry import Options
 
+from ..ineligible import NOTHING
 from .boxed import after_thinking
 
 MAX_CHARACTERS = 100_000
@@ -112,14 +113,45 @@ def extract_json(text: str, options: JsonOptions | None = None) -> str | None:
         >>> extract_json('{"name": "Ann", "home": {"city": "Rome"}') is None
         True
     """
+    record = read_record(after_thinking(text))
+    if all(is_blank(value) for _, value in leaves(record)):
+        return None
     try:
-        record = parse_json(_last_record(after_thinking(text)))
-        if all(value in (None, [], {}) or not str(value).strip() for _, value in leaves(record)):
-            return None
         answer = canonical_json(record)
     except ValueError:
         return None
-    return answer if options is None or options.validator is None or options.validator.is_valid(record) else None
+    return answer if _fits_schema(record, options) else None
+
+
+def read_empty_record(text: str, options: JsonOptions | None = None) -> str | None:
+    """Return `NOTHING` if a completion's record is well formed but empty, and None otherwise.
+
+    A bare `{}` gives None, because it does not say what is missing.
+
+    Example:
+        >>> [read_empty_record(text) for text in ('{"people": []}', "[]", "{}", '{"people": [')]
+        ['', '', None, None]
+    """
+    record = read_record(after_thinking(text))
+    is_empty = record not in (None, {}) and all(is_blank(value) for _, value in leaves(record))
+    return NOTHING if is_empty and _fits_schema(record, options) else None
+
+
+def read_record(text: str) -> Any:
+    """Parse the last JSON object or list in a text. Return None if there is none, or if it is malformed."""
+    try:
+        return parse_json(_last_record(text))
+    except ValueError:
+        return None
+
+
+def is_blank(value: Any) -> bool:
+    """Return whether a JSON value is null, a blank string or an empty container."""
+    return value in (None, [], {}) or not str(value).strip()
+
+
+def _fits_schema(record: Any, options: JsonOptions | None) -> bool:
+    return options is None or options.validator is None or bool(options.validator.is_valid(record))
 
 
 def _last_record(text: str) -> str:

@@ -36,7 +36,7 @@ _FIELDS = re.compile(
 _XML = re.compile(
     r"\s*+(?:<\?xml|<(\w++)>\s*+(?:<(?!answer|result)(\w++)>[^<>\n]*+</\2>\s*+){2}(?!.*<(?:answer|result)))"
 )
-_TOOL_MARKUP = re.compile(
+TOOL_MARKUP = re.compile(
     r"<[|｜]?(?:tool[_▁](?:call|use)|function(?:_call|=)|python_tag|invoke )"
     r"|\[TOOL_CALLS\]|to=functions\.|Action Input:"
 )
@@ -90,7 +90,7 @@ def find_structures(text: str) -> list[Structure]:
     if "`" in text:
         text = _FENCE.sub(lambda code: " " * len(code[0]) if _PROGRAM.search(code[2]) else code[0], text)
         found += _fenced(text)
-    if ("<" in text or "TOOL" in text or "to=" in text or "Input:" in text) and (tool := _TOOL_MARKUP.search(text)):
+    if ("<" in text or "TOOL" in text or "to=" in text or "Input:" in text) and (tool := TOOL_MARKUP.search(text)):
         closed = text.rfind("</")
         found.append(Structure("tool_call", tool.start(), closed if closed > tool.start() else len(text)))
     if ":" in text:

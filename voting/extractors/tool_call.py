@@ -14,8 +14,11 @@ from typing import Any
 
 from quorum.registry import Options
 
+from ..ineligible import NOTHING
 from .boxed import after_thinking
 from .json_record import MAX_CHARACTERS, RECORD_START, bracket_end, canonical_json, parse_json
+from .repetition import without_loop
+from .structure import TOOL_MARKUP
 
 Call = dict[str, Any]
 """One function call, as `{"name": ..., "arguments": {...}}`."""
@@ -32,6 +35,16 @@ _PARAMETER = re.compile(r"<parameter=([^<>]++)>(.*?)</parameter>\s*+", re.DOTALL
 _PYTHON_CALL = re.compile(r"\w\(\s*+(?:\w++\s*+=|\))")
 _PYTHON_CALL_END = re.compile(r"[ \t`.]*+(?:[;,<#\r\n]|\Z)")
 _OPENING_MARKERS = ("[TOOL_CALLS]", "<function")
+_ATTEMPTED_CALL = re.compile(
+    r"""\w\(\s*+(?:\w++\s*+=|["'{])|\[\s*+[A-Za-z_][\w.]*+\(|^[ \t`]*+[A-Za-z_][\w.]*+\([^()\n]*+\)?[ \t`.;]*+$"""
+    r"""|\{\s*+(?!"tool_calls"\s*+:\s*+\[\s*+\])(?:["']|\w++\s*+:|\Z)"""
+    rf"|</tool_call>|<function|{TOOL_MARKUP.pattern}",
+    re.MULTILINE,
+)
+"""Matches the start of a Python-style call, of a JSON object or of a call's markup, even if the call cannot be read.
+
+It does not match mathematics in a reply, such as `f(x) = 2x` or a LaTeX fraction.
+"""
 _JSON_CONSTANTS = {"true": True, "false": False, "null": None}
 
 
@@ -71,6 +84,20 @@ def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str 
     except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):  # Python's parser raises all of these.
         return None
     return f"[{','.join(calls if options and options.ordered else sorted(calls))}]"
+
+
+def read_declined_call(text: str, options: ToolCallOptions | None = None) -> str | None:
+    """Return `NOTHING` if a completion replies without trying to call a tool, and None otherwise.
+
+    A blank reply, a loop, an unfinished reasoning block and a malformed call all give None.
+
+    Example:
+        >>> [read_declined_call(text) for text in ("No tool can do that.", "[]", "weather(city=", " ")]
+        ['', '', None, None]
+    """
+    reply = after_thinking(text)
+    has_content = "[]" in reply or any(map(str.isalnum, reply))
+    return NOTHING if has_content and not _ATTEMPTED_CALL.search(reply) and without_loop(reply) is None else None
 
 
 def _calls_in(text: str) -> Iterator[Call]:

@@ -27,7 +27,7 @@ from .grader import Grader
 
 _COLUMNS = [
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
-    *("outcomes", "rewards", "loss_weight", "completions.token_ids"),
+    *("outcomes", "ineligible", "rewards", "loss_weight", "completions.token_ids"),
 ]
 
 
@@ -45,7 +45,7 @@ class PromptScore:
     Generation can be stopped early once a vote is decided. Completions that were stopped for that reason are omitted.
     """
     majority_answer: str | None
-    """The most common answer, or None if there is a tie or no answer."""
+    """The most common answer, or None if there is no answer, a tie, or ineligible answers block it."""
     majority_correct: bool
     majority_ratio: float
     """The fraction of all completions that gave the most common answer."""
@@ -85,7 +85,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
         (
             row["prompt_id"],
             references.accepted(row["prompt_id"]),
-            [*row["answers"], majority_of(row["sizes"], row["representatives"]), row["pseudo_label"]],
+            [*row["answers"], majority_of(row), row["pseudo_label"]],
         )
         for _, row in known
     ]

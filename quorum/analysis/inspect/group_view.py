@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 from quorum.orchestration.monitoring.metrics import by_cluster
 from quorum.orchestration.records.group_table import groups_of, read_file
+from quorum.voting.ineligible import count_ineligible
 from quorum.voting.sql_execution import RESULT
 
 from ...errors import DataError
@@ -202,6 +203,12 @@ def group_json(index: RoleIndex, step: int, group_id: int) -> str:
     return json.dumps(found, ensure_ascii=False, indent=1)
 
 
+def _describe_ineligible(answers: Sequence[str | None] | None) -> str | None:
+    """List the answers that could block the label but not win, as in "nothing x5, 12 x2". Return None if none exist."""
+    counts = sorted(count_ineligible(answers).items(), key=lambda item: -item[1])[:SHOWN_ANSWERS]
+    return ", ".join(f"{cut(answer, 60) or 'nothing'} x{count}" for answer, count in counts) or None
+
+
 class _Group:
     """Loads one prompt's completions and votes from disk, and renders them as HTML."""
 
@@ -223,6 +230,8 @@ class _Group:
             "margin": share(self.row["margin"]),
             "label from": self.columns["provenance"],
             "end state": self.columns["end_state"],
+            "ineligible answers": _describe_ineligible(self.columns["ineligible"]),
+            "ineligible external votes": _describe_ineligible(self.columns["jury_ineligible"]),
             "jury": self.columns["jury_provenance"] or None,
             "reference": audit.get("reference"),
             "majority": {True: "right", False: "wrong", None: "not audited"}[audit.get("is_correct")],

@@ -23,6 +23,7 @@ from quorum.orchestration.records.group_state import LabelHistory
 from quorum.orchestration.records.group_table import GroupFile, closed_files, list_group_files, read_file, row_groups
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
 from quorum.orchestration.records.run_dir import parse_steps, read_config
+from quorum.voting.ineligible import majority_cluster
 from quorum.voting.resolve import winning_answers
 
 from ...errors import DataError, QuorumError
@@ -34,7 +35,7 @@ PROMPT_CHARACTERS = 90
 # One cache entry records which prompts of one file contain one search text. It takes one byte per prompt.
 _SEARCH_CACHE_SIZE = 1 << 14
 _SOURCE_COLUMNS = (
-    *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives"),
+    *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "ineligible"),
     *("label_cluster", "pseudo_label", "agreement", "margin", "end_state"),
 )
 SCHEMA = pa.schema(
@@ -155,9 +156,8 @@ class RoleIndex:
         if agreement is None and sizes and answers:
             first, second = (*sorted(sizes, reverse=True), 0)[:2]
             agreement, margin = first / len(answers), (first - second) / len(answers)
-            if first > second:
-                cluster = sizes.index(first)
-                label = values["representatives"][cluster]
+            cluster = majority_cluster(sizes, values["representatives"], values["ineligible"])
+            label = None if cluster is None else values["representatives"][cluster]
         winners = winning_answers(answers, values["cluster"] or [], -1 if cluster is None else cluster)
         return {
             **{name: values[name] for name in ("group_id", "prompt_id", "data_source", "end_state")},

@@ -26,7 +26,15 @@ Measure = Literal[
 - `right_if_answered` is the accuracy among the completions that have an answer.
 - `greedy_answered` and `greedy_cut_off` are `answered` and `cut_off` for the greedy completion.
 """
-_COLUMNS = ("prompt_id", "data_source", "answers", "sizes", "representatives", "completions.finish_reason")
+_COLUMNS = (
+    "prompt_id",
+    "data_source",
+    "answers",
+    "sizes",
+    "representatives",
+    "ineligible",
+    "completions.finish_reason",
+)
 
 
 class Change(NamedTuple):
@@ -106,7 +114,7 @@ def _add_completions(found: Evaluation, file: GroupFile, scores: Mapping[str, Ro
         unanswered = [completion["finish_reason"] for completion, answer in pairs if answer is None]
         found.sources[prompt_id] = row["data_source"]
         answered[prompt_id], cut_off[prompt_id] = 1 - len(unanswered) / count, unanswered.count("length") / count
-        answers[prompt_id] = majority_of(row["sizes"], row["representatives"])
+        answers[prompt_id] = majority_of(row)
 
 
 @dataclass(frozen=True)

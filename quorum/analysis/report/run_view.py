@@ -24,7 +24,16 @@ from ...types import Role
 
 Between = tuple[int, int] | None
 """The steps of the two evaluations to compare. None selects the first and the last."""
-_COLUMNS = ("prompt_id", "prompt_text", "answers", "cluster", "sizes", "representatives", "completions.text")
+_COLUMNS = (
+    "prompt_id",
+    "prompt_text",
+    "answers",
+    "cluster",
+    "sizes",
+    "representatives",
+    "ineligible",
+    "completions.text",
+)
 ANSWERS_SHOWN = 6
 
 
@@ -39,7 +48,7 @@ class SampleGroup:
         clusters = by_cluster(row["cluster"])
         self.votes = {row["representatives"][number]: places for number, places in clusters.items() if number >= 0}
         """Maps each distinct answer to the indices of the completions that gave it, most common answer first."""
-        self.majority = majority_of(row["sizes"], row["representatives"])
+        self.majority = majority_of(row)
         """The most common answer, or None if there is a tie or no answer."""
         self._first = [places[0] for places in clusters.values()]
 

@@ -138,9 +138,9 @@ def test_custom_extractor_works_and_is_not_linear_by_default(monkeypatch: pytest
 
 def test_extract_with_takes_json_options_and_caches_extractors() -> None:
     options = {"of": [{"name": "regex", "options": {"pattern": "= (.)"}}, "text"]}
-    assert extract_with("chain", options, "x = 7") == "7"
+    assert extract_with("chain", options, "x = 7") == ("7", None)
     started = time.process_time()
-    assert [extract_with("chain", options, f"x = {i}") for i in range(10)] == [str(i) for i in range(10)]
+    assert [extract_with("chain", options, f"x = {i}")[0] for i in range(10)] == [str(i) for i in range(10)]
     for _ in range(1000):
         extract_with("boxed", {}, "\\boxed{7}")
     assert time.process_time() - started < 0.5

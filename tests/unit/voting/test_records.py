@@ -120,7 +120,7 @@ def test_oversized_and_deeply_nested_text_abstains_within_cpu_and_memory_limits(
     jobs = [(name, {}, text) for name in ("json", "tool_call") for text in texts]
     with pool_of(cpu_seconds=2.0, memory_bytes=64 << 20, preload=["quorum.voting.extract"]) as pool:
         results = pool.run("quorum.voting.extract:extract_with", jobs)
-    assert [(result.status, result.value) for result in results] == [(JobStatus.DONE, None)] * len(jobs)
+    assert [(result.status, result.value) for result in results] == [(JobStatus.DONE, [None, None])] * len(jobs)
 
 
 def test_a_record_that_violates_the_schema_cannot_win() -> None:

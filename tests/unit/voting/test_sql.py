@@ -180,8 +180,6 @@ def test_row_order_counts_only_on_request(voting: Voting, staff: str) -> None:
     "query",
     [
         "SELECT wage FROM staff",
-        f"{NAMES} WHERE age > 99",
-        "SELECT max(age) FROM staff WHERE age > 99",
         "SELECT 4",
         "WITH t AS (SELECT 4) SELECT count(*) FROM t",
         "SELECT name FROM sqlite_master",
@@ -194,7 +192,7 @@ def test_row_order_counts_only_on_request(voting: Voting, staff: str) -> None:
         "SELECT datetime(0, 'unixepoch', 'localtime') FROM staff",
     ],
 )
-def test_failing_empty_constant_and_unrepeatable_queries_abstain(voting: Voting, staff: str, query: str) -> None:
+def test_failing_constant_and_unrepeatable_queries_abstain(voting: Voting, staff: str, query: str) -> None:
     assert tally(voting, staff, query, query, NAMES).outcomes == (Outcome.UNPARSED, Outcome.UNPARSED, Outcome.ANSWERED)
 
 

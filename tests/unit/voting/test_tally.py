@@ -122,7 +122,7 @@ def test_truncated_completions_abstain_or_vote_by_setting(
         ],
         group_id=9,
     )
-    made = answer_all(tally(group, extractor, EXACT, truncated=truncated), lambda name, options, text: BOXED(text))
+    made = answer_all(tally(group, extractor, EXACT, truncated=truncated), lambda name, options, text: BOXED.read(text))
     assert made.outcomes == outcomes
     assert made.group_id == 9
     assert [answer is not None for answer in made.answers] == [o is ANSWERED for o in outcomes]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 from pathlib import Path
 
 import pytest
@@ -11,10 +12,14 @@ import yaml
 from quorum.configs import trust
 from quorum.data.prompts import PromptSet
 from quorum.errors import ConfigError
-from quorum.offline.replay import replay_config
+from quorum.offline.replay import read_step, replay_config, vote_on
+from quorum.offline.revote import find_rollouts, make_step_record, parse_rules
 from quorum.orchestration.driver.preflight import Preflight
 from quorum.orchestration.driver.resume import config_of_run, resume_notes
+from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.run_dir import RunDir, read_config
+from quorum.types import Outcome, Role
+from quorum.voting import Voting, as_groups, vote
 
 CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]
 
@@ -57,6 +62,25 @@ def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, re
         assert resumed == read_config(run) and resumed.checkpoint.keep_best == 2 and changes(run, file) == []
         RunDir.resume(run, resumed).close()
     assert changes(run, file, "checkpoint.keep_best=1") == ["checkpoint.keep_best from 2 to 1."]
+
+
+@pytest.mark.parametrize("readers", [5, 6])
+def test_only_runs_of_earlier_releases_keep_rewarding_an_outnumbered_answer(tmp_path: Path, readers: int) -> None:
+    file, run = start(tmp_path, readers)
+    groups = as_groups([[r"\boxed{12}" * 17, '{"total": 12}', r"\boxed{7}"]])
+    expected = ([0, 0, 1], Outcome.UNPARSED) if readers == 5 else ([0, 0, 0], Outcome.INELIGIBLE)
+    for _ in range(2):  # The first resume rewrites config.yaml.
+        for config in (config_of_run(None, [], run)[0], config_of_run(file, [], run)[0]):
+            [made] = vote(groups, pickle.loads(pickle.dumps(config.voting)))  # Ray pickles it for the voting workers.
+            assert (made.rewards.tolist(), made.outcomes[0]) == expected
+        RunDir.resume(run, config).close()
+    GroupLogWriter(str(run), 0).close_step(0, 0, Role.TRAIN, [make_step_record(groups[0], made)], *groups)
+    stored = read_step(run, 0)
+    with Voting(replay_config(run, [])[0].voting) as voting:
+        [again] = vote_on(stored, voting, {})
+    assert (again.rewards.tolist(), again.outcomes[0]) == expected and stored.tallies == (made.tally,) == (again.tally,)
+    choices = parse_rules(["majority", "majority,extractor=auto"], find_rollouts([run]).section)
+    assert [vote(groups, one.section)[0].rewards.tolist() for one in choices] == [expected[0], [0, 0, 0]]
 
 
 @pytest.mark.parametrize("readers", [1, 4, 5])

@@ -123,6 +123,14 @@ def test_error_names_the_extractor_for_structured_completions(text: str, extract
     assert f"Set voting.extractor={extractor}" in str(unread(config, vote, Log()))  # type: ignore[arg-type]
 
 
+def test_messages_about_mostly_empty_answers_do_not_say_that_answers_were_missed() -> None:
+    config = load_config("demo", ["voting.extractor=json"])
+    vote = voted(config, ['{"people": ["Bob"]}', *['{"people": []}'] * 31])
+    assert has_too_few_answers(config, vote)
+    for told in (str(unread(config, vote, Log())), explain_empty_step(vote, NOTHING)):  # type: ignore[arg-type]
+        assert "vote/ineligible_share is 97%" in told and "empty result" in told and "unparsed" not in told
+
+
 NOTHING = UpdateStats(step=0, version=0)
 
 
