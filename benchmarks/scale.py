@@ -24,8 +24,9 @@ from quorum.configs.schema import DeadlineSection
 from quorum.rollout.engine import EngineProbe, SamplerSettings
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.rollout.handle import SamplerHandle, SamplerState
+from quorum.rollout.packed_request import unpacked_request
 from quorum.rollout.pool import SamplerPool
-from quorum.types import RolloutGroup, RolloutMetadata, unpacked_request
+from quorum.types import RolloutGroup, RolloutMetadata
 
 from .harness import local_ray, report_progress
 from .models import make_request

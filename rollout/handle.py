@@ -9,9 +9,10 @@ from enum import StrEnum
 from typing import Any
 
 from quorum.errors import join_names
-from quorum.types import GroupRequest, RolloutMetadata, packed_request
+from quorum.types import GroupRequest, RolloutMetadata
 
 from .engine import NO_VERSION, SamplerInfo, SamplerSettings
+from .packed_request import packed_request
 
 
 class SamplerState(StrEnum):

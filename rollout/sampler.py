@@ -31,7 +31,6 @@ from quorum.types import (
     TransferInit,
     WeightReceipt,
     WeightUpdate,
-    unpacked_request,
 )
 from quorum.wire import TransferAborted
 from quorum.worker_log import Message, WorkerLog
@@ -39,6 +38,7 @@ from quorum.worker_log import Message, WorkerLog
 from . import watchdog
 from .engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings
 from .engines import ENGINES
+from .packed_request import unpacked_request
 
 _LOG = logging.getLogger(__name__)
 ANSWER_SECONDS = 10.0

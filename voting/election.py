@@ -95,7 +95,7 @@ def count(tally: Tally, electorate: Electorate, min_backing: int = 1) -> Ballots
         math.fsum(weight for _, weight in voters),
         math.fsum(stopped),
         order=() if is_own else tuple(dict.fromkeys(number for number in tally.jury if number >= 0)),
-        ineligible=_count_ineligible(tally, electorate, min_backing),
+        ineligible=_count_ineligible(tally, electorate, min_backing) if tally.ineligible or tally.jury else {},
     )
 
 

@@ -263,10 +263,10 @@ def _name_ineligible(
         names: The representative of each eligible, normalized answer.
         counts: The number of votes for each of those answers.
     """
+    if Outcome.INELIGIBLE not in outcomes and {None}.issuperset(extracted.values()):
+        return {}, outcomes
     given = {i: NOTHING if outcomes[i] is Outcome.INELIGIBLE else answer for i, answer in extracted.items()}
     keys = {i: answer and (equivalence.key(answer) or None) for i, answer in given.items() if answer is not None}
-    if not keys and Outcome.INELIGIBLE not in outcomes:
-        return {}, outcomes
     spellings = {NOTHING: NOTHING, **names}
     if new := {key for key in keys.values() if key and key not in names}:
         spellings |= yield from _match_keys(new, equivalence, names, counts)

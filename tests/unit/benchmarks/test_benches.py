@@ -33,7 +33,8 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.jsonl import Ledger, LedgerRow
 from quorum.registry import Options
-from quorum.types import EndState, packed_request
+from quorum.rollout.packed_request import packed_request
+from quorum.types import EndState
 from quorum.voting import vote
 from scripts.benchmarks.growth import PAGE, SPAN
 from tests import virtual_time

@@ -8,6 +8,7 @@ import numpy as np
 
 from quorum import types
 from quorum.benchmarks.models import make_request
+from quorum.rollout.packed_request import packed_request, unpacked_request
 from quorum.types import (
     COMPLETION_INDEX_BITS,
     GroupKey,
@@ -16,9 +17,7 @@ from quorum.types import (
     VersionSpan,
     WeightManifest,
     group_seed,
-    packed_request,
     prompt_id_of,
-    unpacked_request,
 )
 from tests.builders import make_completion, make_group
 
