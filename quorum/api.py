@@ -10,11 +10,11 @@ from pathlib import Path
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.actors import OpenActors, open_run_actors
 from quorum.orchestration.driver.training import run_training
+from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.start_times import StartTimes
 
-from .analysis.report.comparison import read_evaluation
+from .analysis.evaluation import read_evaluation
 from .analysis.report.report import write_report
-from .analysis.report.run_view import RunView
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class RunResult:
         evaluation has not been scored. Gains are given for `accuracy` and `majority`, and only if at least two
         evaluations used the current evaluation prompts.
         """
-        view = RunView(self.path)
+        view = RunReader(self.path)
         scored, ends, found = view.evaluations, {}, {"seconds": self.seconds}
         if len(scored) > 1 or (scored and scored[0]["step"] == 0):
             ends["before"] = scored[0]

@@ -24,6 +24,7 @@ from quorum.registry import Entry, Options, Registry
 
 from ..monitoring.metrics import METRICS, check_names, format_value
 from ..records.jsonl import current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
+from ..records.rollbacks import Rollbacks
 from ..records.run_dir import incomparable_attempts
 from ..records.run_reader import METRICS_FILE
 from .greedy_runs import without_greedy_health
@@ -610,10 +611,11 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
             rollback on. None reads the whole run.
         names: the metrics to read. None reads all metrics.
     """
+    rollbacks = Rollbacks(path)
     rows = [
         row if names is None else supersession_fields(row) | {name: row[name] for name in names if name in row}
         for row in without_greedy_health(stream_rows(path / METRICS_FILE))
-        if branch is None or row.get("branch", 0) <= branch
+        if (rollbacks.keep_row(row) if branch is None else row.get("branch", 0) <= branch)
     ]
     left_out = incomparable_attempts(path)
     return in_order([row for row in rows if row.get("incarnation", 0) not in left_out or not is_evaluation(row)])

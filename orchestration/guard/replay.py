@@ -22,9 +22,9 @@ from quorum.errors import ConfigError, DataError, join_names
 from quorum.text_files import read_text
 
 from ..monitoring.metrics import METRICS, check_names, fraction_standard_error
-from ..records.jsonl import current_rows, read_rows
+from ..records.jsonl import read_rows
 from ..records.run_dir import incomparable_attempts, read_config
-from ..records.run_reader import EVALUATIONS_FILE, METRICS_FILE
+from ..records.run_reader import EVALUATIONS_FILE, METRICS_FILE, RunReader
 from .greedy_runs import without_greedy_health
 from .guard import DETECTORS, Guard, Rows, in_order, rows_of_run
 
@@ -277,9 +277,9 @@ def _read_run_rows(path: Path) -> Rows:
     if not rows:
         raise DataError(f"{path} has no rows in {METRICS_FILE}. Pass a run that has completed at least one step.")
     left_out = incomparable_attempts(path)
-    scored = current_rows(row for row in read_rows(path / EVALUATIONS_FILE) if row["incarnation"] not in left_out)
+    scored = RunReader(path).rows(EVALUATIONS_FILE)
     known = {step for step, row in rows if ACCURACY in row}
-    late = {step: found[-1] for step, found in scored.items() if step not in known}
+    late = {step: row for step, (*_, row) in scored.items() if step not in known and row["incarnation"] not in left_out}
     rows = [(step, _add_supported_noise(row)) for step, row in rows]
     return rows + [(step, {ACCURACY: row[ACCURACY]}) for step, row in late.items() if ACCURACY in row]
 

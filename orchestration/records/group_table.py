@@ -35,6 +35,7 @@ from quorum.types import (
 )
 
 from .jsonl import as_fields
+from .rollbacks import Rollbacks
 
 ARROW_BYTES = (1 << 31) - 1
 """Maximum size in bytes of one column of an Arrow record batch, which uses 32-bit offsets."""
@@ -219,8 +220,9 @@ class ClosedFiles:
 
 def closed_files(run_dir: str | Path, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
     """Return each completed step's Parquet file in step order, without files made obsolete by a restart or rollback."""
-    files = ClosedFiles(run_dir)
-    return {file.step: file for file in files.find_new() if file.role is role and files.is_current(file)}
+    files, rollbacks = ClosedFiles(run_dir), Rollbacks(run_dir)
+    current = (file for file in files.find_new() if file.role is role and files.is_current(file))
+    return {file.step: file for file in current if rollbacks.keep(file.step, file.branch, role)}
 
 
 def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) -> Iterator[pa.Table]:

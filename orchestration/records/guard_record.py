@@ -13,8 +13,9 @@ from quorum.configs.schema import GuardSection
 from quorum.learner.batching import StepFactors
 
 from .jsonl import append_rows, as_fields, read_rows
+from .rollbacks import GUARD_FILE
 
-FILE_NAME = "guard.jsonl"
+FILE_NAME = GUARD_FILE
 WITHDRAWN = "withdrawn"
 # The guard actions that change a hyperparameter for the rest of the run.
 _TUNING_ACTIONS = frozenset({"lower_lr", "raise_kl"})

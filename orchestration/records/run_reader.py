@@ -1,10 +1,10 @@
-"""Read-only access to a run directory. It tolerates missing files and skips records made obsolete by a restart."""
+"""Read-only access to a run directory. It tolerates missing files and skips the superseded records."""
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -17,18 +17,22 @@ from quorum.types import Role
 
 from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
+from .rollbacks import Rollbacks
 from .run_dir import attempts_with_other_prompts, attempts_with_other_sampling, read_config
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)
 """The files in a run directory that contain metrics. Those under `audit/` hold scores against ground truth."""
+PromptRows = Mapping[int, Mapping[str, Row]]
+"""The rows of `audit/prompts.jsonl`, keyed by step in ascending order and then by prompt ID."""
 
 
 class RunReader:
     """Reads a run's configuration, completions and metrics. The run may be active, killed or from an older release.
 
-    If a restart or rollback repeated a step, only the newest records of that step are returned. Groups are streamed in
-    small batches and metrics are stored as numeric columns, so that long runs need little memory.
+    If a restart or rollback repeated a step, only the newest records of that step are returned. Steps that a rollback
+    has discarded are omitted. Groups are streamed in small batches and metrics are stored as numeric columns, so that
+    long runs need little memory.
     """
 
     def __init__(self, run_dir: str | Path) -> None:
@@ -54,6 +58,12 @@ class RunReader:
         """
         return closed_files(self.path, role)
 
+    @cached_property
+    def evaluation_files(self) -> dict[int, GroupFile]:
+        """The file of completions of each evaluation on the current prompts, by step in ascending order."""
+        others = attempts_with_other_prompts(self.path)
+        return {step: file for step, file in self.files(Role.EVAL).items() if file.incarnation not in others}
+
     def greedy_file(self, evaluation: GroupFile) -> GroupFile | None:
         """Return the file with the greedy completions of one evaluation, or None if that evaluation has none.
 
@@ -71,9 +81,7 @@ class RunReader:
 
         Step 0 holds the base model's completions. Evaluations without greedy completions are omitted.
         """
-        others = attempts_with_other_prompts(self.path)
-        current = (file for file in self.files(Role.EVAL).values() if file.incarnation not in others)
-        return {file.step: file for file in map(self.greedy_file, current) if file is not None}
+        return {file.step: file for file in map(self.greedy_file, self.evaluation_files.values()) if file is not None}
 
     def groups(
         self, columns: Sequence[str] = (), role: Role = Role.TRAIN, steps: range | None = None
@@ -99,13 +107,32 @@ class RunReader:
         Rows made obsolete by a restart or rollback are skipped. `role` restricts the result to one kind of group, such
         as training or evaluation. `steps` restricts it to a range of steps.
         """
-        rows = stream_rows(self.path / name, "" if role is None else json.dumps(role.value))
+        rows = self._stream(name, "" if role is None else json.dumps(role.value))
         if role is not None:
             rows = (row for row in rows if row.get("role") == role.value)
         if steps is None:
             return current_rows(rows)
         found = current_rows(row if row["step"] in steps else supersession_fields(row) for row in rows)
         return {step: held for step, held in found.items() if step in steps}
+
+    def _stream(self, name: str, mark: str = "") -> Iterator[Row]:
+        """Yield the rows of a JSON Lines file that contain the text `mark` and that no rollback has discarded."""
+        role = Role.EVAL if name == EVALUATIONS_FILE else Role.TRAIN
+        return (row for row in stream_rows(self.path / name, mark) if self._rollbacks.keep_row(row, role))
+
+    @cached_property
+    def _rollbacks(self) -> Rollbacks:
+        return Rollbacks(self.path)
+
+    def prompt_rows(self, role: Role) -> PromptRows:
+        """Read the ground-truth scores of each training or evaluation prompt. In a step, a prompt's last row counts."""
+        steps = self.rows("audit/prompts.jsonl", role)
+        return {step: {row["prompt_id"]: row for row in rows} for step, rows in steps.items()}
+
+    @cached_property
+    def audited_prompts(self) -> PromptRows:
+        """The ground-truth scores of each evaluation prompt."""
+        return self.prompt_rows(Role.EVAL)
 
     @cached_property
     def evaluations(self) -> list[Row]:
@@ -131,7 +158,7 @@ class RunReader:
         positions = {step: position for position, step in enumerate(steps)}
         found: dict[str, np.ndarray] = {}
         for name in RUN_FILES:
-            for number, row in enumerate(stream_rows(self.path / name)):
+            for number, row in enumerate(self._stream(name)):
                 if number not in counting[name]:
                     continue
                 for metric in [one for one in row if "/" in one and (name == METRICS_FILE or needs_reference(one))]:
@@ -147,7 +174,7 @@ class RunReader:
 
         Rows that a restart or rollback has replaced are omitted. Whole rows are not returned, to save memory.
         """
-        rows = enumerate(stream_rows(self.path / name))
+        rows = enumerate(self._stream(name))
         current = current_rows(supersession_fields(row) | {"number": number} for number, row in rows)
         return {row["number"]: row for held in current.values() for row in held}
 

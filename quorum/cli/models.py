@@ -56,7 +56,7 @@ def evaluate(
 ) -> None:
     """Evaluate a model's accuracy on prompts with ground-truth answers.
 
-    Reports mean accuracy (avg@n), majority-vote accuracy (maj@n) and unbiased pass@k with 95% bootstrap intervals, for
+    Reports mean accuracy (avg@n), majority-vote accuracy (maj@n) and unbiased pass@k with 95% intervals, for
     each data source and on average. Also compares the majority with greedy decoding and with one sample, and warns
     about prompts on which the majority is confidently wrong. Prompts without ground truth are not scored. Completions
     come from the same samplers as in training, with fixed seeds, and are saved as Parquet files next to the scores. The

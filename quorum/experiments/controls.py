@@ -16,13 +16,25 @@ from quorum.configs.experiment import BASE, BaseSection, ExperimentConfig
 from quorum.configs.schema import RunConfig
 from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.data.references import References, load_references
-from quorum.orchestration.monitoring.audit.audit_scores import Interval, PromptScore, read_scored
+from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, read_scored
 from quorum.orchestration.monitoring.audit.grader import Grader
+from quorum.orchestration.records.jsonl import Row
+from quorum.orchestration.records.run_reader import RunReader
 
-from ..analysis.paired import format_difference, paired_difference, source_mean
-from ..analysis.report.run_view import RunView
+from ..analysis.evaluation import (
+    NO_SIGNAL,
+    NO_SIGNAL_ADVICE,
+    TRUNCATION_ADVICE,
+    Change,
+    Evaluation,
+    EvaluationPair,
+    Measure,
+    lacks_signal,
+    read_evaluation,
+)
 from ..analysis.report.verdict import CONTROLS
 from ..errors import ConfigError, DataError
+from ..stats import format_difference
 from ..terminal import format_table
 from .runner import ArmRun
 
@@ -137,58 +149,51 @@ def required_references(config: RunConfig) -> References:
 # ---- The scores of the finished runs
 
 
-@dataclass(frozen=True, slots=True)
-class ModelScores:
-    """The scores of one model on the held-out prompts that have ground truth."""
-
-    greedy: Mapping[str, float]
-    """The score of the greedy completion for each prompt ID. It is 0 or 1, or a similarity if answers are free text."""
-    sampled: float | None
-    """The mean score of the sampled completions, or None if the evaluation was greedy only."""
-    answered: float
-    """The fraction of completions with an extractable answer. Sampled completions are counted, if there are any."""
-
-
 Outcome = Literal["better", "worse", "undecided"]
 _BASELINES = {BASE: "the base model", "format-only": "the format-only control", "random": "the random control"}
+_COLUMNS: dict[str, Measure] = {"greedy": "greedy", "sampled": "average", "answered": "answered"}
 
 
 @dataclass(frozen=True, slots=True)
 class Lead:
     """How far the greedy score of the user's configuration is above that of one baseline."""
 
-    mean: Interval
+    mean: Change
     """The mean difference over all seeds, with a paired 95% interval over the prompts."""
     by_seed: Sequence[float]
 
     @property
     def outcome(self) -> Outcome:
         """The conclusion. It is "undecided" if the interval includes 0 or if any seed disagrees with the mean."""
-        if self.mean.low > 0 and min(self.by_seed) > 0:
+        if self.mean.direction > 0 and min(self.by_seed) > 0:
             return "better"
-        return "worse" if self.mean.high < 0 and max(self.by_seed) < 0 else "undecided"
+        return "worse" if self.mean.direction < 0 and max(self.by_seed) < 0 else "undecided"
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class ControlsResult:
     """The held-out scores of the base model, the user's configuration and the two controls."""
 
-    scores: Mapping[str, Mapping[int, ModelScores]]
-    """The scores by arm and seed. The arm `base` is the model before training."""
-    sources: Mapping[str, str]
-    """The data source of each scored prompt, by prompt ID."""
+    scores: Mapping[str, Mapping[int, Evaluation]]
+    """The evaluations by arm and seed, all on the same prompts. The arm `base` is the model before training."""
     measure: str = "accuracy"
     """The kind of score: "accuracy", or "similarity" to the ground truth if answers are free text."""
     notes: Sequence[str] = ()
     """Remarks that limit what the results mean, such as a run that was stopped early."""
+    has_signal: bool = True
+    """Whether any step of any run with the user's configuration had a gradient."""
+
+    @property
+    def num_prompts(self) -> int:
+        """The number of held-out prompts that were scored in every run."""
+        return min(len(one.sources) for one in self.scores[VOTE].values())
 
     def lead_over(self, baseline: str) -> Lead:
         """Compare the greedy scores of the user's configuration with those of the arm named `baseline`."""
-        ours, theirs = ([self._by_prompt(one) for one in self.scores[arm].values()] for arm in (VOTE, baseline))
-        sources = list(self.sources.values())
-        our_means, their_means = ([*map(statistics.fmean, zip(*runs, strict=True))] for runs in (ours, theirs))
-        by_seed = [paired_difference(one, other, sources).value for one, other in zip(ours, theirs, strict=True)]
-        return Lead(paired_difference(our_means, their_means, sources), by_seed)
+        theirs, ours = ([*self.scores[arm].values()] for arm in (baseline, VOTE))
+        pairs = [(_mean_over_seeds(theirs), _mean_over_seeds(ours)), *zip(theirs, ours, strict=True)]
+        mean, *by_seed = filter(None, (EvaluationPair(*pair).change("greedy") for pair in pairs))
+        return Lead(mean, [one.difference.value for one in by_seed])
 
     @property
     def verdict(self) -> Literal["helped", "harmed", "undecided"]:
@@ -199,12 +204,12 @@ class Comparison:
 
     def text(self) -> str:
         """Format the table of all models, the three comparisons and the verdict for the terminal."""
-        lines = [f"Results on {len(self.sources):,} held-out prompts with ground truth:", self._table(), *self.notes]
+        lines = [f"Results on {self.num_prompts:,} held-out prompts with ground truth:", self._table(), *self.notes]
         lines += ["", f"Greedy {self.measure} of your configuration ({VOTE}), compared with:"]
         for arm, name in _BASELINES.items():
             lead = self.lead_over(arm)
             ahead = f"seeds ahead: {sum(value > 0 for value in lead.by_seed)} of {len(lead.by_seed)}"
-            lines.append(f"  {name:24} {lead.outcome:9}  {format_difference(lead.mean)}, {ahead}")
+            lines.append(f"  {name:24} {lead.outcome:9}  {format_difference(lead.mean.difference)}, {ahead}")
         lines.append(
             'The intervals cover the choice of prompts, not the variation between seeds. "Better" and "worse" '
             "therefore also require that all seeds agree."
@@ -217,26 +222,20 @@ class Comparison:
         return {
             "verdict": self.verdict,
             "measure": self.measure,
-            "num_prompts": len(self.sources),
+            "num_prompts": self.num_prompts,
             "seeds": list(self.scores[VOTE]),
             **{
-                name: {"outcome": lead.outcome, "difference": lead.mean, "by_seed": lead.by_seed}
+                name: {"outcome": lead.outcome, "difference": lead.mean.difference, "by_seed": lead.by_seed}
                 for name, lead in leads.items()
             },
             "models": {arm: self._columns(arm) for arm in self.scores},
         }
 
-    def _by_prompt(self, scores: ModelScores) -> list[float]:
-        return [scores.greedy[prompt_id] for prompt_id in self.sources]
-
     def _columns(self, arm: str) -> dict[str, list[float]]:
         """Return the greedy scores, sampled scores and answered fractions of an arm, each as a list over the seeds."""
-        runs, sources = self.scores[arm].values(), list(self.sources.values())
-        return {
-            "greedy": [source_mean(self._by_prompt(run), sources) for run in runs],
-            "sampled": [run.sampled for run in runs if run.sampled is not None],
-            "answered": [run.answered for run in runs],
-        }
+        runs = self.scores[arm].values()
+        found = {name: [run.mean(measure) or 0.0 for run in runs] for name, measure in _COLUMNS.items()}
+        return found | {"sampled": []} if any(run.is_greedy for run in runs) else found
 
     def _table(self) -> str:
         names = {"greedy": f"greedy {self.measure}", "sampled": f"sampled {self.measure}", "answered": "answered"}
@@ -252,14 +251,20 @@ class Comparison:
     def _verdict_text(self) -> str:
         leads = {name: self.lead_over(arm) for arm, name in _BASELINES.items()}
         if self.verdict == "helped":
-            text = "Verdict: the vote helped. It beat the base model's greedy decoding and both controls."
+            first, rest = "the vote helped", "It beat the base model's greedy decoding and both controls."
         elif self.verdict == "harmed":
-            text = "Verdict: training did harm. The base model with greedy decoding is better than the trained model."
+            first, rest = "training did harm", "The base model with greedy decoding is better than the trained model."
         else:
             *others, last = (name for name, lead in leads.items() if lead.outcome != "better")
             unbeaten = f"{', '.join(others)} or {last}" if others else last
-            text = f"Verdict: there is no evidence that the vote helped. It did not clearly beat {unbeaten}."
-        changes = leads[_BASELINES[BASE]].by_seed
+            first, rest = "there is no evidence that the vote helped", f"It did not clearly beat {unbeaten}."
+        over_base = leads[_BASELINES[BASE]]
+        if not self.has_signal:
+            first, rest = f"{first}, and {NO_SIGNAL}", f"{rest} {NO_SIGNAL_ADVICE}"
+        elif caveat := over_base.mean.truncation_caveat():
+            first += f", {'but' if self.verdict == 'helped' else 'and'} {caveat}"
+            rest += f" {TRUNCATION_ADVICE}"
+        text, changes = f"Verdict: {first}. {rest}", over_base.by_seed
         if len(changes) == 1:
             return f"{text} This result is from one seed, and other seeds can differ. Repeat it with --seeds 3."
         if min(changes) < 0 < max(changes):
@@ -270,7 +275,7 @@ class Comparison:
         return text
 
 
-def compare(config: RunConfig, runs: Sequence[ArmRun], references: References) -> Comparison:
+def compare(config: RunConfig, runs: Sequence[ArmRun], references: References) -> ControlsResult:
     """Grade the first and last evaluations of the experiment's finished runs against ground truth.
 
     All completions are graded with the user's configuration, `config`. The runs' own scores are not used, because a
@@ -280,9 +285,8 @@ def compare(config: RunConfig, runs: Sequence[ArmRun], references: References) -
         DataError: a run lacks a greedy evaluation, or no prompt has usable ground truth.
     """
     is_text = answer_kind(config.voting) is AnswerKind.TEXT
-    scores: dict[str, dict[int, ModelScores]] = {arm: {} for arm in (BASE, VOTE, *CONTROLS)}
-    sources: dict[str, str] = {}
-    notes = []
+    readers, notes = {run.name: RunReader(run.path) for run in runs}, []
+    graded: list[tuple[str, ArmRun, int, dict[str, Row]]] = []
     if others := [name for name in _OTHER_SIGNALS if name in reset_settings(config)]:
         notes.append(
             f"Your configuration also sets {' and '.join(others)}, which the controls do not use. The verdict cannot "
@@ -290,37 +294,54 @@ def compare(config: RunConfig, runs: Sequence[ArmRun], references: References) -
         )
     with Grader(config.voting, run=config) as grader:
         for run in runs:
-            view = RunView(run.path)
-            main, greedy = view.evaluation_files, view.greedy_files()
-            if not {0, last := max(main, default=0)} <= greedy.keys():
-                raise DataError(
-                    f"The first or last evaluation of {run.path} has no greedy completions. Remove that directory and "
-                    "run the command again."
-                )
+            last = max(readers[run.name].evaluation_files, default=0)
             if last < config.run.num_steps:
                 notes.append(f"The collapse guard stopped {run.name}. Its last evaluation was after {last} steps.")
             for arm, step in {run.arm: last, **({BASE: 0} if run.arm == VOTE else {})}.items():
-                graded = read_scored(greedy[step].path, references, grader)
-                sampled = None if greedy[step] == main[step] else read_scored(main[step].path, references, grader)
-                if not graded:
-                    raise DataError(
-                        f"No evaluation prompt of {run.path} has usable ground truth. Check that prompts and answers "
-                        "use the same IDs (columns.id), and that each record, class name or SQL query is valid."
-                    )
-                scores[arm][run.seed] = _model_scores(graded, sampled, is_text=is_text)
-                sources |= {score.prompt_id: score.data_source for score in graded}
-    models = [model for by_seed in scores.values() for model in by_seed.values()]
-    common = {name: source for name, source in sources.items() if all(name in model.greedy for model in models)}
-    return Comparison(scores, common, "similarity" if is_text else "accuracy", notes)
+                graded.append((arm, run, step, _grade(readers[run.name], step, references, grader, is_text=is_text)))
+    common = set.intersection(*(set(rows) for *_, rows in graded))
+    if not common:
+        raise DataError(
+            "No evaluation prompt has usable ground truth in all runs. Check that prompts and answers use the same IDs "
+            "(columns.id), and that each record, class name or SQL query is valid."
+        )
+    scores: dict[str, dict[int, Evaluation]] = {arm: {} for arm in (BASE, VOTE, *CONTROLS)}
+    for arm, run, step, rows in graded:
+        scores[arm][run.seed] = read_evaluation(readers[run.name], step, {name: rows[name] for name in sorted(common)})
+    idle = [run for run in runs if run.arm == VOTE and lacks_signal(readers[run.name])]
+    notes += [f"In {run.name}, {NO_SIGNAL}." for run in idle]
+    return ControlsResult(scores, "similarity" if is_text else "accuracy", notes, len(idle) < len(scores[VOTE]))
 
 
-def _model_scores(
-    greedy: Sequence[PromptScore], sampled: Sequence[PromptScore] | None, *, is_text: bool
-) -> ModelScores:
+def _grade(run: RunReader, step: int, references: References, grader: Grader, *, is_text: bool) -> dict[str, Row]:
+    """Grade one evaluation, and return its scores by prompt ID with the fields of `audit/prompts.jsonl`."""
+
     def value(score: PromptScore) -> float:
         return score.similarity if is_text and score.similarity is not None else score.accuracy
 
-    counted = sampled or greedy
-    mean = source_mean([*map(value, counted)], [score.data_source for score in counted])
-    unanswered = sum(score.num_abstained for score in counted) / sum(len(score.correct) for score in counted)
-    return ModelScores({score.prompt_id: value(score) for score in greedy}, mean if sampled else None, 1 - unanswered)
+    if (file := run.greedy_files().get(step)) is None:
+        raise DataError(
+            f"The first or last evaluation of {run.path} has no greedy completions. Remove that directory and run the "
+            "command again."
+        )
+    main, scores = run.evaluation_files[step], read_scored(file.path, references, grader)
+    greedy = {score.prompt_id: value(score) for score in scores}
+    return {
+        score.prompt_id: {
+            "data_source": score.data_source,
+            "average_accuracy": value(score),
+            "is_correct": score.majority_correct,
+            "greedy_correct": greedy[score.prompt_id],
+        }
+        for score in (scores if main == file else read_scored(main.path, references, grader))
+        if score.prompt_id in greedy
+    }
+
+
+def _mean_over_seeds(runs: Sequence[Evaluation]) -> Evaluation:
+    """Average each prompt's greedy score and truncation over several evaluations on the same prompts."""
+    mean = Evaluation(runs[0].step, sources=runs[0].sources)
+    for name in mean.sources:
+        mean.values["greedy"][name] = statistics.fmean(run.values["greedy"][name] for run in runs)
+        mean.truncated["greedy"][name] = statistics.fmean(run.truncated["greedy"].get(name, 0) for run in runs)
+    return mean

@@ -17,7 +17,7 @@ import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
@@ -26,36 +26,19 @@ from quorum.configs.sections import PositiveInt
 from quorum.configs.validation import check_plugin
 from quorum.orchestration.guard.guard import DETECTORS, HEALTH, make_detectors
 from quorum.orchestration.guard.replay import Replay, replay_run, replay_series
-from quorum.orchestration.monitoring.audit.transitions import prompt_rows
 from quorum.orchestration.monitoring.metrics import METRICS, check_names
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import stream_rows
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 
+from ..analysis.evaluation import NO_SIGNAL, compare_evaluations, lacks_signal, read_evaluation
 from ..errors import ConfigError
 from ..registry import Entry, Options, Registry
-from ..types import Role
 from .costs import COST_METRICS, Cost, CostCurve, cost_curve, cost_ratio
 
 # ---- The per-step measurements of finished and unfinished runs.
 
-# The 97.5% quantiles of Student's t distribution for 1 to 30 degrees of freedom.
-_T = (
-    *(12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228),
-    *(2.201, 2.179, 2.160, 2.145, 2.131, 2.120, 2.110, 2.101, 2.093, 2.086),
-    *(2.080, 2.074, 2.069, 2.064, 2.060, 2.056, 2.052, 2.048, 2.045, 2.042),
-)
-_Z = 1.959964
 TIMES = ("time/step_seconds", "time/evaluation_seconds")
-
-
-class Band(NamedTuple):
-    """A mean over seeds, with its 95% confidence interval from Student's t distribution."""
-
-    mean: float
-    low: float | None
-    """Lower bound of the interval. Both bounds are None if there is only one seed."""
-    high: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +70,10 @@ class RunCurves:
     """The settings that determine the run's results, keyed by dotted name."""
     commit: str = ""
     machine: str = ""
+    prompt_sources: Mapping[str, str] = field(default_factory=dict)
+    """The evaluation set of each prompt ID in the last evaluation."""
+    caveat: str = ""
+    """A clause that says if no step had a learning signal, or if the gain comes from truncated base answers."""
 
     def ending(self, step: int, row: Mapping[str, Any]) -> RunCurves:
         """Return a copy of these curves with a final evaluation added. `row` holds its scores at `step`."""
@@ -94,8 +81,8 @@ class RunCurves:
         # Unless `row` has a greedy accuracy, the last one in these curves would be mistaken for the final model's.
         kept = {name: values for name, values in self.series.items() if name != GREEDY or name in measured}
         series = {name: {**kept.get(name, {}), step: value} for name, value in measured.items()}
-        evaluations = {**self.evaluations, step: row}
-        return replace(self, series={**kept, **series}, evaluations=evaluations, last_scores={}, best_scores={})
+        ended = replace(self, series={**kept, **series}, evaluations={**self.evaluations, step: row})
+        return replace(ended, last_scores={}, best_scores={}, caveat="")
 
     def first_and_last(self, metric: str) -> tuple[float, float] | None:
         """Return a metric's first and last values, or None if it has fewer than two."""
@@ -103,48 +90,11 @@ class RunCurves:
         return None if len(values) < 2 else (values[min(values)], values[max(values)])
 
 
-def t_quantile(degrees: int) -> float:
-    """Return the 97.5% quantile of Student's t distribution, using Fisher's expansion above 30 degrees of freedom.
-
-    Example:
-        >>> t_quantile(2), round(t_quantile(60), 3)
-        (4.303, 2.0)
-    """
-    if degrees < 1:
-        raise ValueError(f"The degrees of freedom must be at least 1, got {degrees}.")
-    if degrees <= len(_T):
-        return _T[degrees - 1]
-    return _Z + (_Z**3 + _Z) / (4 * degrees) + (5 * _Z**5 + 16 * _Z**3 + 3 * _Z) / (96 * degrees**2)
-
-
-def band(values: Sequence[float]) -> Band:
-    """Return the mean of one value per seed with its 95% t-interval, mean +- t * s / sqrt(n).
-
-    Raises ValueError if `values` is empty.
-
-    Example:
-        >>> band([1.0])
-        Band(mean=1.0, low=None, high=None)
-    """
-    count = len(values)
-    if not count:
-        raise ValueError("A confidence interval needs the result of at least one seed, but none was given.")
-    mean = math.fsum(values) / count
-    if count == 1:
-        return Band(mean, None, None)
-    deviation = math.sqrt(math.fsum((value - mean) ** 2 for value in values) / (count - 1))
-    half = t_quantile(count - 1) * deviation / math.sqrt(count)
-    return Band(mean, mean - half, mean + half)
-
-
-def arm_curve(runs: Sequence[RunCurves], metric: str) -> dict[int, Band]:
-    """Average a metric over several runs, and return {step: mean with its 95% confidence interval}.
-
-    Only the steps at which every run measured the metric are included.
-    """
+def arm_curve(runs: Sequence[RunCurves], metric: str) -> dict[int, list[float]]:
+    """Return a metric's value in each run, by step. Only the steps at which every run measured it are included."""
     series = [run.series.get(metric, {}) for run in runs]
     common = set.intersection(*map(set, series)) if series else set()
-    return {step: band([one[step] for one in series]) for step in sorted(common)}
+    return {step: [one[step] for one in series] for step in sorted(common)}
 
 
 def read_run(arm: str, seed: int, path: Path) -> RunCurves:
@@ -153,13 +103,14 @@ def read_run(arm: str, seed: int, path: Path) -> RunCurves:
     series = {name: run.series(name) for name in METRICS if name in run.metrics.column_names}
     scored = {row["step"]: row for row in run.evaluations}
     done = [f"{action} after {row.step}" for row in GuardRecord(path).standing for action in row.actions]
-    guard, by_prompt = replay_run(path), prompt_rows(path, Role.EVAL)
-    last, best = (
-        {name: row["average_accuracy"] for name, row in by_prompt.get(step or 0, {}).items()}
-        for step in (max(by_prompt, default=0), guard.peak_step)
-    )
+    guard, compared = replay_run(path), compare_evaluations(run)
+    last = compared.last if compared else read_evaluation(run, max(scored, default=0))
+    best = read_evaluation(run, guard.peak_step or 0)
+    scores = last.values["average"], best.values["average"]
     seconds = sum(row.get(name) or 0.0 for row in stream_rows(path / METRICS_FILE) for name in TIMES)
-    return RunCurves(arm, seed, series, scored, guard, run.config.model.path, tuple(done), last, best, seconds)
+    caveat = NO_SIGNAL if lacks_signal(run) else compared.truncation_caveat() if compared else ""
+    found = RunCurves(arm, seed, series, scored, guard, run.config.model.path, tuple(done), *scores, seconds)
+    return replace(found, prompt_sources=last.sources, caveat=caveat)
 
 
 Runs = Mapping[str, Sequence[RunCurves]]
@@ -422,7 +373,7 @@ def times_as_long(runs: Runs, options: LongerOptions) -> float | None:
 def mean_cost_curve(runs: Sequence[RunCurves], cost: Cost) -> CostCurve:
     """Return the accuracy against the total cost of training, with both averaged over `runs`."""
     curves = (arm_curve(runs, metric) for metric in (ACCURACY, COST_METRICS[cost]))
-    return cost_curve(*({step: point.mean for step, point in curve.items()} for curve in curves))
+    return cost_curve(*({step: statistics.fmean(values) for step, values in curve.items()} for curve in curves))
 
 
 def times_as_cheap(runs: Runs, options: CheaperOptions) -> float | None:

@@ -13,23 +13,22 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pyarrow.parquet as pq
 
 from quorum.configs.experiment import ExperimentConfig
 from quorum.configs.identity import result_fields, result_hash
 from quorum.orchestration.guard.replay import Replay
 from quorum.orchestration.monitoring.audit.audit import SCORE
-from quorum.orchestration.monitoring.audit.audit_scores import bootstrap
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 
 from ..analysis.report.report_page import HEIGHT, WIDTH, Series, card, line_chart, number, page, section, share, table
 from ..errors import ConfigError, DataError
+from ..stats import mean_interval, seed_interval
 from ..storage import replacing, write_atomic
 from ..types import Role
 from .costs import COST_METRICS
-from .figures import ACCURACY, GREEDY, Band, RunCurves, Runs, arm_curve, band, decide, gains, mean_cost_curve, read_run
+from .figures import ACCURACY, GREEDY, RunCurves, Runs, arm_curve, decide, gains, mean_cost_curve, read_run
 from .runner import ArmRun, Cell, cells_of, matrix_rows, measured_row
 from .stored_runs import Stored, curves_table
 
@@ -136,7 +135,7 @@ BANDS = (
     "Each row is one arm (training configuration), averaged over its seeds. The columns are:\n\n"
     "- Seeds: the number of finished runs of the arm.\n"
     "- Initial, peak and final accuracy: the accuracy of one sampled answer on held-out prompts. Each is read from "
-    "every run separately and then averaged. The parentheses give a 95% bootstrap interval over the prompts.\n"
+    "every run separately and then averaged. The parentheses give a 95% interval over the prompts.\n"
     "- Collapse step: for each seed, the step at which accuracy first fell to 90% of its best value so far, for "
     "example from 60% to 54%.\n"
     "- Seconds per step: the median duration of a training step.\n"
@@ -149,14 +148,14 @@ BANDS = (
     "- KL: the divergence from the reference model, in nats per token. The cell is empty if it was not computed.\n"
     "- Entropy: the entropy of the policy, in nats per token.\n"
     "- Distinct answers: the mean number of different answers per prompt.\n\n"
-    "The +- values and the bands in the metric plots are 95% t-intervals over seeds. An arm with one seed has "
-    "neither."
+    "The +- values and the bands in the metric plots are 95% t-intervals over seeds. An arm has neither if it has "
+    "one seed, or if all its seeds gave the same value."
 )
 GREEDY_NOTE = (
     "Each row is one training run. The table gives the accuracy of greedy decoding on held-out prompts, for the base "
-    "model and for the final model. The change is in percentage points. The parentheses give a 95% bootstrap interval "
+    "model and for the final model. The change is in percentage points. The parentheses give a 95% interval "
     "over the prompts, where it is known. A row `mean` averages the seeds of one arm (training configuration), and its "
-    "+- value is a 95% t-interval over the seeds."
+    "+- value is a 95% t-interval over the seeds. That value is omitted if all seeds gave the same change."
 )
 ALARMS = (
     "A run collapses when its held-out accuracy falls to 90% of its best value so far, for example from 60% to 54%. "
@@ -234,9 +233,12 @@ class Results:
         return head, [[name, *(cell.partition(" / ")[0] for cell in row)] for name, *row in rows if len(row) > 1]
 
     def lines(self) -> list[str]:
-        """Return the report's header lines: the command, commit, machine and so on, and the number of finished runs."""
-        wanted = len(self.experiment.arms) * self.experiment.seeds
-        return [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}"]
+        """Return the report's header lines: warnings about runs, the provenance and the numbers of runs and prompts."""
+        wanted, runs = len(self.experiment.arms) * self.experiment.seeds, [*chain.from_iterable(self.runs.values())]
+        lines = [f"Warning: in {run.arm} seed {run.seed}, {run.caveat}." for run in runs if run.caveat]
+        lines += [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}"]
+        counts = " or ".join(f"{count:,}" for count in sorted({len(run.last_scores) for run in runs} - {0}))
+        return [*lines, f"Held-out prompts with ground truth per run: {counts}"] if counts else lines
 
 
 def arm_rows(runs: Runs) -> Table:
@@ -256,9 +258,9 @@ def arm_rows(runs: Runs) -> Table:
     for arm, held in runs.items():
         series = [values for run in held if (values := run.series.get(ACCURACY))]
         of_each = ([values[min(values)], max(values.values()), values[max(values)]] for values in series)
-        ends = [share(band(found).mean) for found in zip(*of_each, strict=True)] or ["", "", ""]
-        ends[1] += _format_prompt_interval([run.best_scores for run in held])
-        ends[2] += _format_prompt_interval([run.last_scores for run in held])
+        ends = [share(statistics.fmean(found)) for found in zip(*of_each, strict=True)] or ["", "", ""]
+        ends[1] += _format_prompt_interval(held, is_peak=True)
+        ends[2] += _format_prompt_interval(held)
         lost = [run.guard.lost_step for run in held if run.guard is not None]
         ends.append(", ".join("never" if step is None else f"{step:.0f}" for step in lost))
         seconds = [value for run in held for value in run.series.get("time/step_seconds", {}).values()]
@@ -283,7 +285,7 @@ def greedy_rows(runs: Runs, *, with_intervals: bool = False) -> Table:
         for seed, group in groups:
             pairs = [pair for run in group if (pair := run.first_and_last(GREEDY))]
             before, after = (share(statistics.fmean(values)) for values in zip(*pairs, strict=True))
-            after += _format_prompt_interval([run.last_scores for run in group]) if with_intervals else ""
+            after += _format_prompt_interval(group) if with_intervals else ""
             rows.append([arm, seed, before, after, _format_gain(gains(group, GREEDY))])
     return ["arm", "seed", "base model", "final model", "change in points"], rows
 
@@ -421,47 +423,44 @@ def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Pat
     return [folder / file for file in texts]
 
 
-def _format_prompt_interval(scores: Sequence[Mapping[str, float]]) -> str:
-    """Format the 95% confidence interval of the mean accuracy in percent, such as " (41 to 58)".
+def _format_prompt_interval(runs: Sequence[RunCurves], *, is_peak: bool = False) -> str:
+    """Format the 95% interval over prompts of the runs' mean final or peak accuracy in percent, as " (41 to 58)".
 
-    `scores` holds each run's accuracy by prompt ID, and the interval comes from resampling the prompts. The result is
-    empty if the runs were evaluated on different prompts.
+    The result is empty if the runs were evaluated on different prompts.
     """
-    names = sorted(scores[0])
-    if not names or any(sorted(own) != names for own in scores):
+    scores = [run.best_scores if is_peak else run.last_scores for run in runs]
+    if not scores[0] or any(own.keys() != scores[0].keys() for own in scores):
         return ""
-    [found] = bootstrap([np.array([[statistics.fmean(own[name] for own in scores)] for name in names])], seed=0)
-    return f" ({100 * found.low:.0f} to {100 * found.high:.0f})"
+    means = {name: statistics.fmean(own[name] for own in scores) for name in scores[0]}
+    found = mean_interval([*means.values()], [runs[0].prompt_sources.get(name, "") for name in means])
+    digits = int(found.high - found.low < 0.02)  # Whole percentages could round both bounds to the same number.
+    return f" ({100 * found.low:.{digits}f} to {100 * found.high:.{digits}f})"
 
 
 def _range(name: str, runs: Sequence[RunCurves], metric: str) -> Series:
     """Return a metric's mean curve over seeds, with a band from the minimum to the maximum."""
-    steps = list(arm_curve(runs, metric))
-    values = [[run.series[metric][step] for run in runs] for step in steps]
-    return Series(name, steps, *([of(found) for found in values] for of in (statistics.fmean, min, max)))
+    curve = arm_curve(runs, metric)
+    return Series(name, list(curve), *([of(found) for found in curve.values()] for of in (statistics.fmean, min, max)))
 
 
-def _series(arm: str, curve: Mapping[int, Band], *, is_fraction: bool) -> Series:
-    """Convert a curve to a line with a band. The band of a fraction is cut off at 0 and 1."""
-    points = list(curve.values())
-    lows = [point.low for point in points if point.low is not None]
-    highs = [point.high for point in points if point.high is not None]
-    if is_fraction and all(0 <= point.mean <= 1 for point in points):
+def _series(arm: str, curve: Mapping[int, Sequence[float]], *, is_fraction: bool) -> Series:
+    """Convert a curve to a line with a band of t-intervals. The band of a fraction is cut off at 0 and 1."""
+    means = [*map(statistics.fmean, curve.values())]
+    bands = [seed_interval(values) or [values[0]] * 3 for values in curve.values() if len(values) > 1]
+    lows, highs = [band[1] for band in bands], [band[2] for band in bands]
+    if is_fraction and all(0 <= mean <= 1 for mean in means):
         lows, highs = [max(0.0, low) for low in lows], [min(1.0, high) for high in highs]
-    return Series(arm, list(curve), [point.mean for point in points], lows, highs)
+    return Series(arm, list(curve), means, lows, highs)
 
 
 def _format_gain(values: Sequence[float]) -> str:
-    if not values:
-        return ""
-    found = band(values)
-    half = "" if found.high is None else f" +- {100 * (found.high - found.mean):.1f}"
-    return f"{100 * found.mean:+.1f}{half}"
+    half = f" +- {100 * (found.high - found.value):.1f}" if (found := seed_interval(values)) else ""
+    return f"{100 * statistics.fmean(values):+.1f}{half}" if values else ""
 
 
 def _format_final_value(runs: Sequence[RunCurves], metric: str, shown: Callable[[float], str]) -> str:
     ends = [values[max(values)] for run in runs if (values := run.series.get(metric))]
-    return shown(band(ends).mean) if ends else ""
+    return shown(statistics.fmean(ends)) if ends else ""
 
 
 def _figure_rows(figures: Mapping[str, Any]) -> list[list[str]]:

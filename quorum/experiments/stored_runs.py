@@ -27,6 +27,7 @@ KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
 """The key in the Parquet file's metadata under which the runs' settings and other details are stored as JSON."""
 _METADATA_FIELDS = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
+_OPTIONAL_FIELDS = ("prompt_sources", "caveat")  # Files of earlier releases lack these fields.
 Stored = dict[tuple[str, int], RunCurves]
 """Stored run curves, keyed by (name of the experiment's configuration, seed)."""
 
@@ -44,7 +45,7 @@ def curves_table(runs: Runs) -> pa.Table:
             rows.append({"arm": run.arm, "seed": run.seed, "step": step} | there)
         ends = sorted(run.evaluations)
         sources = {step: run.evaluations[step].get("sources", {}) for step in ends[:1] + ends[-1:]}
-        note = {name: getattr(run, name) for name in _METADATA_FIELDS}
+        note = {name: getattr(run, name) for name in (*_METADATA_FIELDS, *_OPTIONAL_FIELDS)}
         notes.append(note | {"interventions": run.interventions, "sources": sources})
     metrics = dict.fromkeys(sorted({name for row in rows for name in row} - KEYS.keys()), pa.float64())
     return pa.Table.from_pylist(rows, schema=pa.schema(KEYS | metrics, {NOTE: json.dumps(notes)}))
@@ -85,5 +86,5 @@ def _curves(table: pa.Table, note: dict[str, Any], run: ArmRun) -> RunCurves:
         evaluations={int(step): {"sources": sources} for step, sources in note["sources"].items()},
         guard=replay_series(series, run.config.guard),
         interventions=tuple(note["interventions"]),
-        **{name: note[name] for name in _METADATA_FIELDS},
+        **{name: note[name] for name in (*_METADATA_FIELDS, *note.keys() & _OPTIONAL_FIELDS)},
     )

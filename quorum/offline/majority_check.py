@@ -6,17 +6,16 @@ must beat greedy decoding, and not only one sampled answer.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from quorum.orchestration.monitoring.audit.audit_scores import Interval
-from quorum.orchestration.monitoring.audit.transitions import prompt_rows
+from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
 
-from ..analysis.paired import format_difference, paired_difference, source_mean
-from ..types import Prompt, Role
+from ..analysis.evaluation import TRUNCATION_ADVICE, Change, EvaluationPair, read_evaluation
+from ..stats import format_difference
+from ..types import Prompt
 
 CONFIDENT_SHARE = 0.75
 """A majority counts as confident if it has at least this fraction of the votes. Completions without an answer do not
@@ -60,19 +59,12 @@ class MajorityCheck:
     All figures cover only the prompts that have ground truth. Each data source has equal weight in the accuracies.
     """
 
-    num_prompts: int
     num_completions: int
     """The number of sampled completions that voted on each prompt."""
-    majority: float
-    """The fraction of prompts whose majority answer is correct. A tie counts as wrong."""
-    sampled: float
-    """The accuracy of one sampled answer."""
-    greedy: float | None
-    """The accuracy of greedy decoding, or None if it was not measured."""
-    over_sampled: Interval
-    """The majority's accuracy minus that of one sampled answer, with a paired 95% interval."""
-    over_greedy: Interval | None
-    """The majority's accuracy minus that of greedy decoding, with a paired 95% interval."""
+    over_sampled: Change
+    """The step from the accuracy of one sampled answer to that of the majority. A tied vote counts as wrong."""
+    over_greedy: Change | None
+    """The step from the accuracy of greedy decoding to that of the majority, or None without greedy completions."""
     num_undecided: int = 0
     """The number of prompts without a majority answer, because the vote was tied or no completion had an answer."""
     num_confident: int = 0
@@ -83,13 +75,13 @@ class MajorityCheck:
     def figures(self) -> dict[str, object]:
         """Return the measurements for the RESULT line. Each difference is a list of [value, low, high]."""
         return {
-            "num_prompts": self.num_prompts,
+            "num_prompts": self.over_sampled.num_prompts,
             "num_completions": self.num_completions,
-            "majority_accuracy": self.majority,
-            "average_accuracy": self.sampled,
-            "greedy_accuracy": self.greedy,
-            "majority_over_sample": self.over_sampled,
-            "majority_over_greedy": self.over_greedy,
+            "majority_accuracy": self.over_sampled.after,
+            "average_accuracy": self.over_sampled.before,
+            "greedy_accuracy": self.over_greedy and self.over_greedy.before,
+            "majority_over_sample": self.over_sampled.difference,
+            "majority_over_greedy": self.over_greedy and self.over_greedy.difference,
             "num_without_majority": self.num_undecided,
             "num_confident": self.num_confident,
             "num_confidently_wrong": len(self.confidently_wrong),
@@ -98,27 +90,28 @@ class MajorityCheck:
     def lines(self) -> list[str]:
         """Format the three accuracies, the conclusion and any warning about wrong majorities for the terminal."""
         lines = [
-            f"Accuracy on the prompts with ground truth ({self.num_prompts:,}):",
-            f"  {f'majority of {self.num_completions}':18} {self.majority:6.1%}",
+            f"Accuracy on the prompts with ground truth ({self.over_sampled.num_prompts:,}):",
+            f"  {f'majority of {self.num_completions}':18} {self.over_sampled.after:6.1%}",
         ]
-        baselines = {"one sampled answer": (self.sampled, self.over_sampled)}
-        if self.greedy is not None and self.over_greedy is not None:
-            baselines["greedy decoding"] = (self.greedy, self.over_greedy)
-        for name, (accuracy, lead) in baselines.items():
-            lines.append(f"  {name:18} {accuracy:6.1%}   lead of the majority: {format_difference(lead)}")
+        for name, lead in {"one sampled answer": self.over_sampled, "greedy decoding": self.over_greedy}.items():
+            if lead is not None:
+                difference = format_difference(lead.difference)
+                lines.append(f"  {name:18} {lead.before:6.1%}   lead of the majority: {difference}")
         if self.num_undecided:
             lines.append(f"Prompts with a tied vote or no answer, which count as wrong: {self.num_undecided:,}")
         lines.append(self._conclusion())
-        if self.num_prompts < FEW_PROMPTS:
+        if self.over_sampled.num_prompts < FEW_PROMPTS:
             lines.append("These figures come from very few prompts. Add ground-truth answers for a few dozen.")
         return lines + self._warning()
 
     def _conclusion(self) -> str:
         if self.over_greedy is None:
             return "Greedy decoding was not measured. A lead over one sampled answer does not show that training helps."
-        if self.over_greedy.low > 0:
+        if caveat := self.over_greedy.truncation_caveat("greedy decoding"):
+            return f"The majority beats greedy decoding, but {caveat}. {TRUNCATION_ADVICE}"
+        if self.over_greedy.direction > 0:
             return "The majority beats greedy decoding, so training on it can help."
-        if self.over_greedy.value > 0:
+        if self.over_greedy.difference.value > 0:
             return (
                 "The majority's lead over greedy decoding may be chance, so it is no evidence that training helps. "
                 "More ground-truth answers would narrow the interval."
@@ -144,38 +137,24 @@ def check_majority(path: Path, step: int, prompts: Sequence[Prompt]) -> Majority
         step: the number under which the evaluation is stored. At least one of its prompts must have been scored.
         prompts: the evaluated prompts, whose text is quoted in the examples of wrong answers.
     """
-    rows = list(prompt_rows(path, Role.EVAL)[step].values())
-    tables = RunReader(path).groups(("prompt_id", "sizes", "cluster"), Role.EVAL, range(step, step + 1))
-    groups = {group["prompt_id"]: group for table in tables for group in table.to_pylist()}
-    sources = [row["data_source"] for row in rows]
-    majority, sampled = ([float(row[name]) for row in rows] for name in ("is_correct", "average_accuracy"))
-    greedy = [float(row["greedy_correct"]) for row in rows] if all("greedy_correct" in row for row in rows) else None
-    confident = [row for row in rows if _is_confident(groups[row["prompt_id"]]["sizes"])]
-    by_id = {prompt.prompt_id: prompt for prompt in prompts}
+    run = RunReader(path)
+    found, by_id = read_evaluation(run, step), {prompt.prompt_id: prompt for prompt in prompts}
+    sampled, greedy = (EvaluationPair(found, found).change("majority", baseline=one) for one in ("average", "greedy"))
+    assert sampled is not None
+    confident = {name: row for name, row in run.audited_prompts[step].items() if _is_confident(found.votes[name])}
     wrong = [
-        _wrong_majority(row, by_id[row["prompt_id"]], groups[row["prompt_id"]]["sizes"])
-        for row in confident
-        if not row["is_correct"]
+        _wrong_majority(row, by_id[name], found.votes[name]) for name, row in confident.items() if not row["is_correct"]
     ]
-    return MajorityCheck(
-        num_prompts=len(rows),
-        num_completions=len(groups[rows[0]["prompt_id"]]["cluster"]),
-        majority=source_mean(majority, sources),
-        sampled=source_mean(sampled, sources),
-        greedy=None if greedy is None else source_mean(greedy, sources),
-        over_sampled=paired_difference(majority, sampled, sources),
-        over_greedy=None if greedy is None else paired_difference(majority, greedy, sources),
-        num_undecided=sum(row["answer"] is None for row in rows),
-        num_confident=len(confident),
-        confidently_wrong=sorted(wrong, key=lambda one: -one.votes),
-    )
+    wrong.sort(key=lambda one: -one.votes)
+    num_undecided = [*found.answers["majority"].values()].count(None)
+    return MajorityCheck(found.num_completions, sampled, greedy, num_undecided, len(confident), wrong)
 
 
 def _is_confident(votes: Sequence[int]) -> bool:
     return max(votes, default=0) >= max(CONFIDENT_VOTES, CONFIDENT_SHARE * sum(votes))
 
 
-def _wrong_majority(row: Mapping[str, Any], prompt: Prompt, votes: Sequence[int]) -> WrongMajority:
+def _wrong_majority(row: Row, prompt: Prompt, votes: Sequence[int]) -> WrongMajority:
     question = next((turn.content for turn in reversed(prompt.messages) if turn.role == "user"), prompt.text)
     return WrongMajority(question, row["answer"], row["reference"], max(votes), sum(votes))
 

@@ -20,7 +20,15 @@ from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
 from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_dir import read_config, resolve_run
 
-from ..analysis.report.comparison import Change, compare
+from ..analysis.evaluation import (
+    NO_SIGNAL,
+    NO_SIGNAL_ADVICE,
+    TRUNCATION_ADVICE,
+    Change,
+    compare_evaluations,
+    lacks_signal,
+)
+from ..analysis.report.report_page import counted
 from ..analysis.report.run_view import RunView
 from ..api import train
 from ..errors import ConfigError, DataError, ResourceError, StageError, StoppedByGuard
@@ -83,6 +91,10 @@ class TrialResult:
     """
     greedy: Change | None = None
     """Greedy accuracy before and after the trial, or None if no evaluated prompt has ground truth."""
+    has_signal: bool = True
+    """Whether any step had a gradient."""
+    caveat: str = ""
+    """A clause that says so if the trial's gain in accuracy mostly comes from truncated answers of the base model."""
 
     @property
     def gain(self) -> float:
@@ -92,7 +104,7 @@ class TrialResult:
     @property
     def objections(self) -> list[str]:
         """Reasons against a full run, each with a suggested fix. An empty list means that the verdict is "go"."""
-        found = []
+        found = [] if self.has_signal else [f"{NO_SIGNAL.capitalize()}. {NO_SIGNAL_ADVICE}"]
         if self.answered < MIN_ANSWERED:
             found.append(
                 f"Only {self.answered:.0%} of the completions have an extractable answer. Check data.prompt_suffix, "
@@ -111,7 +123,7 @@ class TrialResult:
                 f"The guard estimates that accuracy falls after {self.collapse_step} steps, and it may not recover. "
                 "Lower learner.learning_rate, or use a collapse mitigation (docs/reference/voting.md)."
             )
-        elif self.gain < MIN_GAIN:
+        elif self.gain < MIN_GAIN and self.has_signal:
             found.append(
                 f"Estimated accuracy (eval/health) gained only {100 * self.gain:.1f} points in {self.num_steps} "
                 "steps. Either there is little to learn from the vote, or learner.learning_rate is too low to show "
@@ -122,11 +134,12 @@ class TrialResult:
     @property
     def _reliable_check(self) -> MajorityCheck | None:
         """The majority check, or None if it had too few prompts to decide the verdict."""
-        return self.majority if self.majority is not None and self.majority.num_prompts >= FEW_PROMPTS else None
+        return self.majority if self.majority and self.majority.over_sampled.num_prompts >= FEW_PROMPTS else None
 
     def _majority_objections(self) -> list[str]:
         check = self._reliable_check
-        if (accuracy := self.accuracy if check is None else (check.sampled, check.majority)) is None:
+        accuracy = self.accuracy if check is None else (check.over_sampled.before, check.over_sampled.after)
+        if accuracy is None:
             return []
         average, majority = accuracy
         if average >= NOTHING_LEFT:
@@ -137,12 +150,12 @@ class TrialResult:
                 "the vote has nothing to teach. Use easier prompts (quorum data subset) or some ground-truth labels."
             ]
         has_improved = self.greedy is not None and self.greedy.direction > 0  # A measured gain outweighs a prediction.
-        if check is None or check.greedy is None or majority > check.greedy or has_improved:
+        if check is None or check.over_greedy is None or majority > check.over_greedy.before or has_improved:
             return []
         return [
             f"Majority-vote accuracy ({majority:.1%}) does not exceed the accuracy of greedy decoding "
-            f"({check.greedy:.1%}), which needs no training. Raise rollout.completions_per_prompt or use some "
-            "ground-truth labels. To measure whether training helps anyway, run `quorum controls`."
+            f"({check.over_greedy.before:.1%}), which needs no training. Raise rollout.completions_per_prompt or use "
+            "some ground-truth labels. To measure whether training helps anyway, run `quorum controls`."
         ]
 
     def _free_text_objections(self) -> list[str]:
@@ -169,7 +182,7 @@ class TrialResult:
             "margin": self.margin,
             "average_accuracy": average,
             "majority_accuracy": majority,
-            "greedy_accuracy": None if self.majority is None else self.majority.greedy,
+            "greedy_accuracy": None if self.majority is None else self.majority.figures()["greedy_accuracy"],
             "majority_check": None if self.majority is None else self.majority.figures(),
             "greedy_gain": None if self.greedy is None else self.greedy.after - self.greedy.before,
             "estimated_gain": self.gain,
@@ -202,13 +215,16 @@ class TrialResult:
             )
         if self.greedy is not None:
             noise = "" if self.greedy.direction else ", which is within noise"
-            lines.append(f"Greedy accuracy went from {self.greedy.before:.1%} to {self.greedy.after:.1%}{noise}.")
+            change = f"went from {self.greedy.before:.1%} to {self.greedy.after:.1%}{noise}"
+            lines.append(f"Greedy accuracy on {counted(self.greedy.num_prompts, 'prompt')} {change}.")
         if self.majority is None and self.accuracy is None and not self.is_free_text:
             lines.append(
                 "The trial cannot tell whether the majority is right or beats greedy decoding. To check both, add "
                 "ground-truth answers for a few dozen prompts."
             )
-        return "\n".join([*lines, *(f"no go: {why}" for why in self.objections)] + ["go"] * (not self.objections))
+        caveat = self.caveat and f", but {self.caveat}. {TRUNCATION_ADVICE}"
+        lines += [f"Accuracy rose{caveat}"] if caveat and self.objections else []
+        return "\n".join(lines + ([f"no go: {why}" for why in self.objections] or [f"go{caveat}"]))
 
 
 def outlook(run: Path) -> TrialResult:
@@ -230,7 +246,7 @@ def outlook(run: Path) -> TrialResult:
     first = scored[0] if scored and scored[0]["step"] == 0 else None
     similarities = [value for row in scored if (value := row.get("eval/reference_similarity")) is not None]
     is_free_text = answer_kind(view.config.voting) is AnswerKind.TEXT
-    compared = None if first is None or is_free_text else compare(view)
+    compared = None if first is None or is_free_text else compare_evaluations(view)
     return TrialResult(
         answered=1.0 - before["eval/abstain_share"],
         agreement=before["eval/agreement_mean"],
@@ -243,12 +259,15 @@ def outlook(run: Path) -> TrialResult:
         similarity=(similarities[0], similarities[-1]) if first is not None and similarities else None,
         is_free_text=is_free_text,
         greedy=None if compared is None else compared.change("greedy"),
+        has_signal=not lacks_signal(view),
+        caveat="" if compared is None else compared.truncation_caveat(),
     )
 
 
 def _curve_lines(curve: Mapping[str, Any]) -> list[str]:
     """Format a text table of accuracy by minimum agreement. `curve` is a row of `audit/thresholds.jsonl`."""
-    lines = ["  agreement at least  prompts  majority right  a completion right"]
+    lines = [f"Accuracy by agreement, on {counted(curve['num_prompts'], 'prompt')} with ground truth:"]
+    lines.append("  agreement at least  prompts  majority right  a completion right")
     for at in range(0, len(curve["threshold"]), 4):
         if curve["majority_accuracy"][at] is not None:
             kept, majority, average = (

@@ -29,6 +29,7 @@ from quorum.orchestration.records.run_dir import attempts_with_other_sampling, r
 from quorum.orchestration.records.run_reader import RunReader
 
 from .. import __version__
+from ..analysis.evaluation import MANY_CUT_OFF
 from ..analysis.review.items import BASE, Item, Replies, hash_id, make_items, read_replies
 from ..analysis.review.result import DEFAULT_COUNT
 from ..analysis.review.session import FOLDER, Review
@@ -83,6 +84,12 @@ def review(
     items, notes = _drop_trained(items, source.reader, is_kept=include_trained)
     if not any(item.answers for item in items):
         notes.append("No completion contains an answer. Check voting.extractor and the limit on completion tokens.")
+    if (cut_off := sum(BASE in item.truncated for item in items)) >= MANY_CUT_OFF * len(items):
+        longer = 4 * source.config.evaluation_completion_tokens
+        notes.append(
+            f"The length limit cut off the base model on {cut_off:,} of the {len(items):,} prompts. To let it finish, "
+            f"repeat this command with evaluation.max_completion_tokens={longer}."
+        )
     return Review(path, source.config, items, count, weights, notes)
 
 
@@ -138,7 +145,8 @@ class _AnswerSource:
         sources, stored = self.config.evaluation.data, self.reader.config
         if _answer_settings(self.config) != _answer_settings(stored):
             return False
-        asked = {prompt.prompt_id: prompt.text for prompt in read_replies(self._stored[max(self._stored)].path)}
+        last = read_replies(self._stored[max(self._stored)].path)
+        asked = {prompt.prompt_id: prompt.text for prompt in last.answers}
         questions = None
         if is_named or [one.path for one in sources] != [one.path for one in stored.evaluation.data]:
             questions = _read_questions(self.config)
@@ -190,7 +198,7 @@ class _AnswerSource:
         made = {step: self._generated(step, models[step]) for step in models if step not in stored}
         for step, replies in stored.items():
             # The prompts may be rendered differently now, for example after a change of the chat template.
-            is_outdated = bool(made) and replies.keys() != next(iter(made.values())).keys()
+            is_outdated = bool(made) and replies.answers.keys() != next(iter(made.values())).answers.keys()
             if is_outdated and (step == BASE or models[step] is not None):
                 made[step] = self._generated(step, models[step])
         return stored | made

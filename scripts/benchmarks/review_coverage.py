@@ -20,7 +20,6 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import mean
 
-from quorum.analysis.review.interval import estimate_change
 from quorum.analysis.review.items import BASE, Item
 from quorum.analysis.review.judgements import Judgements, Mark
 from quorum.analysis.review.judges import reference_marks
@@ -30,6 +29,7 @@ from quorum.offline.review import review
 from quorum.orchestration.records.run_dir import commit
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.result_line import print_result_line
+from quorum.stats import estimate_change
 from quorum.terminal import format_table
 
 

@@ -21,6 +21,10 @@ from tests.builders import make_completion, make_group, make_prompt, make_receip
 from tests.votes import decide
 
 Answers = Sequence[str | None]
+ANSWERS = {"R": "7", "w": "1", "x": "2", "-": None, "c": None, "t": "1"}
+"""The letters that stand for completions: right, two wrong answers, finished without an answer, cut off without an
+answer, and cut off with a wrong answer.
+"""
 
 
 def make_run(path: Path, references: Sequence[str | None] = ("7", "8", "9"), **changes: Any) -> RunConfig:
@@ -136,3 +140,27 @@ def audited_run(path: Path, steps: Mapping[int, Mapping[int, Answers]], role: Ro
         close_step(path, config, step, answers, role)
     audit(path, config)
     return config
+
+
+def evaluate(
+    config: RunConfig,
+    step: int,
+    sampled: Sequence[str],
+    greedy: str = "",
+    *,
+    attempt: int = 0,
+    sources: Mapping[int, str] | None = None,
+) -> None:
+    """Store and score an evaluation. `sampled` has one word of ANSWERS per prompt, and `greedy` has one letter."""
+    for role, words in ((Role.GREEDY, greedy), (Role.EVAL, sampled)):
+        groups, records = [], []
+        for index, word in enumerate(words):
+            answers = [ANSWERS[letter] for letter in word]
+            group = group_on(config, index, answers, role)
+            pairs = zip(group.completions, word, strict=True)
+            completions = tuple(replace(one, finish_reason="length" if c in "ct" else "stop") for one, c in pairs)
+            groups.append(replace(group, completions=completions, data_source=(sources or {}).get(index, "sums")))
+            records.append(StepRecord(group.key, make_tally(index, answers)))
+        if groups:
+            GroupLogWriter(str(config.run_path), attempt).close_step(step, 0, role, records, *groups)
+    audit(config.run_path, config)

@@ -1,6 +1,6 @@
 """Scores prompts, training steps and evaluations against ground truth.
 
-Evaluations get mean accuracy (avg@n), majority-vote accuracy (maj@n) and pass@k, each with a bootstrap interval.
+Evaluations get mean accuracy (avg@n), majority-vote accuracy (maj@n) and pass@k, each with a 95% interval.
 docs/reference/metrics.md defines each value.
 """
 
@@ -12,12 +12,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from quorum.data.references import References
+from quorum.stats import mean_interval, paired_difference
 from quorum.types import Outcome, Role
 
 from ...records.group_table import read_file
@@ -127,20 +128,7 @@ def read_scored(path: Path, references: References, grader: Grader) -> list[Prom
     return score_rows(read_file(path, _COLUMNS), references, grader) if len(references) else []
 
 
-# ---- Evaluations. Every statistic is a mean over prompts, so the bootstrap resamples prompts. The macro average gives
-# each data source the same weight, whatever its size.
-
-NUM_RESAMPLES = 2000
-_RESAMPLE_BATCH = 100
-"""The number of bootstrap resamples computed per batch. It must divide NUM_RESAMPLES."""
-
-
-class Interval(NamedTuple):
-    """A mean with its 95% bootstrap interval."""
-
-    value: float
-    low: float
-    high: float
+# ---- Evaluations. The macro average gives each data source the same weight, whatever its size.
 
 
 def pass_at_k(num_completions: int, num_correct: int, k: int) -> float:
@@ -155,47 +143,18 @@ def pass_at_k(num_completions: int, num_correct: int, k: int) -> float:
     return 1.0 - math.comb(num_completions - num_correct, k) / math.comb(num_completions, k)
 
 
-def bootstrap(scores: Sequence[np.ndarray], seed: int) -> list[Interval]:
-    """Compute the mean of each per-prompt statistic, such as accuracy, with a 95% percentile bootstrap interval.
-
-    Prompts are resampled within each data source, and all data sources have equal weight in the mean.
-
-    Args:
-        scores: one [P, S] array per data source, with S statistics for each of its P prompts.
-        seed: the resampling seed. The same seed gives the same intervals.
-
-    Returns:
-        [S] the mean and the interval of each statistic.
-    """
-    generator = np.random.default_rng(seed)
-    value = np.mean([source.mean(axis=0) for source in scores], axis=0)
-    resampled = np.zeros((NUM_RESAMPLES, len(value)))
-    for source in scores:
-        num_prompts = len(source)
-        for start in range(0, NUM_RESAMPLES, _RESAMPLE_BATCH):
-            counts = generator.multinomial(num_prompts, np.full(num_prompts, 1 / num_prompts), size=_RESAMPLE_BATCH)
-            resampled[start : start + _RESAMPLE_BATCH] += counts @ source / num_prompts
-    low, high = np.percentile(resampled / len(scores), [2.5, 97.5], axis=0)
-    return [Interval(*(float(x) for x in triple)) for triple in zip(value, low, high, strict=True)]
-
-
-def _statistics(sources: Sequence[Sequence[PromptScore]], seed: int) -> dict[str, Any]:
-    n = min(len(score.correct) for source in sources for score in source)
+def _statistics(scores: Sequence[PromptScore]) -> dict[str, Any]:
+    n, sources = min(len(score.correct) for score in scores), [score.data_source for score in scores]
     ks = [*(1 << bit for bit in range(n.bit_length()) if 1 << bit < n), n]
-
-    def row(score: PromptScore) -> list[float]:
-        passes = [pass_at_k(len(score.correct), sum(score.correct), k) for k in ks]
-        return [score.accuracy, score.majority_correct, score.majority_correct - score.accuracy, *passes]
-
-    table = [np.array([row(score) for score in source], dtype=np.float64) for source in sources]
-    average, majority, gap, *passes = bootstrap(table, seed)
+    average, majority = [score.accuracy for score in scores], [float(score.majority_correct) for score in scores]
+    passes = {str(k): [pass_at_k(len(score.correct), sum(score.correct), k) for score in scores] for k in ks}
     return {
-        "num_prompts": sum(map(len, sources)),
+        "num_prompts": len(scores),
         "num_completions": n,
-        "average_accuracy": average,
-        "majority_accuracy": majority,
-        "generation_verification_gap": gap,
-        "pass_accuracy": {str(k): interval for k, interval in zip(ks, passes, strict=True)},
+        "average_accuracy": mean_interval(average, sources),
+        "majority_accuracy": mean_interval(majority, sources),
+        "generation_verification_gap": paired_difference(majority, average, sources),
+        "pass_accuracy": {k: mean_interval(values, sources) for k, values in passes.items()},
     }
 
 
@@ -207,12 +166,11 @@ def by_source(scores: Sequence[PromptScore]) -> dict[str, list[PromptScore]]:
     return found
 
 
-def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
+def summarize(scores: Sequence[PromptScore]) -> dict[str, Any]:
     """Compute an evaluation's accuracy statistics from its graded prompts.
 
     Args:
         scores: the grading results of all prompts that have ground truth.
-        seed: the bootstrap seed.
 
     Returns:
         An empty dict if `scores` is empty. Otherwise the dict holds:
@@ -228,8 +186,8 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
     if not scores:
         return {}
     sources = by_source(scores)
-    macro = _statistics([*sources.values()], seed)
-    each_source = {name: _statistics([source], seed) for name, source in sources.items()}
+    macro = _statistics(scores)
+    each_source = {name: _statistics(source) for name, source in sources.items()}
     num_completions = sum(len(score.correct) for score in scores)
     return {
         "eval/average_accuracy": macro["average_accuracy"].value,
@@ -246,27 +204,20 @@ def summarize(scores: Sequence[PromptScore], seed: int = 0) -> dict[str, Any]:
     }
 
 
-def add_greedy_scores(
-    result: dict[str, Any], prompts: Sequence[dict[str, Any]], greedy: Sequence[PromptScore], seed: int = 0
-) -> None:
+def add_greedy_scores(result: dict[str, Any], prompts: Sequence[dict[str, Any]], greedy: Sequence[PromptScore]) -> None:
     """Add the accuracy of an evaluation's greedy completions to the evaluation's other results, in place.
 
     Args:
         result: the evaluation's row for `audit/eval.jsonl`, as `summarize` returned it.
         prompts: the evaluation's rows for `audit/prompts.jsonl`.
         greedy: the grading results of the greedy completions, one per prompt.
-        seed: the bootstrap seed.
     """
-    tables = {
-        name: np.array([[score.accuracy] for score in source])
-        for name, source in by_source(greedy).items()
-        if name in result.get("sources", ())
-    }
-    if not tables:
+    known = [score for score in greedy if score.data_source in result.get("sources", ())]
+    if not known:
         return
-    for name, table in tables.items():
-        result["sources"][name]["greedy_accuracy"] = bootstrap([table], seed)[0]
-    result["macro"]["greedy_accuracy"] = bootstrap([*tables.values()], seed)[0]
+    parts = [(result["sources"][name], own) for name, own in by_source(known).items()]
+    for figures, own in [*parts, (result["macro"], known)]:
+        figures["greedy_accuracy"] = mean_interval([one.accuracy for one in own], [one.data_source for one in own])
     result["eval/greedy_accuracy"] = result["macro"]["greedy_accuracy"].value
     result |= source_metrics(result["sources"])
     by_group = {score.group_id: score for score in greedy}

@@ -111,10 +111,10 @@ class Auditor:
             self._references[file.role] = load_references(sources, self._config.voting)
         scores = read_scored(file.path, self._references[file.role], self._grader)
         prompts = self._history.add(place, file.role, scores)
-        result = summarize(scores, self._config.run.seed) if file.role is Role.EVAL else label_metrics(scores)
+        result = summarize(scores) if file.role is Role.EVAL else label_metrics(scores)
         if file.role is Role.EVAL and (greedy := self._reader.greedy_file(file)) is not None:
             graded = scores if greedy == file else read_scored(greedy.path, self._references[file.role], self._grader)
-            add_greedy_scores(result, prompts, graded, self._config.run.seed)
+            add_greedy_scores(result, prompts, graded)
         unusable = filter(self._references[file.role].accepted, self._grader.unusable_prompts)
         if file.role is Role.EVAL and (count := len(list(unusable))):
             result["num_unusable_references"] = count

@@ -19,11 +19,6 @@ from ...records.group_table import read_file
 from ...records.run_dir import attempts_with_other_prompts
 from ...records.run_reader import RunReader
 
-Rows = Mapping[int, Mapping[str, Mapping[str, Any]]]
-"""Per-prompt scores from `audit/prompts.jsonl`, keyed by step (ascending) and then by prompt ID.
-
-Rows that a restart or rollback made obsolete are omitted.
-"""
 _NUM_RESAMPLES = 2000
 _MANY_UNANSWERED = 0.25
 """If at least this fraction of the completions has no answer, the estimate of sampling noise is flagged as too low."""
@@ -112,17 +107,6 @@ class Transitions:
         return ["Sampling noise is not expected to change any of these answers."] if count == "0" else lines
 
 
-def prompt_rows(run_dir: str | Path, role: Role) -> Rows:
-    """Read each prompt's ground-truth scores as `{step: {prompt ID: row}}`.
-
-    `role` selects training or evaluation prompts. The result is empty if the run was not scored.
-
-    If a prompt occurs twice in a step, its last row is used.
-    """
-    rows = RunReader(run_dir).rows("audit/prompts.jsonl", role)
-    return {step: {row["prompt_id"]: row for row in group} for step, group in rows.items()}
-
-
 def transitions(
     run_dir: str | Path, before: int | None = None, after: int | None = None, role: Role = Role.EVAL
 ) -> Transitions:
@@ -148,7 +132,8 @@ def transitions(
         DataError: nothing was scored for this role, a step has no scored evaluation, or `before` is not less than
             `after`.
     """
-    rows = prompt_rows(run_dir, role)
+    reader = RunReader(run_dir)
+    rows = reader.prompt_rows(role)
     if not rows:
         raise DataError(
             f"Cannot compare the {role.value} steps of {run_dir}, because no prompt was scored against ground truth "
@@ -186,7 +171,7 @@ def transitions(
         tuple(change for change in changes if (change.was_correct, change.is_correct) == kind)
         for kind in product((True, False), repeat=2)
     )
-    chance = _expected_by_chance(RunReader(run_dir), role, (old[change.prompt_id] for change in changes))
+    chance = _expected_by_chance(reader, role, (old[change.prompt_id] for change in changes))
     return Transitions(first, last, role, rr, rw, wr, ww, len(old.keys() ^ new.keys()), *chance)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from html import escape
 from itertools import groupby
@@ -17,11 +17,14 @@ from quorum.data.prompts import describe_requested_format, format_stop_condition
 from quorum.orchestration.guard.greedy_runs import BASELINE_METRICS
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, format_value
+from quorum.orchestration.records.jsonl import Row
 from quorum.voting.extract import ChainOptions, first_answer, make_extractor
 
 from ...errors import ConfigError, DataError
+from ...stats import mean_interval
 from ...storage import write_atomic
 from ...types import Role
+from ..evaluation import Between
 from .report_page import (
     Series,
     Shown,
@@ -37,9 +40,9 @@ from .report_page import (
     table,
     tile,
 )
-from .run_view import Between, RunView, SampleGroup, SamplePrompt
+from .run_view import RunView, SampleGroup, SamplePrompt
 from .summary import clock, ending, list_outputs, sentences, story
-from .verdict import TABLE_HEAD, TITLE, WORSE, verdict
+from .verdict import TABLE_HEAD, TITLE, WARNINGS, verdict
 
 __all__ = ["story", "write_report"]
 
@@ -132,9 +135,7 @@ def render(view: RunView, between: Between = None) -> str:
             + _paragraph(found.notes, "note"),
         ),
         section("Curves", _plots(view)),
-        section(
-            "Evaluation", _evaluation_table(view), "Accuracy in percent, with 95% bootstrap intervals over prompts."
-        ),
+        section("Evaluation", _evaluation_table(view), "Accuracy in percent, with 95% intervals over prompts."),
         section(
             "The same prompts, before and after",
             "".join(map(_render_sample, view.samples())),
@@ -155,7 +156,7 @@ def _paragraph(texts: Iterable[str], css: str = "lead") -> str:
     """Render sentences as a paragraph with the CSS class `css`, and highlight the warnings among them."""
     parts = []
     for sentence in texts:
-        kind = ' class="warning"' if sentence.startswith(("Warning", WORSE)) else ""
+        kind = ' class="warning"' if sentence.startswith(WARNINGS) else ""
         parts.append(f"<span{kind}>{escape(sentence)}</span>")
     return f'<p class="{css}">{" ".join(parts)}</p>' if parts else ""
 
@@ -170,9 +171,11 @@ def _tiles(view: RunView) -> str:
                 tiles.append(tile(f"Held-out {title}", share(last[name]), f"from {share(first[name])}"))
     elif health := [*view.health.values()]:
         tiles.append(tile("Label-free estimate (eval/health)", share(health[-1]), f"from {share(health[0])}"))
-    for name, title in (("vote/agreement_mean", "Agreement"), ("audit/label_accuracy", "Pseudo-label accuracy")):
-        if ends := view.ends(name):
-            tiles.append(tile(title, share(ends[1]), f"from {share(ends[0])}"))
+    if ends := view.ends("vote/agreement_mean"):
+        tiles.append(tile("Agreement", share(ends[1]), f"from {share(ends[0])}"))
+    if labels := view.label_accuracy():
+        value, _, prompts = labels[1].partition(" ")
+        tiles.append(tile("Pseudo-label accuracy", value, f"{prompts}, from {labels[0]}"))
     tiles.append(tile("Steps", f"{view.steps_done:,}", f"of {view.config.run.num_steps:,}"))
     if seconds := view.series("time/step_seconds").values():
         total = sum(seconds)
@@ -213,17 +216,24 @@ def _stacked(title: str, lines: list[Series], note: str, shown: Shown = number) 
     return card(title, stacked_chart(lines, shown=shown), note) if len({tuple(one.xs) for one in lines}) == 1 else ""
 
 
+def _interval(stored: Sequence[float], figures: Row) -> Sequence[float]:
+    """Return an accuracy's stored interval. Earlier releases stored one of zero width if all prompts scored alike."""
+    (value, low, high), count = stored, figures["num_prompts"]
+    return stored if high - low > 1e-9 else mean_interval([value] * count, [""] * count)
+
+
 def _evaluation_plot(view: RunView) -> str:
     lines = []
     if view.evaluations:
         n = view.evaluations[-1]["macro"]["num_completions"]
         for kind, title in (("average", f"avg@{n}"), ("majority", f"maj@{n}"), ("greedy", "greedy")):
             name = f"{kind}_accuracy"
-            if points := [(row["step"], *row["macro"][name]) for row in view.evaluations if name in row["macro"]]:
+            rows = [row for row in view.evaluations if name in row["macro"]]
+            if points := [(row["step"], *_interval(row["macro"][name], row["macro"])) for row in rows]:
                 lines.append(Series(title, *zip(*points, strict=True)))
     lines.append(Series("eval/health", [*view.health], [*view.health.values()]))
     note = (
-        "Bands are 95% bootstrap intervals. eval/health estimates avg@n without labels. It is too high if the base "
+        "Bands are 95% intervals. eval/health estimates avg@n without labels. It is too high if the base "
         "model is systematically wrong."
     )
     return card("Held-out accuracy", line_chart(lines, shown=share), note)
@@ -271,7 +281,7 @@ def _evaluation_table(view: RunView) -> str:
         for name, figures in figures_by_source(evaluation).items():
             k = str(figures["num_completions"])
             cells = [figures["average_accuracy"], figures["majority_accuracy"], figures["pass_accuracy"][k]]
-            shown = [f"{100 * value:.1f}  [{100 * low:.1f}, {100 * high:.1f}]" for value, low, high in cells]
+            shown = ["{:.1f}  [{:.1f}, {:.1f}]".format(*(100 * x for x in _interval(one, figures))) for one in cells]
             rows.append([str(evaluation["step"]), name, f"{figures['num_prompts']:,}", k, *shown])
     return table(["after step", "data source", "prompts", "n", "avg@n", "maj@n", "pass@n"], rows, {0, 2, 3, 4, 5, 6})
 

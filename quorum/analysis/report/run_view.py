@@ -6,34 +6,25 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
+from statistics import fmean
 
 from pydantic import TypeAdapter
 
 from quorum.data.prompts import PromptSample
 from quorum.orchestration.guard.guard import health_of_run
 from quorum.orchestration.monitoring.audit.audit import THRESHOLDS_FILE
-from quorum.orchestration.monitoring.audit.transitions import Rows, Transitions, prompt_rows, transitions
+from quorum.orchestration.monitoring.audit.transitions import Transitions, transitions
 from quorum.orchestration.monitoring.metrics import by_cluster, majority_of
 from quorum.orchestration.records.group_table import GroupFile, read_file
-from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import SAMPLE_FILE, attempts_with_other_prompts
 from quorum.orchestration.records.run_reader import RunReader
 
 from ...types import Role
+from ..evaluation import Between
+from .report_page import counted, share
 
-Between = tuple[int, int] | None
-"""The steps of the two evaluations to compare. None selects the first and the last."""
-_COLUMNS = (
-    "prompt_id",
-    "prompt_text",
-    "answers",
-    "cluster",
-    "sizes",
-    "representatives",
-    "ineligible",
-    "completions.text",
-)
+_COLUMNS = ("prompt_id", "prompt_text", "answers", "cluster", "sizes", "representatives", "ineligible", "completions.text")
 ANSWERS_SHOWN = 6
 
 
@@ -106,49 +97,24 @@ class RunView(RunReader):
         """
         return health_of_run(self.path)
 
-    @cached_property
-    def evaluations(self) -> list[Row]:
-        """The ground-truth metrics of each evaluation on the current prompts, in step order.
-
-        Evaluations of weights that a rollback has discarded are omitted.
-        """
-        return [row for row in super().evaluations if not self._is_rolled_back(row["step"], row["branch"])]
-
-    @cached_property
-    def evaluation_files(self) -> dict[int, GroupFile]:
-        """The file of completions of each evaluation on the current prompts, by step in ascending order.
-
-        Evaluations of weights that a rollback has discarded are omitted.
-        """
-        others = attempts_with_other_prompts(self.path)
-        files = (file for file in self.files(Role.EVAL).values() if file.incarnation not in others)
-        return {file.step: file for file in files if not self._is_rolled_back(file.step, file.branch)}
-
-    @cached_property
-    def _rollbacks(self) -> list[tuple[int, int]]:
-        """The run's rollbacks, each as (number of earlier rollbacks, step to which the run returned)."""
-        return [(row.branch, row.rollback_to) for row in GuardRecord(self.path).rows if row.rollback_to is not None]
-
-    def _is_rolled_back(self, step: int, branch: int) -> bool:
-        """Return whether the weights after `step` steps and `branch` rollbacks were discarded by a later rollback."""
-        return any(number >= branch and step > target for number, target in self._rollbacks)
+    def end_steps(self, name: str) -> tuple[list[int], list[int]]:
+        """Return the first five and the last five steps that logged a metric, or the two halves of fewer than ten."""
+        steps = [*self.series(name)]
+        width = max(1, min(5, len(steps) // 2))
+        return steps[:width], steps[-width:]
 
     def ends(self, name: str) -> tuple[float, float] | None:
-        """Return the (start, end) values of the metric `name`, or None if the metric was never logged.
+        """Return a metric's means over its first and its last steps (`end_steps`), or None if it was never logged."""
+        values, (first, last) = self.series(name), self.end_steps(name)
+        return (fmean(values[step] for step in first), fmean(values[step] for step in last)) if values else None
 
-        The start is the mean of the first five values, and the end is the mean of the last five. With fewer than ten
-        values, the means cover the first half and the last half instead.
-        """
-        measured = [*self.series(name).values()]
-        if not measured:
-            return None
-        width = max(1, min(5, len(measured) // 2))
-        return sum(measured[:width]) / width, sum(measured[-width:]) / width
-
-    @cached_property
-    def audited_prompts(self) -> Rows:
-        """The ground-truth scores of each evaluation prompt, keyed by step and then by prompt ID."""
-        return prompt_rows(self.path, Role.EVAL)
+    def label_accuracy(self) -> list[str]:
+        """Format the pseudo-label accuracy of the first and the last steps with its number of prompts, if known."""
+        name, counts = "audit/label_accuracy", self.series("audit/num_references")
+        return [
+            f"{share(value)} on {counted(round(sum(counts.get(step, 0) for step in steps)), 'prompt')}"
+            for value, steps in zip(self.ends(name) or (), self.end_steps(name), strict=False)
+        ]
 
     def transitions(self, between: Between = None) -> Transitions | None:
         """Compare two evaluations and find the prompts whose majority answer became or stayed right or wrong.

@@ -11,9 +11,10 @@ from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 
 from ...terminal import shell_quote
-from .report_page import number, share
-from .run_view import Between, RunView, SamplePrompt
-from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, Verdict, verdict
+from ..evaluation import Between
+from .report_page import counted, number, share
+from .run_view import RunView, SamplePrompt
+from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, Verdict, describe_change, verdict
 
 COLLAPSE_SHARE = 0.5
 """The summary warns of a collapse if the same answer wins the vote on more than this fraction of the prompts.
@@ -36,18 +37,18 @@ def sentences(view: RunView) -> list[str]:
     """
     parts = [_describe_training(view)]
     if agreement := view.ends("vote/agreement_mean"):
-        parts.append(f"Agreement with the majority answer {_describe_change(*agreement)} during training.")
+        parts.append(f"Agreement with the majority answer {describe_change(*agreement)} during training.")
     if similarities := [*view.series("eval/reference_similarity").values()]:
-        change = _describe_change(similarities[0], similarities[-1])
+        change = describe_change(similarities[0], similarities[-1])
         parts.append(f"The similarity of held-out answers to the ground truth {change}.")
-    if labels := view.ends("audit/label_accuracy"):
+    if labels := view.label_accuracy():
         parts.append(
-            f"Pseudo-label accuracy, measured against ground truth, was {share(labels[0])} in the first steps and "
-            f"{share(labels[1])} in the last steps."
+            f"Pseudo-label accuracy, measured against ground truth, was {labels[0]} in the first steps and {labels[1]} "
+            "in the last steps."
         )
     if not view.evaluations and len(health := [*view.health.values()]) > 1:
         parts.append(
-            f"The label-free estimate (eval/health) {_describe_change(health[0], health[-1])}. It cannot detect errors "
+            f"The label-free estimate (eval/health) {describe_change(health[0], health[-1])}. It cannot detect errors "
             "that the base model already makes, so it can rise while the true accuracy falls."
         )
     return [*parts, *_describe_warnings(view)]
@@ -105,20 +106,13 @@ def _describe_training(view: RunView) -> str:
     )
 
 
-def _describe_change(before: float, after: float) -> str:
-    """Describe how a fraction changed, as in "rose from 50% to 60%"."""
-    if share(before) == share(after):
-        return f"stayed at {share(after)}"
-    return f"{'rose' if after > before else 'fell'} from {share(before)} to {share(after)}"
-
-
 def _describe_warnings(view: RunView) -> list[str]:
     signs = []
     record = GuardRecord(view.path)
     alarms = [row for row in record.standing if row.kind == "alarm"]
     if alarms:
         signs.append(
-            f"Warning: the collapse guard raised {len(alarms)} alarm{'s' * (len(alarms) > 1)}, most recently after "
+            f"Warning: the collapse guard raised {counted(len(alarms), 'alarm')}, most recently after "
             f"{alarms[-1].step} steps: {alarms[-1].reason}. Run `quorum guard --pick {shell_quote(view.path)}` to find "
             "the checkpoint with the best estimated accuracy."
         )

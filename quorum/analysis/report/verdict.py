@@ -10,12 +10,25 @@ from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.run_dir import attempts_with_other_sampling
 
 from ...terminal import shell_quote
-from .comparison import Change, Comparison, Evaluation, Measure, compare
-from .report_page import share
-from .run_view import Between, RunView
+from ..evaluation import (
+    MANY_CUT_OFF,
+    NO_SIGNAL,
+    NO_SIGNAL_ADVICE,
+    TRUNCATION_ADVICE,
+    Between,
+    Change,
+    EvaluationPair,
+    Measure,
+    compare_evaluations,
+    lacks_signal,
+)
+from .report_page import counted, share
+from .run_view import RunView
 
 TITLE = "Did training help?"
-WORSE = "The model got worse"
+WORSE, CUT_OFF = "The model got worse", "Accuracy rose, but"
+WARNINGS = ("Warning", WORSE, CUT_OFF, NO_SIGNAL.capitalize())
+"""The beginnings of the sentences that the report highlights."""
 CONTROLS = {"format-only": "format_only", "random": "random"}
 """The two controls of `quorum controls`, as {name of the control: value of `voting.rule`}."""
 TABLE_HEAD = ("", "before", "after", "change in points [95% interval]")
@@ -23,12 +36,12 @@ MAX_SOURCES_SHOWN = 6
 """The table has a row for each evaluation set if there are at most this many sets."""
 MIN_UNANSWERED = 0.01
 """The table gives details on missing answers if at least this fraction of the completions has no answer."""
-MANY_CUT_OFF = 0.1
-"""A note about the length limit is added if the limit cut off at least this fraction of the completions."""
 NEARLY_ALL = 0.9
 """The summary warns if the model gives the same answer to more than this fraction of the prompts."""
 MIN_PROMPTS_FOR_SAME_ANSWER = 10
 """The fewest held-out prompts for a warning that the model always gives one answer. Fewer could agree by chance."""
+MANY_PROMPTS = 100
+"""The conclusion states the number of held-out prompts if there are fewer than this."""
 _MAX_ANSWER_CHARACTERS = 40
 
 
@@ -45,9 +58,11 @@ class Verdict(NamedTuple):
 
 def verdict(view: RunView, between: Between = None) -> Verdict:
     """Judge whether training helped, from the evaluations at the steps in `between` or else the first and the last."""
-    found = compare(view, between)
+    found = compare_evaluations(view, between)
     is_trained = view.config.run.mode != "rollout_only" and view.steps_done > 0
     rows, notes = ([], []) if found is None else (_table_rows(found), _comparison_notes(view, found))
+    opening = [f"{NO_SIGNAL.capitalize()}.", NO_SIGNAL_ADVICE] if lacks_signal(view) else []
+    is_trained &= not opening
     if not view.evaluations:
         said = ["Accuracy is unknown because no evaluation was scored against ground truth."]
         if is_trained:
@@ -56,7 +71,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             advice = f"To find out whether training helped, run `quorum review {shell_quote(view.path)}{prompts}`."
             notes += [advice, "FILE must hold prompts that were not trained on."] if prompts else [advice]
         said += [] if found is None else [*_describe_changed_answers(found), *_describe_same_answer(found)]
-        return Verdict(said, rows, notes)
+        return Verdict(opening + said, rows, notes)
     if found is None or (average := found.change("average")) is None:
         said = [_describe_single_evaluation(view)]
     else:
@@ -74,45 +89,47 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             "To see what training achieves without the vote, with format-only or random rewards, run "
             f"`quorum controls {shell_quote(view.path / 'config.yaml')}`."
         )
-    return Verdict(said, rows, notes)
+    return Verdict(opening + said, rows, notes)
 
 
-def _model_name(evaluation: Evaluation) -> str:
-    return f"the model after {evaluation.step} steps" if evaluation.step else "the base model"
+def describe_change(before: float, after: float, *, is_clear: bool = True) -> str:
+    """Describe how a fraction changed, as in "rose from 50% to 60%". A change that is not clear is within noise."""
+    if share(before) == share(after):
+        return f"stayed at {share(after)}"
+    span = f"from {share(before)} to {share(after)}"
+    return f"{'rose' if after > before else 'fell'} {span}" if is_clear else f"went {span}, which is within noise"
 
 
-def _moved(change: Change) -> str:
-    """Describe a change, as in "rose from 50% to 60%"."""
-    before, after = share(change.before), share(change.after)
-    if before == after:
-        return f"stayed at {after}"
-    verb = {1: "rose", -1: "fell", 0: "went"}[change.direction]
-    return f"{verb} from {before} to {after}" + ("" if change.direction else ", which is within noise")
-
-
-def _describe_accuracy(found: Comparison, average: Change) -> list[str]:
+def _describe_accuracy(found: EvaluationPair, average: Change) -> list[str]:
     """Say whether the model got better or worse. `average` is the change in the accuracy of one sampled answer."""
     greedy = found.change("greedy")
     changes = {} if greedy is None else {"Greedy": greedy}
     if greedy is None or not (found.first.is_greedy and found.last.is_greedy):
         changes["Sampled"] = average
-    facts = [f"{name} accuracy {_moved(change)}." for name, change in changes.items()]
+    facts = [
+        f"{name} accuracy {describe_change(one.before, one.after, is_clear=bool(one.direction))}."
+        for name, one in changes.items()
+    ]
+    if average.num_prompts < MANY_PROMPTS:
+        facts.append(f"This result rests on only {counted(average.num_prompts, 'held-out prompt')}.")
+    cut_off = [f"{CUT_OFF} {caveat}."] if (caveat := found.truncation_caveat()) else []
     directions = {change.direction for change in changes.values()}
     caught_up = []
     if average.direction > 0 and (over := found.change("average", baseline="greedy")) and over.after <= over.before:
-        baseline = f"{_model_name(found.first)} already reached {share(over.before)} with greedy decoding"
+        baseline = f"{found.first.model_name} already reached {share(over.before)} with greedy decoding"
         caught_up = [f"Sampling at best caught up with greedy decoding: {baseline}."]
     if greedy is not None and greedy.direction > 0:
-        return ["The result is mixed." if -1 in directions else "The model improved.", *facts]
+        mixed = ["The result is mixed."] if -1 in directions else []
+        return [*(cut_off + mixed or ["The model improved."]), *facts]
     if -1 in directions:
         return [f"{WORSE} with greedy decoding." if 1 in directions else f"{WORSE}.", *facts, *caught_up]
     if 1 not in directions:
         return ["There is no clear change in accuracy.", *facts]
     unproven = "The model improved when sampling, but a gain with greedy decoding has not been shown."
-    return [*(caught_up or [unproven]), *facts]
+    return [*cut_off, *(caught_up or [unproven]), *facts]
 
 
-def _describe_same_answer(found: Comparison) -> list[str]:
+def _describe_same_answer(found: EvaluationPair) -> list[str]:
     """Warn if the later model gives one answer to nearly all prompts, unless that answer is nearly always right."""
     is_greedy = bool(found.answer_pairs("greedy"))
     pairs = found.answer_pairs("greedy" if is_greedy else "majority")
@@ -126,15 +143,15 @@ def _describe_same_answer(found: Comparison) -> list[str]:
     earlier = sum(old == answer for old, _ in pairs) / len(pairs)
     shown = answer if len(answer) <= _MAX_ANSWER_CHARACTERS else f"{answer[:_MAX_ANSWER_CHARACTERS]}..."
     said = [
-        f"Warning: {_model_name(found.last)} gives the same answer, {shown!r}, to {share(count / len(pairs))} of the "
+        f"Warning: {found.last.model_name} gives the same answer, {shown!r}, to {share(count / len(pairs))} of the "
         "held-out prompts.",
-        f"{_model_name(found.first).capitalize()} {'already ' * (earlier > NEARLY_ALL)}gave that answer to "
+        f"{found.first.model_name.capitalize()} {'already ' * (earlier > NEARLY_ALL)}gave that answer to "
         f"{share(earlier)} of them.",
     ]
     return said if accuracy is None else [*said, "The final accuracy mostly shows how often that answer is right."]
 
 
-def _describe_answering(found: Comparison) -> list[str]:
+def _describe_answering(found: EvaluationPair) -> list[str]:
     """Say whether the model answers more often, and whether its answers are right more often, if either changed."""
     measures: tuple[Measure, ...] = ("answered", "greedy_answered")
     answering = next((one.direction for one in map(found.change, measures) if one and one.direction), 0)
@@ -153,21 +170,21 @@ def _describe_answering(found: Comparison) -> list[str]:
     ]
 
 
-def _changes_by_source(found: Comparison) -> dict[str, Change]:
+def _changes_by_source(found: EvaluationPair) -> dict[str, Change]:
     """Return the change in accuracy on each evaluation set, if there are several. Prefer greedy to sampled accuracy."""
     names = sorted(set(found.last.sources.values()))
     measure: Measure = "greedy" if found.change("greedy") else "average"
     return {name: change for name in names if len(names) > 1 and (change := found.change(measure, name))}
 
 
-def _describe_worse_sources(found: Comparison) -> list[str]:
+def _describe_worse_sources(found: EvaluationPair) -> list[str]:
     worse = [name for name, change in _changes_by_source(found).items() if change.direction < 0]
     more = f" and {len(worse) - MAX_SOURCES_SHOWN} more" if len(worse) > MAX_SOURCES_SHOWN else ""
     names = ", ".join(worse[:MAX_SOURCES_SHOWN]) + more
     return [f"Warning: accuracy fell on the evaluation set{'s' * (len(worse) > 1)} {names}."] if worse else []
 
 
-def _describe_changed_answers(found: Comparison) -> list[str]:
+def _describe_changed_answers(found: EvaluationPair) -> list[str]:
     greedy = found.answer_pairs("greedy")
     pairs = greedy or found.answer_pairs("majority")
     if not pairs:
@@ -193,11 +210,11 @@ def _describe_single_evaluation(view: RunView) -> str:
     )
 
 
-def _comparison_notes(view: RunView, found: Comparison) -> list[str]:
+def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
     """Say which models and prompts were compared, and what may distort the comparison."""
     first, last = found.first, found.last
     count = len(first.sources.keys() & last.sources.keys())
-    notes = [f"The table compares {_model_name(first)} with {_model_name(last)} on {count:,} held-out prompts."]
+    notes = [f"The table compares {first.model_name} with {last.model_name} on {count:,} held-out prompts."]
     if last.num_unscored:
         notes.append(f"It omits {last.num_unscored:,} more without usable ground truth.")
     if len(set(last.sources.values())) > 1:
@@ -212,14 +229,14 @@ def _comparison_notes(view: RunView, found: Comparison) -> list[str]:
         if cut_off >= MANY_CUT_OFF:
             return [
                 *notes,
-                f"The length limit cut off up to {share(cut_off)} of the completions of {_model_name(evaluation)}, "
-                "which can hide right answers. For a fair comparison, raise evaluation.max_completion_tokens.",
+                f"The length limit cut off up to {share(cut_off)} of the completions of {evaluation.model_name}, "
+                f"which can hide right answers. {TRUNCATION_ADVICE}",
             ]
-    return notes
+    return [*notes, TRUNCATION_ADVICE] if found.truncation_caveat() else notes
 
 
-def _missing_greedy_notes(view: RunView, found: Comparison) -> list[str]:
-    missing = [_model_name(one) for one in (found.first, found.last) if not one.values["greedy"]]
+def _missing_greedy_notes(view: RunView, found: EvaluationPair) -> list[str]:
+    missing = [one.model_name for one in (found.first, found.last) if not one.values["greedy"]]
     if not missing:
         return []
     return [
@@ -228,11 +245,12 @@ def _missing_greedy_notes(view: RunView, found: Comparison) -> list[str]:
     ]
 
 
-def _table_rows(found: Comparison) -> list[tuple[str, str, str, str]]:
+def _table_rows(found: EvaluationPair) -> list[tuple[str, str, str, str]]:
     first, last, n = found.first, found.last, found.last.num_completions or "n"
     greedy, is_sampled = found.change("greedy"), not (first.is_greedy and last.is_greedy)
     by_source = _changes_by_source(found)
-    sources = [(f"  on {name}", change) for name, change in by_source.items() if len(by_source) <= MAX_SOURCES_SHOWN]
+    shown = by_source.items() if len(by_source) <= MAX_SOURCES_SHOWN else ()
+    sources = [(f"  on {name} ({counted(change.num_prompts, 'prompt')})", change) for name, change in shown]
     changes = [("Greedy accuracy", greedy), *(sources if greedy else [])]
     if is_sampled:
         changes += [(f"Sampled accuracy (avg@{n})", found.change("average")), *([] if greedy else sources)]
@@ -251,7 +269,7 @@ def _has_unanswered(answered: Change) -> bool:
     return min(answered.before, answered.after) <= 1 - MIN_UNANSWERED
 
 
-def _unanswered_rows(found: Comparison, *, is_greedy: bool) -> list[tuple[str, str, str, str]]:
+def _unanswered_rows(found: EvaluationPair, *, is_greedy: bool) -> list[tuple[str, str, str, str]]:
     """Split the completions without an answer into those that were cut off and those that ended by themselves."""
     answered = found.change("greedy_answered" if is_greedy else "answered")
     cut_off = found.change("greedy_cut_off" if is_greedy else "cut_off")
@@ -264,7 +282,7 @@ def _unanswered_rows(found: Comparison, *, is_greedy: bool) -> list[tuple[str, s
     return [row for row in rows if row[1:3] != ("0%", "0%")]
 
 
-def _accuracy_of_answers_rows(found: Comparison, answered: Change) -> list[tuple[str, str, str, str]]:
+def _accuracy_of_answers_rows(found: EvaluationPair, answered: Change) -> list[tuple[str, str, str, str]]:
     """Give the accuracy among the completions that have an answer.
 
     A model that starts to answer harder prompts can lower this accuracy without getting worse on any prompt. A second
@@ -280,5 +298,5 @@ def _accuracy_of_answers_rows(found: Comparison, answered: Change) -> list[tuple
 
 
 def _row(title: str, change: Change) -> tuple[str, str, str, str]:
-    points, low, high = (round(100 * x, 1) + 0.0 for x in (change.after - change.before, change.low, change.high))
+    points, low, high = (round(100 * x, 1) + 0.0 for x in change.difference)
     return title, share(change.before), share(change.after), f"{points:+.1f} [{low:+.1f}, {high:+.1f}]"

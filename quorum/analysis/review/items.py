@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from itertools import combinations
 from pathlib import Path
@@ -18,16 +18,13 @@ from typing import NamedTuple
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import Plugin
 from quorum.data.identity import extractors_by_prompt
-from quorum.orchestration.records.group_table import row_groups
 from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 
+from ..evaluation import voted_groups
+
 BASE = 0
 """The step number that stands for the base model."""
-_COLUMNS = (
-    *("prompt_id", "data_source", "prompt_text", "answers", "cluster", "representatives"),
-    *("completions.text", "completions.token_ids"),
-)
 # A spreadsheet cannot mistake a string of these letters for a number, a date or a word to correct.
 _ID_LETTERS = str.maketrans("0123456789abcdef", "bcdfghjkmnpqrstv")
 
@@ -56,8 +53,13 @@ class HeldOutPrompt(NamedTuple):
         return hash_id(self.prompt_id, self.text)
 
 
-Replies = Mapping[HeldOutPrompt, Reply | None]
-"""One model's answer to each prompt. The value is None if the completion contains no answer."""
+class Replies(NamedTuple):
+    """One model's greedy answers."""
+
+    answers: Mapping[HeldOutPrompt, Reply | None]
+    """The answer to each prompt, or None if the completion contains no answer."""
+    truncated: Set[HeldOutPrompt]
+    """The prompts whose completion reached the length limit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,8 @@ class Item:
     """The distinct answers in random order. Each entry lists equivalent spellings, of which the first is shown."""
     chosen: Mapping[int, int | None]
     """Maps a model's training step to the index of its answer in `answers`, or to None if it gave no answer."""
+    truncated: Set[int]
+    """The training steps of the models whose completion reached the length limit."""
 
     def differs(self, step: int) -> bool:
         """Return whether the model at training step `step` answers differently from the base model."""
@@ -89,14 +93,16 @@ def hash_id(*parts: object) -> str:
 
 def read_replies(path: Path) -> Replies:
     """Read the prompts and extracted answers from a Parquet file of greedy completions."""
-    replies: dict[HeldOutPrompt, Reply | None] = {}
-    for row in (row for part in row_groups(path, _COLUMNS) for row in part.to_pylist() if row["answers"]):
+    answers: dict[HeldOutPrompt, Reply | None] = {}
+    truncated = set()
+    for row in voted_groups(path, ("prompt_text", "completions.text", "completions.token_ids")):
         prompt, cluster = HeldOutPrompt(row["prompt_id"], row["data_source"], row["prompt_text"]), row["cluster"][0]
-        replies[prompt] = None
+        answers[prompt], made = None, row["completions"][0]
         if cluster >= 0:
-            made = row["completions"][0]
-            replies[prompt] = Reply(row["answers"][0], row["representatives"][cluster], made["text"], made["token_ids"])
-    return replies
+            answers[prompt] = Reply(row["answers"][0], row["representatives"][cluster], made["text"], made["token_ids"])
+        if made["finish_reason"] == "length":
+            truncated.add(prompt)
+    return Replies(answers, truncated)
 
 
 def make_items(replies: Mapping[int, Replies], config: RunConfig) -> list[Item]:
@@ -106,10 +112,11 @@ def make_items(replies: Mapping[int, Replies], config: RunConfig) -> list[Item]:
         replies: the answers of the model at each training step. It must include the base model, at step 0.
         config: the run's configuration, whose equivalence decides which answers are the same.
     """
-    prompts = [prompt for prompt in replies[BASE] if all(prompt in one for one in replies.values())]
-    given = {prompt: {step: one[prompt] for step, one in replies.items()} for prompt in prompts}
+    prompts = [prompt for prompt in replies[BASE].answers if all(prompt in one.answers for one in replies.values())]
+    given = {prompt: {step: one.answers[prompt] for step, one in replies.items()} for prompt in prompts}
     equal = _equivalent_pairs(given, config)
-    return sorted((_make_item(prompt, given[prompt], equal) for prompt in prompts), key=lambda item: item.key)
+    cut_off = {prompt: {step for step, one in replies.items() if prompt in one.truncated} for prompt in prompts}
+    return sorted((_make_item(one, given[one], equal, cut_off[one]) for one in prompts), key=lambda item: item.key)
 
 
 def _equivalent_pairs(
@@ -136,7 +143,9 @@ def _equivalent_pairs(
         return {frozenset(pair) for pair, is_same in zip(pairs, voting.same(pairs), strict=True) if is_same}
 
 
-def _make_item(prompt: HeldOutPrompt, given: Mapping[int, Reply | None], equal: set[frozenset[str]]) -> Item:
+def _make_item(
+    prompt: HeldOutPrompt, given: Mapping[int, Reply | None], equal: set[frozenset[str]], truncated: Set[int]
+) -> Item:
     key, replies = prompt.key, [reply for reply in given.values() if reply]
     replies.sort(key=lambda reply: (hash_id(key, reply.canonical), hash_id(key, reply.text)))
     answers: list[list[Reply]] = []
@@ -151,7 +160,7 @@ def _make_item(prompt: HeldOutPrompt, given: Mapping[int, Reply | None], equal: 
             answers.append([])
         answers[index].append(reply)
     chosen = {step: None if reply is None else index_of[reply.canonical] for step, reply in given.items()}
-    return Item(prompt, key, tuple(map(tuple, answers)), chosen)
+    return Item(prompt, key, tuple(map(tuple, answers)), chosen, truncated)
 
 
 def shared_ends(texts: Sequence[str]) -> tuple[int, int]:

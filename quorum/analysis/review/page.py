@@ -126,9 +126,12 @@ class ReviewServer(LocalServer):
             '<div class="actions"><button name="action" value="close">Close the review</button>'
             f"<nav>{back if result.num_selected else ''}</nav></div>"
         )
+        title = css = str(result.final.verdict)
+        if result.final.caveat:
+            title, css = "better within the length limit", "undecided"
         body = (
             f'{_ASSET_TAGS}<p class="sub">Review of {escape(self.review.path.name)}</p>'
-            f'<h1 class="verdict {result.final.verdict}">{result.final.verdict.capitalize()}</h1>'
+            f'<h1 class="verdict {css}">{title.capitalize()}</h1>'
             f'<p class="lead">{escape(result.headline())}</p>'
             f'<p class="card recommended">{escape(self.review.recommendation(result))}</p>'
             f"{html_table(TABLE_HEAD, rows, range(2, len(TABLE_HEAD)))}"
@@ -136,7 +139,7 @@ class ReviewServer(LocalServer):
             f"became wrong.</li>{notes}</ul>"
             f"{'<p>The review is closed. The result is also in your terminal.</p>' if is_closed else actions}"
         )
-        return document(f"Review: {result.final.verdict}", body)
+        return document(f"Review: {title}", body)
 
 
 def _visible(text: str) -> str:

@@ -8,7 +8,8 @@ from dataclasses import asdict, dataclass
 from itertools import islice
 from typing import Any, Literal
 
-from .interval import estimate_change
+from ...stats import Interval, estimate_change, format_difference
+from ..evaluation import NO_SIGNAL, NO_SIGNAL_ADVICE, TRUNCATION_ADVICE, describe_truncation, truncation_gain
 from .items import BASE, Item
 from .judgements import Judgements
 
@@ -42,6 +43,14 @@ class Comparison:
     """The number of judged prompts that only the base model answers correctly."""
     num_newly_answered: int
     """The number of gained prompts for which the base model's completion contains no answer at all."""
+    num_from_truncation: int = 0
+    """The gained prompts on which only the base model reached the length limit, minus the opposite lost prompts."""
+
+    @property
+    def caveat(self) -> str:
+        """A clause that says so if this model is better mostly because the base model's answers were truncated."""
+        gain = self.num_gained - self.num_lost
+        return describe_truncation(gain, self.num_from_truncation) if self.verdict == "better" else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +69,8 @@ class ReviewResult:
     """One comparison per checkpoint, in step order. With 95% confidence, all intervals contain their true change."""
     judges: dict[str, int]
     """The number of answers that each judge decided. A judge is "person", "references" or the name of a grader."""
+    has_signal: bool = True
+    """False if the gradient of every training step was zero."""
 
     @property
     def final(self) -> Comparison:
@@ -74,14 +85,15 @@ class ReviewResult:
 
     def headline(self) -> str:
         """State the verdict on the latest checkpoint in one sentence."""
-        final = self.final
-        change = f"greedy accuracy changed by {100 * final.change:+.1f} points (95% interval {_interval_text(final)})"
-        if final.verdict == "undecided" and not final.num_judged:
-            why = "no changed answer has been judged" if final.num_changed else "no held-out answer changed"
-            return f"It is undecided whether the model at step {final.step} is better than the base model: {why}."
-        if final.verdict == "undecided":
-            return f"It is undecided whether the model at step {final.step} is better than the base model: {change}."
-        return f"The model at step {final.step} is {final.verdict} than the base model: {change}."
+        final, model = self.final, f"model at step {self.final.step} is"
+        why = f"greedy accuracy changed by {format_difference(Interval(final.change, final.low, final.high))}"
+        if final.verdict != "undecided":
+            said = f"the {model} {final.verdict} than the base model" + (final.caveat and f", but {final.caveat}")
+        else:
+            said = f"it is undecided whether the {model} better than the base model"
+            if not final.num_judged:
+                why = "no changed answer has been judged" if final.num_changed else "no held-out answer changed"
+        return f"{said if self.has_signal else f'{NO_SIGNAL}, and {said}'}: {why}.".capitalize()
 
     def table_rows(self) -> list[tuple[str, ...]]:
         """Return one row of text cells per checkpoint, for the columns in `TABLE_HEAD`."""
@@ -90,7 +102,7 @@ class ReviewResult:
                 f"step {one.step}",
                 one.verdict,
                 f"{100 * one.change:+.1f}" if one.num_judged or not one.num_changed else "unknown",
-                _interval_text(one),
+                f"{100 * one.low:+.1f} to {100 * one.high:+.1f}",
                 f"{one.num_changed:,} of {self.num_prompts:,}",
                 *(f"{number:,}" for number in (one.num_judged, one.num_gained, one.num_lost)),
             )
@@ -99,7 +111,8 @@ class ReviewResult:
 
     def notes(self) -> list[str]:
         """Return sentences that explain the limits of the result and how to narrow its interval."""
-        final, notes = self.final, []
+        final, notes = self.final, [] if self.has_signal else [NO_SIGNAL_ADVICE]
+        notes += [TRUNCATION_ADVICE] if final.caveat else []
         if (widest := max(self.comparisons, key=lambda one: one.num_unknown)).num_unknown:
             notes.append(
                 f"Prompts that are unjudged or were skipped for step {widest.step}: {widest.num_unknown}. The interval "
@@ -134,22 +147,21 @@ class ReviewResult:
         return final | {"recommended_step": self.recommended_step} | asdict(self)
 
 
-def _interval_text(one: Comparison) -> str:
-    return f"{100 * one.low:+.1f} to {100 * one.high:+.1f}"
-
-
 def select(items: Sequence[Item], count: int) -> list[Item]:
     """Return the first `count` prompts on which any two models disagree. `items` must be in random order."""
     return list(islice((item for item in items if item.is_disputed), count))
 
 
-def compare(items: Sequence[Item], judgements: Judgements, count: int = DEFAULT_COUNT) -> ReviewResult:
+def compare(
+    items: Sequence[Item], judgements: Judgements, count: int = DEFAULT_COUNT, *, has_signal: bool = True
+) -> ReviewResult:
     """Compare each checkpoint with the base model, using the judgements made so far.
 
     Args:
         items: all held-out prompts with the models' answers, in random order.
         judgements: which answers are correct.
         count: the number of prompts that the judge was asked to judge.
+        has_signal: whether any training step had a gradient.
     """
     selected, steps = select(items, count), sorted(set(items[0].chosen) - {BASE})
     confidence = 1 - (1 - CONFIDENCE) / len(steps)  # This is the Bonferroni correction.
@@ -161,6 +173,7 @@ def compare(items: Sequence[Item], judgements: Judgements, count: int = DEFAULT_
         num_unused=sum(map(judgements.has_all, select(items, len(items))[count:])),
         comparisons=tuple(_compare_step(items, selected, judgements, step, confidence) for step in steps),
         judges=dict(Counter(one.judge for one in found if one and one.is_correct is not None)),
+        has_signal=has_signal,
     )
 
 
@@ -176,6 +189,11 @@ def _compare_step(
     ]
     change = estimate_change(len(items), num_changed, outcomes, confidence)
     gained = [item for item, outcome in zip(sample, outcomes, strict=True) if outcome == (False, True)]
+    from_truncation = sum(
+        truncation_gain(after - before, BASE in item.truncated, step in item.truncated)
+        for item, (before, after) in zip(sample, outcomes, strict=True)
+        if before is not None and after is not None
+    )
     num_unknown = sum(None in outcome for outcome in outcomes)
     return Comparison(
         step=step,
@@ -189,4 +207,5 @@ def _compare_step(
         num_gained=len(gained),
         num_lost=outcomes.count((True, False)),
         num_newly_answered=sum(item.chosen[BASE] is None for item in gained),
+        num_from_truncation=round(from_truncation),
     )

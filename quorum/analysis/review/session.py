@@ -6,9 +6,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from quorum.configs.schema import RunConfig
+from quorum.orchestration.records.run_reader import RunReader
 from quorum.voting.reward_calls import Function
 
 from ...terminal import shell_quote
+from ..evaluation import lacks_signal
 from . import judges, sheet
 from .items import BASE, Item
 from .judgements import Judgements
@@ -44,7 +46,7 @@ class Review:
             notes: warnings for the user about the prompts.
         """
         self.path, self.config, self.items, self.notes = path, config, items, tuple(notes)
-        self._count, self._weights = count, weights
+        self._count, self._weights, self._has_signal = count, weights, not lacks_signal(RunReader(path))
         self.selected = select(items, count)
         self.judgements = Judgements(path / FOLDER / "judgements.jsonl")
 
@@ -91,7 +93,7 @@ class Review:
     def compare(self) -> ReviewResult:
         """Compare each checkpoint with the base model, using the judgements made so far."""
         self.judgements.refresh()
-        return compare(self.items, self.judgements, self._count)
+        return compare(self.items, self.judgements, self._count, has_signal=self._has_signal)
 
     def recommendation(self, result: ReviewResult) -> str:
         """Say which model `result` recommends, and where to find its weights."""

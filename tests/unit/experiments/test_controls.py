@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.analysis.evaluation import Evaluation
 from quorum.cli.experiment import controls
 from quorum.configs.identity import result_differences
 from quorum.configs.schema import RunConfig
@@ -15,8 +16,7 @@ from quorum.configs.sections import changed
 from quorum.errors import ConfigError, DataError
 from quorum.experiments.controls import (
     CONTROLS,
-    Comparison,
-    ModelScores,
+    ControlsResult,
     compare,
     controls_experiment,
     required_references,
@@ -94,17 +94,17 @@ def test_dry_run_lists_every_run(tmp_path: Path, monkeypatch, capsys) -> None:
     assert output.count("runs/demo-controls/") == 6 and not Path("runs").exists()
 
 
-def comparison(**correct: list[int]) -> Comparison:
+def comparison(**correct: list[int]) -> ControlsResult:
     """Build the results on 100 prompts. Each keyword gives an arm's number of correct prompts for each seed."""
-    names = [str(number) for number in range(100)]
-    scores = {
-        arm.replace("_", "-"): {
-            seed: ModelScores({name: float(int(name) < count) for name in names}, 0.5, 0.9)
-            for seed, count in enumerate(counts)
-        }
-        for arm, counts in correct.items()
-    }
-    return Comparison(scores, dict.fromkeys(names, "set"))
+
+    def evaluation(count: int) -> Evaluation:
+        found = Evaluation(0, sources={str(number): "set" for number in range(100)})
+        found.values["greedy"] = {name: float(int(name) < count) for name in found.sources}
+        return found
+
+    return ControlsResult(
+        {arm.replace("_", "-"): dict(enumerate(map(evaluation, one))) for arm, one in correct.items()}
+    )
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_first_and_last_evaluations_are_compared(tmp_path: Path) -> None:
     assert found.figures()["models"]["base"] == {"greedy": [0.5], "sampled": [0.25], "answered": [0.5]}
     assert found.lead_over("format-only").by_seed == [-0.5]
     assert "guard stopped vote seed 0" in found.text() and "from one seed" in found.text()
-    without_samples = {arm: {0: replace(seeds[0], sampled=None)} for arm, seeds in found.scores.items()}
+    without_samples = {arm: {0: replace(seeds[0], is_greedy=True)} for arm, seeds in found.scores.items()}
     assert "sampled" not in replace(found, scores=without_samples).text()
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import pytest
 from quorum.configs.load import dump_config, load_config
 from quorum.configs.schema import GuardSection, Plugin
 from quorum.configs.validation import check_plugin
-from quorum.experiments.figures import FIGURES, RunCurves, band, decide, read_run, t_quantile
+from quorum.experiments.figures import FIGURES, RunCurves, decide, read_run
 from quorum.orchestration.guard.replay import Replay, replay_series
 from quorum.orchestration.records.jsonl import append_rows
 
@@ -201,23 +200,6 @@ def test_an_arm_with_one_evaluation_has_no_gain_until_its_offline_model_is_measu
     assert figure("gain", {"sft": [once]}, arm="sft") is None
     ended = once.ending(40, {ACCURACY: 0.5, "step": 0, "sources": {}})
     assert figure("gain", {"sft": [ended]}, arm="sft") == pytest.approx(0.3) and list(ended.evaluations) == [40]
-
-
-def test_a_band_is_the_t_interval_and_one_seed_has_none() -> None:
-    found = band([1.0, 2.0, 3.0])
-    half = 4.303 / math.sqrt(3)  # t with 2 degrees of freedom, standard deviation 1
-    assert found == pytest.approx((2.0, 2.0 - half, 2.0 + half))
-    assert band([0.5]) == (0.5, None, None)
-    with pytest.raises(ValueError, match="at least one seed"):
-        band([])
-
-
-def test_t_quantiles_decrease_smoothly_toward_the_normal_quantile() -> None:
-    values = [t_quantile(degrees) for degrees in range(1, 200)]
-    assert all(a > b for a, b in zip(values, values[1:], strict=False))
-    assert t_quantile(31) == pytest.approx(2.0395, abs=5e-4)
-    with pytest.raises(ValueError, match="must be at least 1"):
-        t_quantile(0)
 
 
 def test_a_run_is_read_with_its_superseded_rows_left_out(tmp_path: Path) -> None:

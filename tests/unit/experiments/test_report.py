@@ -134,7 +134,7 @@ def test_the_table_has_intervals_over_prompts_and_the_median_step() -> None:
     series = {**made.series, "time/step_seconds": {0: 90.0, 1: 7.0, 2: 8.0}}
     last = {"a": 0.25, "b": 0.75}
     made = replace(made, series=series, last_scores=last, best_scores=dict.fromkeys(last, 0.5))
-    assert "| 50% (50 to 50) | 50% (25 to 75) |  | 8 |" in markdown(results(runs={"srt": [made]}))
+    assert "| 50% (17 to 83) | 50% (15 to 85) |  | 8 |" in markdown(results(runs={"srt": [made]}))
 
 
 def test_accuracy_table_lists_the_base_model_once_and_each_final_model() -> None:
@@ -189,3 +189,19 @@ def test_report_of_a_greedy_experiment_omits_what_needs_samples(tmp_path: Path) 
         text = path.read_text().rpartition("</style>")[2]
         assert "Greedy accuracy" in text
         assert not re.search("maj@|avg@|estimated accuracy|agreement|ollapse|evaluation set|1 completions", text), path
+
+
+def test_report_warns_first_and_gives_no_interval_of_zero_width() -> None:
+    scores = dict.fromkeys(map(str, range(1000)), 0.0)
+    srt = [replace(run("srt", seed, 0.2, 0.0), last_scores=scores) for seed in (0, 1)]
+    lines = markdown(results(runs={"srt": [srt[0], replace(srt[1], caveat="no step had a signal")]})).splitlines()
+    assert next(line for line in lines if line.startswith("- ")) == "- Warning: in srt seed 1, no step had a signal."
+    assert "- Held-out prompts with ground truth per run: 1,000" in lines
+    assert any("| 0% (0.0 to 0.5) |" in line and "| -20.0 |" in line for line in lines)
+
+
+def test_interval_of_a_run_gives_its_evaluation_sets_equal_weight() -> None:
+    sources = {str(number): "easy" if number < 20 else "hard" for number in range(200)}
+    scores = {name: float(source == "easy") for name, source in sources.items()}
+    made = replace(run("srt", 0, 0.2, 0.5), last_scores=scores, prompt_sources=sources)
+    assert "| 50% (47 to 53) |" in markdown(results(runs={"srt": [made]}))

@@ -42,11 +42,14 @@ class Trainer:
         for step, (accuracy, health) in enumerate([(0.5, 0.5), (1.0, 1.0), (1.0, 0.75), (0.625, 0.5)]):
             place = {"step": step, "branch": 0, "incarnation": 0}
             seen = place | {"eval/agreement_mean": 0.5, "eval/health": health, "eval/average_accuracy": accuracy}
-            append_rows(run.path / "metrics.jsonl", [seen, place | {"time/step_seconds": 450.0}])
+            append_rows(
+                run.path / "metrics.jsonl", [seen, place | {"time/step_seconds": 450.0, "learn/num_updates": 0}]
+            )
             sources = {"sums": {"average_accuracy": [accuracy, 0, 1], "majority_accuracy": [accuracy, 0, 1]}}
             append_rows(run.path / "audit/eval.jsonl", [seen | {"sources": sources}])
+            shared = place | {"role": "eval", "data_source": "sums", "is_correct": False}
             scores = [{"prompt_id": "a", "average_accuracy": accuracy}, {"prompt_id": "b", "average_accuracy": 0.25}]
-            append_rows(run.path / "audit/prompts.jsonl", [place | {"role": "eval"} | one for one in scores])
+            append_rows(run.path / "audit/prompts.jsonl", [shared | one for one in scores])
         run.set_state("done")
         run.close()
 

@@ -8,15 +8,16 @@ from unittest import mock
 
 import pytest
 
+from quorum.analysis.evaluation import Change
 from quorum.configs.sections import changed
 from quorum.errors import RolloutError
 from quorum.offline import probe
 from quorum.offline.evaluate_model import EvaluationResult
 from quorum.offline.majority_check import MajorityCheck, WrongMajority, check_majority
 from quorum.offline.probe import TrialResult
-from quorum.orchestration.monitoring.audit.audit_scores import Interval
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.run_dir import read_config
+from quorum.stats import Interval
 from quorum.types import Role
 from tests.builders import make_prompt
 from tests.unit.run_builder import audit, close_step, make_run, prompt_id
@@ -31,6 +32,10 @@ SAMPLED = [
 ]
 
 
+def lead(baseline: float, majority: float, low: float, num_prompts: int = 40) -> Change:
+    return Change(baseline, majority, Interval(majority - baseline, low, 0.6), num_prompts, 0.0)
+
+
 def checked(path: Path, greedy: str | None) -> MajorityCheck:
     config = make_run(path, ["7"] * 5 + [None])
     if greedy is not None:
@@ -43,9 +48,10 @@ def checked(path: Path, greedy: str | None) -> MajorityCheck:
 
 def test_only_prompts_with_ground_truth_are_compared(tmp_path: Path) -> None:
     check = checked(tmp_path / "run", "712771")
-    assert (check.num_prompts, check.num_completions, check.num_undecided, check.num_confident) == (5, 4, 1, 3)
-    assert (check.majority, check.sampled, check.greedy) == (0.2, 0.25, 0.6)
-    assert (check.over_sampled.value, check.over_greedy.value) == (-0.05, -0.4)
+    figures = check.figures()
+    assert (figures["num_prompts"], check.num_completions, check.num_undecided, check.num_confident) == (5, 4, 1, 3)
+    assert [figures[f"{name}_accuracy"] for name in ("majority", "average", "greedy")] == [0.2, 0.25, 0.6]
+    assert (figures["majority_over_sample"][0], figures["majority_over_greedy"][0]) == (-0.05, -0.4)
     assert check.confidently_wrong == [WrongMajority("q2", "2", "7", 4, 4), WrongMajority("q1", "1", "7", 3, 3)]
     text = "\n".join(check.lines())
     assert "does not beat greedy decoding" in text and "confidently wrong on 2 of the 3 prompts" in text
@@ -53,7 +59,7 @@ def test_only_prompts_with_ground_truth_are_compared(tmp_path: Path) -> None:
 
 def test_no_gain_is_promised_without_greedy_completions(tmp_path: Path) -> None:
     check = checked(tmp_path / "run", None)
-    assert check.greedy is check.over_greedy is None
+    assert check.figures()["greedy_accuracy"] is check.over_greedy is None
     assert "Greedy decoding was not measured" in "\n".join(check.lines())
 
 
@@ -72,13 +78,13 @@ def test_examples_cannot_imitate_output_or_control_the_terminal() -> None:
     ],
 )
 def test_probe_does_not_promise_a_gain_from_a_lead_over_one_sample(greedy, low, is_go, said) -> None:
-    check = MajorityCheck(40, 8, 0.75, 0.3, greedy, Interval(0.45, 0.3, 0.6), Interval(0.75 - greedy, low, 0.4))
+    check = MajorityCheck(8, lead(0.3, 0.75, 0.3), lead(greedy, 0.75, low))
     trial = TrialResult(0.9, 0.6, 0.4, 8, (0.4, 0.64), None, accuracy=(0.3, 0.75), majority=check)
     assert trial.figures()["go"] is is_go and said in trial.text()
 
 
 RISING = TrialResult(0.9, 0.6, 0.4, 8, (0.4, 0.64), None)
-BEHIND = MajorityCheck(40, 8, 0.6, 0.3, 0.7, Interval(0.3, 0.1, 0.5), Interval(-0.1, -0.3, 0.1))
+BEHIND = MajorityCheck(8, lead(0.3, 0.6, 0.1), lead(0.7, 0.6, -0.3))
 
 
 def greedy_trial(path: Path, before: int, after: int) -> TrialResult:
@@ -106,7 +112,7 @@ def test_measured_greedy_gain_outweighs_a_majority_that_is_behind(tmp_path: Path
 
 
 def test_a_few_prompts_with_ground_truth_do_not_decide_the_verdict() -> None:
-    assert not replace(RISING, majority=replace(BEHIND, num_prompts=3)).objections
+    assert not replace(RISING, majority=replace(BEHIND, over_sampled=lead(0.3, 0.6, 0.1, 3))).objections
 
 
 def test_majority_check_leaves_the_other_keys_of_the_result_line_unchanged(tmp_path: Path, monkeypatch) -> None:

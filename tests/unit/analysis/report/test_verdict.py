@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -19,16 +18,12 @@ from quorum.api import RunResult
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.orchestration.monitoring.audit.transitions import chance_of_turning_right, transitions
-from quorum.orchestration.records.group_log import GroupLogWriter
-from quorum.orchestration.records.group_table import StepRecord
 from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.types import Role
 from tests.builders import make_prompt
-from tests.unit.run_builder import audit, close_step, group_on, make_run, make_tally
+from tests.unit.run_builder import ANSWERS, close_step, evaluate, make_run
 
-ANSWERS = {"R": "7", "w": "1", "x": "2", "-": None, "c": None}
-"""The letters that stand for completions: right, two wrong answers, finished without an answer, and cut off."""
 NUM_PROMPTS = 40
 
 
@@ -37,30 +32,6 @@ def new_run(path: Path, references: Sequence[str | None] = ("7",) * NUM_PROMPTS,
     config = make_run(path / "run", references, **changes)
     close_step(config.run_path, config, 3, {0: ["7", "7"]}, Role.TRAIN)
     return config
-
-
-def evaluate(
-    config: RunConfig,
-    step: int,
-    sampled: Sequence[str],
-    greedy: str = "",
-    *,
-    attempt: int = 0,
-    sources: Mapping[int, str] | None = None,
-) -> None:
-    """Store and score an evaluation. `sampled` has one word of ANSWERS per prompt, and `greedy` has one letter."""
-    for role, words in ((Role.GREEDY, greedy), (Role.EVAL, sampled)):
-        groups, records = [], []
-        for index, word in enumerate(words):
-            answers = [ANSWERS[letter] for letter in word]
-            group = group_on(config, index, answers, role)
-            pairs = zip(group.completions, word, strict=True)
-            completions = tuple(replace(one, finish_reason="length" if c == "c" else "stop") for one, c in pairs)
-            groups.append(replace(group, completions=completions, data_source=(sources or {}).get(index, "sums")))
-            records.append(StepRecord(group.key, make_tally(index, answers)))
-        if groups:
-            GroupLogWriter(str(config.run_path), attempt).close_step(step, 0, role, records, *groups)
-    audit(config.run_path, config)
 
 
 def summary(config: RunConfig, between: tuple[int, int] | None = None) -> str:
@@ -223,7 +194,8 @@ def test_sets_have_equal_weight_and_a_loss_on_one_set_is_named(tmp_path: Path) -
     for step, greedy in ((0, right(8)), (4, "w" * 8 + "R" * 32)):
         evaluate(config, step, repeated(greedy), greedy, sources=sources)
     text = summary(config)
-    assert "Greedy accuracy 50% 50% +0.0" in text and "on small 100% 0%" in text and "on sums 0% 100%" in text
+    assert "Greedy accuracy 50% 50% +0.0" in text and "on small (8 prompts) 100% 0%" in text
+    assert "on sums (30 prompts) 0% 100%" in text
     assert "Warning: accuracy fell on the evaluation set small." in text
     assert "on 38 held-out prompts. It omits 2 more without usable ground truth." in text
 

@@ -8,7 +8,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from quorum.analysis.review.interval import Change, estimate_change
+from quorum.stats import Interval, estimate_change
 
 GAINED, LOST, TIED = (False, True), (True, False), (False, False)
 MIXES = [(1, 0), (0.97, 0.03), (0.7, 0.1), (0.5, 0.5), (0.3, 0.6), (0.1, 0.1), (0.05, 0), (0, 0.4)]
@@ -16,7 +16,7 @@ MIXES = [(1, 0), (0.97, 0.03), (0.7, 0.1), (0.5, 0.5), (0.3, 0.6), (0.1, 0.1), (
 
 
 @cache
-def interval(size: int, changed: int, gained: int, lost: int, tied: int) -> Change:
+def interval(size: int, changed: int, gained: int, lost: int, tied: int) -> Interval:
     return estimate_change(size, changed, [GAINED] * gained + [LOST] * lost + [TIED] * tied)
 
 

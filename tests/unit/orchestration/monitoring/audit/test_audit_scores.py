@@ -7,7 +7,6 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from quorum.configs.schema import EvaluationSection, VotingSection
@@ -15,7 +14,7 @@ from quorum.errors import DataError
 from quorum.orchestration.driver.sampling import evaluation_sampling
 from quorum.orchestration.monitoring.audit.audit_scores import (
     Grader,
-    bootstrap,
+    add_greedy_scores,
     favored_by_reward,
     label_metrics,
     pass_at_k,
@@ -79,12 +78,14 @@ def test_pass_at_k_equals_the_fraction_of_k_subsets_with_a_correct_completion(n:
         assert pass_at_k(n, c, k) == pytest.approx(sum(any(subset) for subset in subsets) / len(subsets))
 
 
-def test_bootstrap_interval_matches_the_normal_approximation() -> None:
-    scores = (np.arange(400) % 4 == 0).astype(float)[:, None]
-    (interval,) = bootstrap([scores], seed=0)
-    half = 1.96 * np.sqrt(0.25 * 0.75 / 400)
-    assert interval == pytest.approx((0.25, 0.25 - half, 0.25 + half), abs=0.006)
-    assert bootstrap([scores], seed=0) == [interval] != bootstrap([scores], seed=1)
+@pytest.mark.parametrize("is_correct", [False, True])
+def test_no_stored_interval_has_zero_width_if_all_prompts_score_alike(is_correct: bool) -> None:
+    scores = [make_score([is_correct] * 4, majority=is_correct, group_id=index) for index in range(30)]
+    result = summarize(scores)
+    add_greedy_scores(result, [], scores)
+    for figures in (result["macro"], result["sources"]["a"]):
+        intervals = [one for one in (*figures.values(), *figures["pass_accuracy"].values()) if isinstance(one, tuple)]
+        assert len(intervals) == 7 and all(low <= value <= high > low + 0.1 for value, low, high in intervals)
 
 
 def test_evaluation_summary_weights_data_sources_equally() -> None:
@@ -93,9 +94,9 @@ def test_evaluation_summary_weights_data_sources_equally() -> None:
         make_score([True, False, False, False], group_id=1),
         make_score([False] * 4, source="b"),
     ]
-    result = summarize(scores, seed=0)
+    result = summarize(scores)
     first = result["sources"]["a"]
-    assert first["average_accuracy"] == (0.5, 0.25, 0.75) and first["majority_accuracy"].value == 0.5
+    assert first["average_accuracy"].value == first["majority_accuracy"].value == 0.5
     assert first["pass_accuracy"]["2"].value == pytest.approx((1.0 + 0.5) / 2)
     assert result["eval/average_accuracy"] == 0.25 and result["eval/majority_accuracy"] == 0.25
     assert result["eval/pass_accuracy"] == 0.5 and result["eval/num_prompts"] == 3
