@@ -202,4 +202,4 @@ def _tango_statistic(wins: int, losses: int, total: int, net_gains: np.ndarray) 
     # This is the maximum-likelihood estimate of P(loss), given the candidate value.
     loss_rate = (np.sqrt(np.maximum(linear**2 + 8 * total * losses * spread, 0)) - linear) / (4 * total)
     distance = np.maximum(np.abs(wins - losses - total * net_gains) - 0.5, 0)
-    return distance**2 / np.maximum(total * (2 * loss_rate + spread), 1e-12)
+    return np.asarray(distance**2 / np.maximum(total * (2 * loss_rate + spread), 1e-12))
