@@ -22,8 +22,16 @@ from quorum.learner.lora import add_adapters
 from quorum.learner.policy import Policy
 
 SIZES = {
-    "vocab_size": 64, "hidden_size": 64, "intermediate_size": 96, "num_hidden_layers": 2, "head_dim": 32,
-    "num_attention_heads": 2, "num_key_value_heads": 1, "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 1,
+    "vocab_size": 64,
+    "hidden_size": 64,
+    "intermediate_size": 96,
+    "num_hidden_layers": 2,
+    "head_dim": 32,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "pad_token_id": 0,
+    "bos_token_id": 1,
+    "eos_token_id": 1,
 }
 CASES = (("qwen2", 0), ("qwen2", 4), ("qwen3", 0), ("llama", 0), ("gemma3_text", 0))
 """The checked model families, each with a LoRA rank. Liger's expert kernels need a real GPU driver."""

@@ -29,7 +29,16 @@ Measure = Literal[
 - `right_if_answered` is the accuracy among the completions that have an answer.
 - `greedy_answered` and `greedy_cut_off` are `answered` and `cut_off` for the greedy completion.
 """
-_COLUMNS = ("prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "ineligible", "completions.finish_reason")
+_COLUMNS = (
+    "prompt_id",
+    "data_source",
+    "answers",
+    "cluster",
+    "sizes",
+    "representatives",
+    "ineligible",
+    "completions.finish_reason",
+)
 NO_SIGNAL = "no step had a learning signal"
 NO_SIGNAL_ADVICE = (
     "The gradient is zero if the completions of each prompt get equal rewards, as in a unanimous or tied vote. Raise "

@@ -24,7 +24,16 @@ from ...types import Role
 from ..evaluation import Between
 from .report_page import counted, share
 
-_COLUMNS = ("prompt_id", "prompt_text", "answers", "cluster", "sizes", "representatives", "ineligible", "completions.text")
+_COLUMNS = (
+    "prompt_id",
+    "prompt_text",
+    "answers",
+    "cluster",
+    "sizes",
+    "representatives",
+    "ineligible",
+    "completions.text",
+)
 ANSWERS_SHOWN = 6
 
 
