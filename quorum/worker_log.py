@@ -34,9 +34,9 @@ class WorkerLog(logging.Handler):
         """Return the messages that were logged since the last call."""
         return [self._messages.popleft() for _ in range(len(self._messages))]
 
-    def close(self) -> None:
+    def stop(self) -> None:
+        """Stop collecting. `close` must not do this, because importing vLLM closes every handler in the process."""
         self._logger.removeHandler(self)
-        super().close()
 
 
 def relay(worker: str, messages: Iterable[Message]) -> None:

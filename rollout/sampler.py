@@ -336,7 +336,7 @@ class Sampler:
     def _sweep(self) -> None:
         """Kill the engine's remaining processes and remove their shared memory and temporary files."""
         if self._log is not None:
-            self._log.close()
+            self._log.stop()
         watchdog.end_marked(self._mark)
         pid, self._watchdog = self._watchdog, None
         if pid is not None:

@@ -1,7 +1,7 @@
 """A plug-in that makes real samplers and ranks fail as they might on a GPU. `DEVICE_FAULTS` holds the faults as JSON.
 
 - "rank": "raises" or "crashes". The last rank fails in its backward pass unless overlapped communication is off.
-- "kernels": the faults of `tests.fast_kernels`, by kernel name. Only the last rank has them.
+- "kernels": the faults of `fast_kernels.py`, by kernel name. Only the last rank has them.
 - "warn": each sampler logs this warning for each request.
 """
 
@@ -22,9 +22,15 @@ IS_RANK = "WORLD_SIZE" in os.environ and "DS_ACCELERATOR" in os.environ
 IS_LAST_RANK = IS_RANK and int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1
 
 if "kernels" in FAULTS and IS_RANK:
-    from tests import fast_kernels
+    from quorum.learner import models
+    from tests.unit.learner import fast_kernels
 
-    fast_kernels.install(pytest.MonkeyPatch(), FAULTS["kernels"] if IS_LAST_RANK else {})
+    def select_kernels(*arguments, real=models.select_kernels):
+        """Install the stand-ins late, because a GPU rank loads and probes its model on the CPU without them."""
+        fast_kernels.install(pytest.MonkeyPatch(), FAULTS["kernels"] if IS_LAST_RANK else {})
+        real(*arguments)
+
+    models.select_kernels = select_kernels
 
 if "rank" in FAULTS and IS_LAST_RANK:
     from quorum.learner.zero import ZeroEngine

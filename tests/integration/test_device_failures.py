@@ -58,6 +58,7 @@ def test_kernels_that_fail_on_one_rank_are_replaced_without_a_restart(tmp_path, 
     words = (
         "learner.zero_stage=3",
         "learner.precision=bfloat16",
+        "learner.kl.measure=false",
         f"learner.flash_attention_4={FLASH_ATTENTION in faults}",
     )
     warnings = train(tmp_path / "run", {"kernels": faults}, *words)
@@ -78,6 +79,8 @@ def test_a_warning_of_all_ranks_and_one_of_all_samplers_are_each_shown_once(tmp_
     gemma = AutoConfig.for_model("gemma2", **sizes, num_key_value_heads=2, head_dim=32, final_logit_softcapping=0.1)
     AutoModelForCausalLM.from_config(gemma).save_pretrained(model)
     words = f"model.path={model}", "rollout.num_samplers=2", "run.max_empty_steps=9"
-    of_ranks, of_samplers = train(tmp_path / "run", {"warn": "The engine is hot."}, *words)
+    warnings = train(tmp_path / "run", {"warn": "The engine is hot."}, *words)
+    assert len(warnings) == 2, warnings
+    of_ranks, of_samplers = warnings
     assert of_ranks.startswith("learner rank 0: This model transforms its logits")
     assert of_samplers.startswith("sampler sampler-") and of_samplers.endswith(": The engine is hot.")

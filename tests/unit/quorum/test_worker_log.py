@@ -2,7 +2,8 @@
 
 import io
 import logging
-from contextlib import closing
+import subprocess
+import sys
 
 from quorum.orchestration.monitoring.display import Display
 from quorum.worker_log import WorkerLog, relay
@@ -10,11 +11,13 @@ from tests.builders import run_config
 
 
 def test_a_message_of_several_workers_is_shown_once_per_run(tmp_path):
-    with closing(WorkerLog("quorum.learner")) as log:
-        logging.getLogger("quorum.learner.kernels").warning("100%% of %s", "\x1b[2Jkernels")
-        logging.getLogger("quorum.learner.kernels").debug("a detail")
-        messages = log.take()
-        assert log.take() == []
+    log = WorkerLog("quorum.learner")
+    logging.getLogger("quorum.learner.kernels").warning("100%% of %s", "\x1b[2Jkernels")
+    logging.getLogger("quorum.learner.kernels").debug("a detail")
+    log.stop()
+    logging.getLogger("quorum.learner.kernels").warning("too late")
+    messages = log.take()
+    assert log.take() == []
     for run in ("first", "second"):
         (tmp_path / run).mkdir()
         with Display(run_config(), tmp_path / run, live=False, stream=(terminal := io.StringIO())):
@@ -23,3 +26,16 @@ def test_a_message_of_several_workers_is_shown_once_per_run(tmp_path):
         [shown], [logged] = terminal.getvalue().splitlines(), (tmp_path / run / "run.log").read_text().splitlines()
         assert "learner rank 0: 100% of " in shown and "\x1b" not in shown
         assert "WARNING" in logged and "learner rank 0: 100% of " in logged
+
+
+def test_a_worker_still_collects_after_a_library_configures_logging():
+    """vLLM calls `dictConfig` when it is imported."""
+    script = """
+import logging.config
+from quorum.worker_log import WorkerLog
+log = WorkerLog("quorum.rollout")
+logging.config.dictConfig({"version": 1, "disable_existing_loggers": False})
+logging.getLogger("quorum.rollout.sampler").warning("hot")
+assert log.take() == [(logging.WARNING, "hot")]
+"""
+    assert subprocess.run([sys.executable, "-c", script], timeout=60).returncode == 0
