@@ -175,7 +175,8 @@ def update_history(config: RunConfig, vote: StepVote, history: LabelHistory) -> 
     for group in vote.left_out if uses_past_votes(config.voting) else ():
         if group.expectation is not None:
             expected, num_generated = group.expectation.vote.tally, len(group.tally.answers) if group.tally else 0
-            history.add_votes(group.prompt.prompt_id, replace(expected, answers=expected.answers[num_generated:]))
+            rest = replace(expected, answers=expected.answers[num_generated:], cluster=expected.cluster[num_generated:])
+            history.add_votes(group.prompt.prompt_id, rest)
     return visits
 
 
