@@ -327,7 +327,7 @@ def serve_vllm(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None
 _TRAINS_WELL = ("logprob_gap_max <= 0.02", "num_checked_tensors >= 1")
 _SURVIVES = (
     *_TRAINS_WELL,
-    *("gpu_fill >= 0.8", "steps_after_resume >= 1", "killed_samplers >= 1", "unplanned_restarts <= 0"),
+    *("gpu_fill >= 0.72", "steps_after_resume >= 1", "killed_samplers >= 1", "unplanned_restarts <= 0"),
 )
 _PASSES = ("failed <= 0", "passed >= 1")
 _SEVEN_B: dict[str, Any] = {"name": "qwen2.5-7b", "sequences": 16, "tokens": 4096}

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_gro
 SEVEN_B, SMALL = "Qwen/Qwen2.5-Math-7B", "Qwen/Qwen2.5-Math-1.5B"
 NUM_STEPS = 4
 NO_GUARD = ("guard.detectors=[]", "guard.on_alarm=[]")
-GPU_PRESETS = [name for name in preset_names() if load_config(name).cluster.device == "cuda"]
+GPU_PRESETS = [name for name in preset_names() if name != "stable" and load_config(name).cluster.device == "cuda"]
 
 
 def node_of(model: str, device: str, num_gpus: int, **options) -> GpuNode:

@@ -201,7 +201,7 @@ class SimulatedModels:
         self._node, self._gpu, self._tensors = node, gpu, {}
         self.memory = planner.learner_memory(node.config, node.shape, on_gpu=True)
         self.policy, self.average = self, None
-        self.num_updates, self.kl_coefficient = 0, 0.0
+        self.num_updates, self.kl_coefficient, self.rate_factor = 0, 0.0, 1.0
 
     def allocate(self, *, with_moments):
         """Allocate the permanent state. Adam's moments appear with the first update or a checkpoint."""

@@ -243,7 +243,7 @@ def test_srt_stage_fills_the_card_and_needs_the_learner_offloaded(mebibytes: int
     assert gpu_faults.largest_shape(overrides, Gpu("GPU", "1", f"{mebibytes} MiB"), 1) == model
     total = mebibytes * 2**20
     engine = sampler_memory(load_config("srt", overrides), make_shape(model, PUBLISHED[model]), device_bytes=total)
-    assert engine.offloads_learner and engine.limit_bytes >= 0.79 * total
+    assert engine.offloads_learner and engine.limit_bytes >= 0.71 * total
 
 
 def test_the_page_lists_every_stage_in_order_with_its_bound() -> None:

@@ -16,9 +16,9 @@ from quorum.learner.attention import Packing  # noqa: E402
 from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION  # noqa: E402
 from quorum.learner.lora import add_adapters  # noqa: E402
 from quorum.learner.policy import Policy  # noqa: E402
-from tests import fast_kernels  # noqa: E402
 from tests.families import FAMILIES, make_family  # noqa: E402
-from tests.fast_kernels import FAULTS, KERNELS  # noqa: E402
+from tests.unit.learner import fast_kernels  # noqa: E402
+from tests.unit.learner.fast_kernels import FAULTS, KERNELS  # noqa: E402
 from tests.unit.learner.test_attention import variable_lengths_by_hand  # noqa: E402
 from tests.unit.learner.test_policy import BATCH, tiny_model  # noqa: E402
 

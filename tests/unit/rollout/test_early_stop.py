@@ -94,4 +94,4 @@ def test_unresponsive_voting_worker_stops_nothing_and_warns_once(
     assert [len(voter.calls) for voter in voters] == [1, 1]
     assert all(group.content_hash() == calm.content_hash() for group in groups)
     [record] = caplog.records
-    assert f"could not ask the voting worker whether the vote is decided ({why}" in record.message
+    assert f"Could not ask the voting worker whether the vote is decided ({why}" in record.message

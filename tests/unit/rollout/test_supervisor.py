@@ -165,6 +165,7 @@ def two_samplers(monkeypatch: pytest.MonkeyPatch, draining: set[str]) -> Sampler
     monkeypatch.setattr(placements, "inherit", lambda slot, predecessor: None)
     monkeypatch.setattr("quorum.rollout.supervisor.end", lambda actor, info: None)
     supervisor = ActorlessRoster(placements, RolloutSection(), DeadlineSection(), None, Inbox(), lambda *_: "")
+    monkeypatch.setattr(supervisor, "_relay_messages", lambda sampler: None)
     for slot in range(2):
         supervisor.add()
         supervisor.samplers[slot].enter(READY)

@@ -35,7 +35,7 @@ def test_qwen3_5_runs_without_its_vision_tower_and_caches_prefixes_only_on_a_gpu
 def test_gpu_environment_keeps_vllm_defaults() -> None:
     environ: dict[str, str] = {}
     set_environment(settings(device="cuda"), environ)
-    assert set(environ) == {"VLLM_LOGGING_LEVEL", "VLLM_NO_USAGE_STATS"}
+    assert set(environ) == {"PYTHONFAULTHANDLER", "VLLM_LOGGING_LEVEL", "VLLM_NO_USAGE_STATS"}
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -54,10 +54,19 @@ class Stack:
             raise RankFailure("learner rank 0 died during start")
 
 
+DISPLAYS = ExitStack()
+
+
+@pytest.fixture(autouse=True)
+def close_displays():
+    with DISPLAYS:
+        yield
+
+
 def make(path: Path, actors: Stack, **learner: Any) -> tuple[Attempts, io.StringIO]:
     config = run_config(path, learner={"max_tokens_per_micro_batch": 2048, **learner})
     said = io.StringIO()
-    display = Display(config, path, live=False, stream=said).__enter__()
+    display = DISPLAYS.enter_context(Display(config, path, live=False, stream=said))
     checked = SimpleNamespace(plan=SimpleNamespace(device="cpu"))
     made = Attempts(config, RunDir.create(config), checked, display, StopSignals(), actors, None, None)  # type: ignore[arg-type]
     return made, said

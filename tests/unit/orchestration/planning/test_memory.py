@@ -153,7 +153,8 @@ def test_learner_is_offloaded_when_a_step_needs_more_cache_than_it_leaves(large:
     config = changed(with_gpu_layout(load_config("srt"), 8), {"rollout.prompts_per_step": 128})
     made = sampler_memory(config, large, device_bytes=80e9)
     assert made.offloads_learner and made.kv_cache_bytes is None
-    assert 0.91 * 80e9 < made.limit_bytes + bytes_beside_engine(config, large, offloads=True) <= 0.92 * 80e9
+    # Of the 92% that a plan may fill, 8 points are slack for the estimate of the rank's memory.
+    assert 0.83 * 80e9 < made.limit_bytes + bytes_beside_engine(config, large, offloads=True) <= 0.84 * 80e9
 
 
 @pytest.mark.parametrize("colocate", [False, True])
@@ -175,7 +176,7 @@ def test_users_memory_limit_is_not_overridden_by_a_cache_size(large: ModelShape)
     assert (made.gpu_share, made.kv_cache_bytes, made.offloads_learner) == (0.8, None, True)
 
 
-@pytest.mark.parametrize(("kl", "learn_ratio"), [(0.001, 1.2133595), (0.0, 1.0)])
+@pytest.mark.parametrize(("kl", "learn_ratio"), [(0.001, 1.2089204), (0.0, 1.0)])
 def test_fp8_plan_counts_and_reports_the_learners_extra_pass(large: ModelShape, kl: float, learn_ratio: float) -> None:
     hardware = Hardware(gpus=8, gpu_bytes=80e9, device=find_device("h100"))
     plain, fp8 = (

@@ -61,7 +61,7 @@ def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, promp
 
 def test_layers_are_recomputed_only_where_memory_is_short(large):
     config = with_gpu_layout(load_config("srt"), 8)
-    assert [recomputed_layers(config, large, size) for size in (1e9, 80e9, 141e9, float("inf"))] == [27, 18, 3, 0]
+    assert [recomputed_layers(config, large, size) for size in (1e9, 80e9, 141e9, float("inf"))] == [27, 21, 9, 0]
     assert recomputed_layers(load_config("srt", ["learner.gradient_checkpointing=false"]), large, 1e9) == 0
 
 
