@@ -1,4 +1,4 @@
-# The preset of `make demo`. A model with 0.5 M parameters that counts digits unreliably improves without labels, using
+# A model with 0.5 M parameters that counts digits unreliably improves without labels, using
 # two samplers and two ZeRO-2 ranks. On rows with high counts, even its majority vote is wrong at first. The model and
 # prompts were created with:
 #   python -m quorum.data.prepare.miniatures count data/demo/counting --noise 0.2

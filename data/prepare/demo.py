@@ -1,4 +1,4 @@
-"""Train the demo's base model, which has 0.75 M parameters and adds five numbers unreliably.
+"""Train the base model of the preset `demo`, which has 0.75 M parameters and adds five numbers unreliably.
 
     python -m quorum.data.prepare.demo OUT_DIR [--seed 0]
 
@@ -69,14 +69,19 @@ def sample_terms(rng: random.Random, held_out: frozenset[str]) -> list[int]:
             return terms
 
 
+def held_out_rows() -> list[tuple[str, str]]:
+    """Return the (prompt, answer) pairs on which the preset `demo` evaluates."""
+    [source] = load_config("demo").evaluation.data
+    return [(row["question"], row["answer"]) for row in generate_rows(source)]
+
+
 def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
-        prog="python -m quorum.data.prepare.demo", description="Train the demo's base model."
+        prog="python -m quorum.data.prepare.demo", description="Train the base model of the preset `demo`."
     )
     add_options(parser, batch_size=128)
     options = parser.parse_args(argv)
-    [source] = load_config("demo").evaluation.data
-    rows = [(row["question"], row["answer"]) for row in generate_rows(source)]
+    rows = held_out_rows()
     held_out = frozenset(question for question, _ in rows)
 
     def draw(rng: random.Random, noise: float) -> tuple[str, str]:

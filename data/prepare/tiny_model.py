@@ -1,6 +1,6 @@
 """Builds, trains and evaluates toy language models in minutes, using supervised learning on reasoning traces.
 
-The callers, `data.prepare.demo` and `data.prepare.miniatures`, supply the traces. All models share one character-level
+The callers, such as `data.prepare.demo`, supply the traces. All models share one character-level
 tokenizer. Heavy libraries are imported lazily.
 """
 
@@ -59,6 +59,7 @@ def make_model(
     measured: Sequence[tuple[str, str]],
     *,
     num_layers: int = 3,
+    start: Path | None = None,
 ) -> None:
     """Train a toy model by supervised learning, save it with its tokenizer to `out`, and print its accuracy.
 
@@ -67,6 +68,7 @@ def make_model(
         draw: A function that samples a prompt and its worked solution.
         stages: The phases of training, in order.
         measured: The held-out (prompt, answer) pairs on which accuracy is measured.
+        start: The directory of a toy model to train further. None starts from random weights.
     """
     import torch
 
@@ -74,6 +76,8 @@ def make_model(
     torch.manual_seed(options.seed)
     tokenizer = build_tokenizer()
     model = build_model(tokenizer, num_layers)
+    if start is not None:
+        model = type(model).from_pretrained(start, dtype=torch.float32)
     rng = random.Random(options.seed)
     for stage in stages:
         train(model, tokenizer, draw, stage, rng, options.batch_size)

@@ -1,0 +1,14 @@
+# Compares the preset of `make demo` with the base model and with two controls. One sampler and one learner rank keep
+# the runs short.
+title: A toy model stops guessing
+base: {preset: guessing, overrides: ["rollout.num_samplers=1", "learner.num_ranks=1"]}
+arms:
+  vote: ["voting.rule=majority"]
+  format-only: ["voting.rule=format_only"]
+  random: ["voting.rule=random"]
+seeds: 5
+evaluation: {completions: 1, temperatures: [0]}
+figures:
+  guessing_over_base_greedy: {name: gain, options: {arm: vote}}
+  guessing_over_format_only: {name: ahead_of, options: {arm: vote, of: format-only}}
+  guessing_over_random: {name: ahead_of, options: {arm: vote, of: random}}
