@@ -135,6 +135,10 @@ class SkipSection(Section):
     """Whether to skip a prompt whose completions all have zero advantage even if a KL penalty or an entropy bonus
     applies to it. The prompt then gets neither term, which changes the gradient.
     """
+    zero_gradient: bool = False
+    """Whether to skip the optimizer if no completion of an update has a gradient. Otherwise Adam's momentum and the
+    weight decay still move the weights in such an update.
+    """
 
 
 class CriticSection(Section):
@@ -271,6 +275,16 @@ class LearnerSection(Section):
     """
     min_learning_rate: NonNegativeFloat = 0.0
     """Final learning rate of the `linear` and `cosine` schedules."""
+    max_update_kl: PositiveFloat | None = None
+    """Ceiling on the KL divergence that one update causes (`learn/update_kl`), in nats per token. If set, training
+    starts at a quarter of the learning rate. The rate then falls while updates exceed the ceiling, and otherwise rises
+    to its scheduled value.
+    """
+    dither: bool = False
+    """Whether to start each float32 master weight at a random point of its bfloat16 rounding interval, so that small
+    updates reach the model. With LoRA, the base weights are dithered when the adapters are merged into bfloat16. The
+    initial model is unchanged. The setting has no effect in float32.
+    """
     weight_decay: NonNegativeFloat = 0.01
     """AdamW weight decay."""
     betas: tuple[float, float] = (0.9, 0.95)

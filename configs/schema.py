@@ -543,6 +543,7 @@ class RunConfig(Section):
         return [
             *self._length_problems(),
             *self._transfer_problems(),
+            *self._dither_problems(),
             *rollout.problems(),
             *self._overlap_problems(),
             *self._checkpoint_problems(),
@@ -570,6 +571,25 @@ class RunConfig(Section):
                 f"{completion:,} tokens = {needed:,} exceed rollout.max_model_len "
                 f"{self.rollout.max_model_len:,}. Raise rollout.max_model_len, or lower data.max_prompt_tokens or "
                 f"{setting}."
+            )
+
+    @property
+    def dithers_masters(self) -> bool:
+        """Whether `learner.dither` applies to the master weights, which holds for full training in bfloat16."""
+        return self.learner.dither and self.learner.precision == "bfloat16" and not self.learner.lora.rank
+
+    @property
+    def dithers_merges(self) -> bool:
+        """Whether `learner.dither` applies to the merge of LoRA adapters, which holds if samplers use bfloat16."""
+        return self.learner.dither and self.rollout.dtype == "bfloat16" and bool(self.learner.lora.rank)
+
+    def _dither_problems(self) -> Iterator[str]:
+        is_decided = "precision" in self.learner.model_fields_set
+        if self.dithers_masters and is_decided and self.learner.stage < 2 and self.rollout.dtype != "bfloat16":
+            yield (
+                f"learner.dither=true at learner.zero_stage={self.learner.stage} would leave random offsets in the "
+                f"{self.rollout.dtype} weights of the samplers and the exported model; set rollout.dtype=bfloat16, or "
+                "learner.zero_stage to 2 or 3"
             )
 
     def _transfer_problems(self) -> Iterator[str]:

@@ -17,6 +17,7 @@ This module also defines the plan that the driver sends to each rank and the sta
 
 from __future__ import annotations
 
+import functools
 import heapq
 import itertools
 import math
@@ -52,6 +53,11 @@ REPEATED_WEIGHT = 4
 
 The model runs only once on a prompt that several completions in the micro-batch share. The first completion is charged
 the full prompt. The others get the discount, because they need only a copy of its keys and values.
+"""
+KL_SAMPLE_SHARE, MIN_KL_SAMPLE_TOKENS = 1 / 16, 128
+"""The size of the sample on which an update's KL is measured, as a fraction of its tokens and as a minimum.
+
+A forward pass costs a third of a forward and a backward pass, so this fraction adds 2% to the update's computation.
 """
 
 RowKey = tuple[int, int]
@@ -382,6 +388,17 @@ def needs_reference(section: KLSection) -> bool:
     return section.coefficient > 0 or section.measure
 
 
+class KLSample(NamedTuple):
+    """The completions that the model runs on again after an update, to measure the update's KL divergence."""
+
+    rows: MicroBatch = ()
+    """The sample of all ranks. It does not depend on the number of ranks."""
+    micro_batches: tuple[MicroBatch, ...] = ()
+    """This rank's part of the sample."""
+    row_tokens: int = 0
+    """The largest number of tokens that any rank processes in one of these forward passes."""
+
+
 @dataclass(frozen=True, slots=True)
 class UpdateShare:
     """The micro-batches that one rank processes in one optimizer update, with the update's totals over all ranks."""
@@ -404,6 +421,9 @@ class UpdateShare:
     """Number of completion tokens that the model runs on, across all ranks. Skipped and repeated ones do not count."""
     num_without_gradient: int = 0
     """How many micro-batches at the start of `micro_batches` skip the backward pass and only provide metrics."""
+    kl_sample: KLSample = KLSample()
+    skips_optimizer: bool = False
+    """Whether `learner.skip.zero_gradient` applies, so that the update only computes metrics."""
 
     @property
     def rows(self) -> list[Row]:
@@ -478,6 +498,10 @@ class StepSums:
 
     This happens if every optimizer update that included a prompt was skipped for a non-finite loss or gradient.
     """
+    update_kl: float = 0.0
+    """Mean KL divergence that an applied update caused, in nats per token."""
+    lost_share: float | None = None
+    """Fraction of the master weights' change that rounding to 16 bits removed, or None if it was not measured."""
 
     def mean(self, name: str) -> float:
         """Return the statistic `name` from `sums`, averaged over the trained tokens."""
@@ -509,6 +533,10 @@ def plan_step(
         return []
     has_gradient = table.has_gradient(section)
     together, max_tokens = section.sequence_parallel_size, micro_batch_tokens(section, device)
+    may_share = may_share and together == 1
+    distribute = functools.partial(
+        plan_rows, num_ranks=section.num_ranks // together, max_tokens=max_tokens, may_share=may_share
+    )
     updates: list[list[UpdateShare]] = [[] for _ in range(section.num_ranks)]
     for index, part in enumerate(np.array_split(trained, section.updates_per_step // section.epochs_per_step)):
         if not len(part):
@@ -524,24 +552,42 @@ def plan_step(
             rng = np.random.default_rng([config.run.seed, batch.step, index, 1])  # Clip-Cov uses the seed without 1.
             measured = _sample_for_metrics(table, table.merge_copies(measured), section, rng)
             learned = table.merge_copies(learned)
+        sample = _sample_for_kl(measured + learned, may_share, [config.run.seed, batch.step, index, 2])
+        sample_plan = distribute(sample)
+        sample_tokens = max(computed_tokens(part) for parts in sample_plan for part in parts)
+        is_idle = section.skip.zero_gradient and not learned
         if section.stage == 3:
             # ZeRO-3 prefetches parameters only if all passes make the same module calls, so every pass gets a gradient.
             measured, learned = [], sorted(measured + learned)
-        without_gradient, with_gradient = (
-            plan_rows(some, section.num_ranks // together, max_tokens, may_share=may_share and together == 1)
-            for some in (measured, learned)
-        )
+        without_gradient, with_gradient = distribute(measured), distribute(learned)
         # Each update needs at least one backward pass, so add a dummy if no micro-batch has a gradient.
         plan = [one + (other or ((),)) for one, other in zip(without_gradient, with_gradient, strict=True)]
         # The rank with the most tokens determines the number of logit chunks for all ranks.
         row_tokens = [max(map(computed_tokens, parts)) for parts in zip(*plan, strict=True)]
         if section.stage == 3:
             row_tokens = [max(row_tokens)] * len(row_tokens)
+            sample_tokens = max(sample_tokens, row_tokens[0])
         num_computed = sum(row.completion_tokens for row in measured + learned)
         counts = num_tokens, len(rows), num_computed, len(without_gradient[0])
         for rank, shares in enumerate(updates):
-            shares.append(UpdateShare(plan[rank // together], tuple(row_tokens), positions, *counts))
+            own = KLSample(sample, sample_plan[rank // together], sample_tokens)
+            shares.append(UpdateShare(plan[rank // together], tuple(row_tokens), positions, *counts, own, is_idle))
     return [RankBatchPlan(batch.step, table, tuple(shares), section.epochs_per_step) for shares in updates]
+
+
+def _sample_for_kl(rows: Sequence[Row], may_share: bool, seed: Sequence[int]) -> MicroBatch:
+    """Choose at least one of an update's sequences at random, to measure the update's KL divergence on them.
+
+    If the completions of a prompt share its computation, they are chosen together, which makes the sample cheaper.
+    """
+    rng, is_shared = np.random.default_rng(seed), may_share and _should_share(rows)
+    shuffled = [rows[index]._replace(is_shared=is_shared) for index in rng.permutation(len(rows))]
+    if is_shared:
+        place = rng.permutation(max(row.group for row in rows) + 1)
+        shuffled.sort(key=lambda row: place[row.group])
+    limit = max(MIN_KL_SAMPLE_TOKENS, KL_SAMPLE_SHARE * computed_tokens(shuffled))
+    count = bisect_left(range(1, len(rows) + 1), True, key=lambda count: computed_tokens(shuffled[:count]) > limit)
+    return tuple(sorted(row._replace(is_shared=False) for row in shuffled[: max(1, count)]))
 
 
 def _sample_for_metrics(

@@ -184,7 +184,9 @@ def plan_merges(parts: Sequence[Part]) -> tuple[AdapterMerge, ...]:
             )
         base_dtype = name_of(first.sources[0].dtype)
         scale = first.scale if has_adapter else None
-        merges += [AdapterMerge(meta, base_dtype, scale, first.is_transposed) for meta in part.tensors]
+        merges += [
+            AdapterMerge(meta, base_dtype, scale, first.is_transposed, first.dither_key) for meta in part.tensors
+        ]
     return tuple(merges)
 
 

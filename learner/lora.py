@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from quorum.configs.learner_sections import LoraSection
+from quorum.dither import dither_key
 from quorum.errors import DataError
 from quorum.wire import merge_adapter
 
@@ -63,6 +64,12 @@ def add_adapters(model: Any, section: LoraSection) -> None:
         model.enable_input_require_grads()  # Checkpointed layers need an input that requires a gradient.
 
 
+def dither_merges(model: nn.Module, seed: int) -> None:
+    """Make every later merge of the model's adapters start from dithered base weights."""
+    for name, layer in _adapters(model).items():
+        layer.dither_key = dither_key(seed, name)
+
+
 @dataclass(frozen=True)
 class Weight:
     """One weight of the base model, with its LoRA adapter if it has one."""
@@ -80,6 +87,8 @@ class Weight:
 
     Merging the adapter makes the weights of the two layers differ.
     """
+    dither_key: int | None = None
+    """The seed with which the base weight is dithered before the adapter is merged, or None for no dithering."""
 
     @torch.no_grad()
     def read(self) -> Tensor:
@@ -90,7 +99,7 @@ class Weight:
         if len(self.sources) == 1:
             return self.sources[0].detach()
         base, a, b = (source.detach() for source in self.sources)
-        return merge_adapter(base, a, b, self.scale, is_transposed=self.is_transposed)
+        return merge_adapter(base, a, b, self.scale, is_transposed=self.is_transposed, dither_key=self.dither_key)
 
 
 def published_weights(model: nn.Module) -> list[Weight]:
@@ -121,6 +130,7 @@ def published_weights(model: nn.Module) -> list[Weight]:
                 scale=layer.scaling[ADAPTER] if layer else 0.0,
                 is_transposed=bool(layer and layer.fan_in_fan_out),
                 is_untied=layer is not None and num_owners[id(parameter)] > 1,
+                dither_key=getattr(layer, "dither_key", None),
             )
             weights.append(weight)
             listed.update(map(id, weight.sources[1:] if weight.is_untied else weight.sources))

@@ -33,11 +33,13 @@ def estimate_lag_steps(config: RunConfig, hidden_size: int = TYPICAL_HIDDEN_SIZE
     Samplers round the merged weights to 16 bits, which erases small changes. The real number of steps is likely higher,
     because the estimate assumes that every update moves the adapter as far as the learning rate allows.
 
-    The result is 0 if the run trains no adapters or its samplers use float32.
+    The result is 0 if the run trains no adapters, its samplers use float32, or the merge is dithered.
     """
     learner, lora = config.learner, config.learner.lora
     threshold = HALF_KEPT_CHANGE.get(config.rollout.dtype)
     if threshold is None or not lora.rank or not learner.learning_rate or config.run.mode != "train":
+        return 0.0
+    if config.dithers_merges:
         return 0.0
     # peft initializes A uniformly with variance 1 / (3 * inputs), and an entry of B A is a sum of `rank` products.
     change_per_update = lora.alpha / lora.rank * learner.learning_rate * math.sqrt(lora.rank / (3 * hidden_size))
@@ -53,9 +55,10 @@ def rounding_warning(config: RunConfig, hidden_size: int = TYPICAL_HIDDEN_SIZE) 
     if steps <= TOLERATED_STEPS:
         return None
     sufficient = 1.05 * learning_rate * steps / TOLERATED_STEPS  # The factor covers rounding to two digits.
+    dither = "learner.dither=true, or set " if config.rollout.dtype == "bfloat16" else ""
     return (
         f"Samplers receive the LoRA adapters merged into {config.rollout.dtype} weights, which rounds small updates "
         f"away. With learner.learning_rate={learning_rate:g}, they will have less than half of the learned change for "
         f"about the first {steps:.0f} steps or longer (estimated for 16-bit base weights and hidden size "
-        f"{hidden_size}). Set learner.learning_rate to {sufficient:.1e} or more, or set rollout.dtype=float32."
+        f"{hidden_size}). Set {dither}learner.learning_rate to {sufficient:.1e} or more, or set rollout.dtype=float32."
     )

@@ -23,7 +23,7 @@ from .base_weights import BaseModelCheck
 from .batching import needs_reference
 from .checkpoint import weight_write_errors
 from .kernels import select_kernels
-from .lora import WithoutAdapters, add_adapters
+from .lora import WithoutAdapters, add_adapters, dither_merges
 from .packed import run_body
 from .policy import Forward, Policy, load_policy_model
 from .zero import (
@@ -337,6 +337,8 @@ def build_models(
         )
         if has_adapters and section.lora.rank:
             add_adapters(model, section.lora)
+            if config.dithers_merges:
+                dither_merges(model, config.run.seed)
         wrapped = Policy(
             model,
             temperature=config.rollout.temperature,
@@ -350,6 +352,8 @@ def build_models(
     dtype = weights_dtype(section)
     policy = load(None, dtype, is_trained=True, has_adapters=True)
     engine = ZeroEngine(policy, section, device)
+    if config.dithers_masters:
+        engine.dither(config.run.seed)
     average, reference, critic_engine, critic, frozen = None, None, None, None, None
     of = section.kl.reference if needs_reference(section.kl) else None
     if keeps_average or of == "average":

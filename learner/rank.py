@@ -374,7 +374,11 @@ class Rank:
             StorageError: writing failed.
         """
         staged, updater = staging_directory(Path(path)), self._updater
-        counted = {"num_updates": updater.num_updates, "kl_coefficient": updater.kl_coefficient}
+        counted = {
+            "num_updates": updater.num_updates,
+            "kl_coefficient": updater.kl_coefficient,
+            "rate_factor": updater.rate_factor,
+        }
         self._restore_offloaded()
         with weight_write_errors(staged):
             base_hash = self._models.save(staged, {"client_state": client_state, **counted})
@@ -420,6 +424,7 @@ class Rank:
         self._has_loaded_checkpoint = True
         updater.num_updates = state["num_updates"]
         updater.kl_coefficient = state.get("kl_coefficient", updater.kl_coefficient)
+        updater.rate_factor = state.get("rate_factor", updater.rate_factor)
         self._report("loaded")
         return dict(state["client_state"])
 

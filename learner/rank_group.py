@@ -215,6 +215,7 @@ class LearnerRanks:
             left_out=sums.left_out,
             extra={
                 "learn/learning_rate": sums.learning_rate,
+                "learn/update_kl": sums.update_kl,
                 "learn/num_micro_batches": float(sum(len(share.micro_batches) for share in planned[0].updates)),
                 "learn/tokens_per_second": sums.num_tokens / seconds,
                 "learn/num_skipped_updates": float(sums.num_skipped),
@@ -226,7 +227,7 @@ class LearnerRanks:
     def _optional_metrics(self, sums: StepSums) -> dict[str, float]:
         """Return the metrics of the optional features that this configuration enables."""
         section = self.config.learner
-        shown: dict[str, float] = {}
+        shown = {} if sums.lost_share is None else {"learn/update_lost_share": sums.lost_share}
         if section.importance.mode != "off":
             shown |= {"learn/importance_mean": sums.mean("importance"), "learn/masked_share": sums.mean("masked")}
         if section.covariance.mode != "off":
@@ -500,7 +501,8 @@ def _references(batch: TrainingBatch, orders: RankBatchPlan) -> dict[int, Any]:
     """Return Ray references to the completions that one rank's plan, `orders`, needs. Keys are indices in `batch`."""
     import ray
 
-    needed = sorted({row.group for share in orders.updates for row in share.rows})
+    parts = [part for share in orders.updates for part in (*share.micro_batches, *share.kl_sample.micro_batches)]
+    needed = sorted({row.group for part in parts for row in part})
     groups = {position: batch.groups[position] for position in needed}
     return {i: group if isinstance(group, ray.ObjectRef) else ray.put(group) for i, group in groups.items()}
 

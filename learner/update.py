@@ -38,6 +38,7 @@ from .objective import (
 )
 from .packed import Collated, TokenArrays, collate
 from .policy import run_passes
+from .update_size import FIRST_RATE_FACTOR, RoundingLoss, UpdateKL, next_rate_factor
 from .zero import STEP_SKIPPED_HINT
 
 MAX_ERROR = 0.2
@@ -172,6 +173,9 @@ class Updater:
         """Number of optimizer updates applied so far in the run. It is saved in checkpoints."""
         self.kl_coefficient = self.section.kl.coefficient
         """Current KL coefficient, either fixed or adapted toward `learner.kl.target`. It is saved in checkpoints."""
+        self.rate_factor = 1.0 if self.section.max_update_kl is None else FIRST_RATE_FACTOR
+        """The fraction of the learning rate that `learner.max_update_kl` allows. It is saved in checkpoints."""
+        self._rounding = RoundingLoss(config, self.engine)
         self.has_policy_pass = config.has_policy_pass
         self._objective = Objective(self.section)
 
@@ -190,6 +194,7 @@ class Updater:
         totals = dict.fromkeys(SUMS, 0.0)
         losses: list[float] = []
         norms: list[float] = []
+        kls: list[float] = []
         rate, num_tokens, num_completions, gap = 0.0, 0, 0, 0.0
         shares = orders.updates * orders.num_epochs
         left_out = {position for share in shares for position in share.positions}
@@ -198,16 +203,20 @@ class Updater:
                 learning_rate(section, self.num_updates, peak) * orders.factors.learning_rate
                 for peak in (section.learning_rate, section.critic.learning_rate)
             )
+            rate *= self.rate_factor
             taken = self._update(step, share, rate, critic_rate)
             if taken is None:
                 continue
-            loss, norm, sums = taken
+            loss, norm, kl, sums = taken
             left_out.difference_update(share.positions)
             if not losses:  # Measure the sampler mismatch only in the first update, before the weights change.
                 gap = sums["gap"] / share.num_tokens
             self.num_updates += 1
             losses.append(loss)
             norms.append(norm)
+            kls.append(kl)
+            if section.max_update_kl is not None and norm:  # An update without a gradient says nothing about the rate.
+                self.rate_factor = next_rate_factor(self.rate_factor, kl, section.max_update_kl)
             totals = {name: total + sums[name] for name, total in totals.items()}
             num_tokens += share.num_tokens
             num_completions += share.num_completions
@@ -227,6 +236,8 @@ class Updater:
             kl_coefficient=step.kl_weight,
             sums=totals,
             left_out=tuple(sorted(left_out)),
+            update_kl=float(np.mean(kls)) if kls else 0.0,
+            lost_share=self._rounding.take_share(),
         )
 
     def _prepare(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> _Step:
@@ -258,32 +269,39 @@ class Updater:
 
     def _update(
         self, step: _Step, share: UpdateShare, rate: float, critic_rate: float
-    ) -> tuple[float, float, dict[str, float]] | None:
+    ) -> tuple[float, float, float, dict[str, float]] | None:
         """Run one optimizer update on the micro-batches in `share`.
 
         `rate` and `critic_rate` are the learning rates of the policy and the critic. The result is (loss, gradient
-        norm, summed token statistics by name), or None if a non-finite loss or gradient made the learner skip the
-        update.
+        norm, the update's KL, summed token statistics by name), or None if a non-finite loss or gradient made the
+        learner skip the update.
         """
         table = step.orders.table
         weights = token_weights(table, self.section, self.config.rollout.max_completion_tokens, share)
         weights = weights * table.loss_weights
         local = LocalSums(len(table.group_ids), self.device)
+        kl = UpdateKL(share.kl_sample, table, self.device)
         with self.engine.accumulation():
             for index, (micro_batch, row_tokens) in enumerate(zip(share.micro_batches, share.row_tokens, strict=True)):
                 batch, is_last = collate(micro_batch, step.groups, row_tokens), index == len(share.micro_batches) - 1
                 with torch.set_grad_enabled(index >= share.num_without_gradient):
-                    self._backward(step, batch, weights, local, is_last=is_last)
+                    kl.record(batch, self._backward(step, batch, weights, local, is_last=is_last))
                 self._critic_backward(step, batch, share.num_tokens, local, is_last=is_last)
                 self.on_progress("update")
         try:
             loss, sums = local.reduced(table.group_ids)
-            norm = self._step(rate, critic_rate)
+            if share.skips_optimizer:
+                self.engine.discard()
+                return loss, 0.0, 0.0, sums
+            with self._rounding.watching():
+                norm = self._step(rate, critic_rate)
         except NonFiniteLoss as error:
             self._handle_non_finite(step, share, error)
             return None
         self.on_progress("step")
-        return loss, norm, sums
+        measured = kl.measure(self.models.policy, step.groups)
+        self.engine.release()
+        return loss, norm, measured, sums
 
     def _step(self, rate: float, critic_rate: float) -> float:
         """Apply the optimizer steps of the policy and the critic, and return the policy's gradient norm.
@@ -317,7 +335,8 @@ class Updater:
 
     def _backward(
         self, step: _Step, batch: Collated, weights: NDArray[np.float64], local: LocalSums, *, is_last: bool
-    ) -> None:
+    ) -> Tensor:
+        """Accumulate the policy's gradient on one micro-batch, and return its log-probabilities without copies."""
         section, models, table = self.section, self.models, step.orders.table
         outputs = models.policy(batch, want_entropy_gradient=bool(section.entropy_coefficient))
         logprobs, entropies = map(batch.per_completion, outputs)
@@ -326,7 +345,7 @@ class Updater:
             reference = batch.per_completion(models.reference(batch)[0])
         if not batch.micro_batch:
             self.engine.backward(logprobs.sum() * 0.0, is_last=is_last)
-            return
+            return outputs[0].detach()
         rollout, old = self._joined(step, batch, "rollout"), logprobs.detach()
         if section.old_source != "current":
             old = self._joined(step, batch, "policy") if section.old_source == "recompute" else rollout
@@ -351,6 +370,7 @@ class Updater:
         self.engine.backward(losses.sum(), is_last=is_last)
         local.add_losses(losses.detach(), self._on_device(groups))
         local.add(sums)
+        return outputs[0].detach()
 
     def _critic_backward(
         self, step: _Step, batch: Collated, num_tokens: int, local: LocalSums, *, is_last: bool

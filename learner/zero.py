@@ -27,6 +27,7 @@ from torch import Tensor, nn
 
 from quorum.configs.schema import LearnerSection
 from quorum.configs.sections import merged
+from quorum.dither import dither_key, dithered
 from quorum.errors import DataError, LearnerError, NonFiniteLoss
 
 from .batching import MAX_COALESCED_BYTES, bucket_elements
@@ -104,6 +105,7 @@ of checkpoint data, up to MAX_CONVERTERS processes.
 """
 MOMENTS = ("exp_avg", "exp_avg_sq")
 """The keys of Adam's per-parameter state."""
+SAMPLED_MASTERS = 1 << 18
 
 
 def prepare_deepspeed(device: str) -> None:
@@ -208,6 +210,40 @@ class ZeroEngine:
             return list(self.trained().values())
         return optimizer.fp32_partitioned_groups_flat if stage == 3 else optimizer.single_partition_of_fp32_groups
 
+    @torch.no_grad()
+    def dither(self, seed: int) -> None:
+        """Dither this rank's master weights, which leaves the bfloat16 model unchanged. Call this before any update.
+
+        At ZeRO stages 0 and 1, the model computes with the master weights themselves. Only the weights of untied linear
+        layers are then dithered, because autocast rounds those before it uses them.
+        """
+        from deepspeed.utils import safe_set_local_fp32_param
+
+        modules = list(self._engine.module.modules())
+        unrounded = {
+            id(parameter)
+            for module in modules
+            for name, parameter in module.named_parameters(recurse=False)
+            if not (isinstance(module, nn.Linear) and name == "weight")
+        }
+        for name, parameter in self.trained().items():
+            key = dither_key(seed, name)
+            if self.section.stage == 3:
+                shard = self.master(parameter)
+                safe_set_local_fp32_param(parameter, dithered(shard, key, dist.get_rank() * shard.numel()))
+            elif self.section.stage == 2 or id(parameter) not in unrounded:
+                if self.section.stage < 2:
+                    parameter.copy_(dithered(parameter, key))
+                # This rank's part of the parameter. It has no offsets yet, unless it shares the parameter's storage.
+                if (part := getattr(parameter, "_hp_mapping", None)) is not None:
+                    part.hp_fragment.copy_(dithered(part.hp_fragment, key, part.lp_fragment_address.start))
+
+    def sample_masters(self) -> Tensor:
+        """Return a copy of about `SAMPLED_MASTERS` of this rank's master weights, always from the same positions."""
+        masters = self._masters()
+        stride = sum(master.numel() for master in masters) // SAMPLED_MASTERS | 1  # An odd stride visits all columns.
+        return torch.cat([master.detach().reshape(-1)[::stride] for master in masters])
+
     @property
     def device(self) -> torch.device:
         return torch.device(self._engine.device)
@@ -215,6 +251,11 @@ class ZeroEngine:
     def forward(self, *inputs: Any, **options: Any) -> Any:
         """Run the module's forward pass. Under ZeRO-3 this is a collective call."""
         return self._engine(*inputs, **options)
+
+    def release(self) -> None:
+        """Drop the parameters that ZeRO-3 has gathered or prefetched for a backward pass that will not follow."""
+        if self.section.stage == 3:
+            self._engine.empty_partition_cache()
 
     @contextlib.contextmanager
     def accumulation(self) -> Iterator[None]:
@@ -301,6 +342,8 @@ class ZeroEngine:
         optimizer.local_overflow = False
         if self.section.stage == 3:  # The norm includes the padding, which no backward pass overwrites.
             optimizer.grad_partitions_flat_buffer.zero_()
+        else:  # With offload, DeepSpeed would add the next gradient to the discarded one.
+            optimizer.averaged_gradients.update(dict.fromkeys(optimizer.averaged_gradients))
         assert optimizer.overflow, "DeepSpeed did not skip the step with the discarded gradient."
 
     @contextlib.contextmanager
@@ -450,10 +493,8 @@ class ZeroEngine:
         states, masters = self._engine.basic_optimizer.state, self._masters()
         for master in masters:
             states[master].update({key: torch.zeros_like(master) for key in MOMENTS})
-        if self.section.stage == 3:
-            # Otherwise stale gathered copies of small parameters would remain in use.
-            self._engine.empty_partition_cache()
-        elif self.section.stage > 0:
+        self.release()  # Otherwise stale gathered copies of small parameters would remain in use.
+        if self.section.stage in (1, 2):
             self._engine.optimizer._lazy_init_hp_params_optimizer_state()
         return [states[master] for master in masters]
 

@@ -56,6 +56,8 @@ class AdapterMerge(NamedTuple):
     """LoRA scale, alpha / rank, or None if the weight has no adapter."""
     is_transposed: bool
     """Whether the weight is stored with shape [inputs, outputs]."""
+    dither_key: int | None = None
+    """The seed with which the base weight is dithered before the merge, or None without `learner.dither`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from .dither import dithered
 from .errors import WeightSyncError
 from .machine import interface_of, own_address
 from .types import TensorMeta
@@ -153,13 +154,18 @@ def adapter_names(weight: str) -> tuple[str, str]:
     return f"{weight}.lora_A", f"{weight}.lora_B"
 
 
-def merge_adapter(base: Any, a: Any, b: Any, scale: float, *, is_transposed: bool) -> Any:
+def merge_adapter(
+    base: Any, a: Any, b: Any, scale: float, *, is_transposed: bool, dither_key: int | None = None
+) -> Any:
     """Return `base + scale * b @ a` in float32. Learner and samplers both use this function, to get identical bits.
 
     Args:
         base: [outputs, inputs] weight, or [inputs, outputs] if `is_transposed` is set.
         a: [rank, inputs] LoRA matrix A.
         b: [outputs, rank] LoRA matrix B.
+        dither_key: the seed with which to dither `base`, so that small changes survive rounding to bfloat16.
     """
     base, a, b = base.float(), a.float(), b.float()
+    if dither_key is not None:
+        base = dithered(base, dither_key)
     return base.addmm(*((a.T, b.T) if is_transposed else (b, a)), alpha=scale)

@@ -21,7 +21,7 @@ from ..cluster.actors import RunActors
 from ..cluster.diagnostics import ACCELERATOR
 from ..cluster.resources import ResourcePlan
 from ..cluster.scaling import StepWait
-from ..monitoring.metrics import GAP, MAX_GAP_LIMIT, Alarms, GapLimit, alarm_limits, vote_metrics
+from ..monitoring.metrics import GAP, MAX_GAP_LIMIT, UPDATE_LIMITS, Alarms, GapLimit, alarm_limits, vote_metrics
 from ..monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
 from ..monitoring.trace import Span, StepSpan, Tracer
 from ..monitoring.trackers.fan_out import MetricsWriter
@@ -113,7 +113,8 @@ class StepReporter:
         self._split_numbers = SplitNumberWarning()
         self._constant_terms = ConstantTermWarning()
         self._peak_seconds_per_token = peak_seconds_per_token(run.config, find_rank_accelerators(run.actors))
-        self.alarms = Alarms({**alarm_limits(run.config.voting.alarms), GAP: MAX_GAP_LIMIT}, state.alarms)
+        limits = {**alarm_limits(run.config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
+        self.alarms = Alarms(limits, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
     def close(self, kind: object, error: BaseException | None, trace: object) -> None:

@@ -98,6 +98,9 @@ vote/num_replicas | count | Number of active voting workers
 guard/score | share | Score of the collapse guard; the guard raises an alarm when it reaches guard.alarm_at
 learn/loss | value | Training loss, averaged over the step's updates
 learn/grad_norm | value | Gradient norm before clipping
+learn/update_kl | nats | Estimated KL divergence per token that one update causes; measured on a sample of the batch
+learn/update_lost_share | share | Fraction of the update that rounding the weights to 16 bits removes; not logged \
+in float32 or with LoRA
 learn/entropy_mean | nats | Mean token entropy of the policy
 learn/clip_share | share | Fraction of trained tokens that got no gradient because their policy ratio was clipped
 learn/kl_mean | nats | Mean per-token KL divergence from the reference model; logged only if learner.kl enables it
@@ -421,6 +424,8 @@ MIN_GAP_LIMIT = 1e-4
 
 A smaller mismatch never raises an alarm. It does not affect updates, and float32 rounding alone can cause it.
 """
+UPDATE_LIMITS = {"learn/update_kl": 0.05, "learn/update_lost_share": 0.8}
+"""The alarm limits for updates that are too large, and for updates that are too small to survive rounding."""
 GAP_FACTOR = 5.0
 NUM_CALIBRATION_STEPS = 10
 REARMED_AT = 0.5
@@ -462,6 +467,14 @@ ADVICE = {
         "The same answer wins on many prompts. Check the samples in report.html for signs of collapse"
     ),
     "rollout/truncated_share": _TRUNCATION_ADVICE,
+    "learn/update_kl": (
+        "Updates this large make the result depend on the seed. Start a new run with a lower learner.learning_rate, or "
+        "with `extends: stable`, which sets learner.max_update_kl"
+    ),
+    "learn/update_lost_share": (
+        "The model lags behind its training until many updates have added up. Start a new run with "
+        "`extends: stable`, or with learner.dither=true and learner.precision=bfloat16"
+    ),
     GAP: (
         "Check rollout.dtype, learner.precision and rollout.engine.options. Set sync.verify_every=1 to verify that "
         "the samplers receive the correct weights. A mismatch is expected with rollout.top_p, top_k or min_p, which "

@@ -115,7 +115,9 @@ def merged_weights(
         tensor = base.read(name, shape).to(device, getattr(torch, merge.base_dtype))
         if merge.scale is not None:
             a, b = (adapters[part] for part in adapter_names(name))
-            tensor = merge_adapter(tensor, a, b, merge.scale, is_transposed=merge.is_transposed)
+            tensor = merge_adapter(
+                tensor, a, b, merge.scale, is_transposed=merge.is_transposed, dither_key=merge.dither_key
+            )
         yield name, tensor.to(getattr(torch, dtype))
 
 

@@ -44,7 +44,7 @@ def take(warm: WarmEngine, ranks: Ranks, version: int, lora: str) -> tuple[Any, 
 
 
 def test_merged_and_separate_adapters_give_the_same_logprobs(warm: WarmEngine) -> None:
-    config = make_config(warm.model, lora={"rank": 4, "alpha": 8}, learning_rate=1e-2)
+    config = make_config(warm.model, lora={"rank": 4, "alpha": 8}, learning_rate=1e-2, dither=True)
     config = config.model_copy(update={"rollout": config.rollout.model_copy(update={"dtype": "bfloat16"})})
     with Ranks(config, BothWaysRank) as ranks:
         _, before = take(warm, ranks, 1, "merged")

@@ -81,6 +81,7 @@ CURVES = (
     ("Truncated completions", "reached the length limit", "rollout/truncated_share"),
     ("Sampler-learner mismatch", "mean |log-probability gap|", "sync/logprob_gap_mean"),
     ("Gradient norm", "before clipping", "learn/grad_norm"),
+    ("Update size", "KL per token", "learn/update_kl"),
     ("Rollout throughput", "completion tokens per second", "rollout/tokens_per_second"),
 )
 """(plot title, curve label, metric) for every curve. The curves of one plot must be adjacent."""

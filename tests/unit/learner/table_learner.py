@@ -47,6 +47,12 @@ class TableEngine:
     def has_finite_gradient(self) -> bool:
         return bool(self.table.grad.isfinite().all())
 
+    def sample_masters(self) -> Tensor:
+        return self.table.detach().clone()
+
+    def release(self) -> None:
+        pass
+
     def discard(self) -> None:
         self.table.grad = None
 

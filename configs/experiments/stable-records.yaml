@@ -1,0 +1,17 @@
+# Applies the recipe of the preset `stable` to a task that it was not chosen on. Create the prompts once with:
+#   python -m quorum.data.prepare.tasks runs/tasks
+title: The preset stable on JSON records with SmolLM2-360M-Instruct
+base:
+  preset: tasks/records
+  overrides:
+    - learner.learning_rate=2e-6
+    - learner.max_update_kl=0.01
+    - learner.dither=true
+    - learner.skip.zero_gradient=true
+    - rollout.max_completion_tokens=96
+arms:
+  vote: ["voting.rule=majority"]
+seeds: 3
+evaluation: {completions: 1, temperatures: [0]}
+figures:
+  stable_records_over_base_greedy: {name: gain, options: {arm: vote}}

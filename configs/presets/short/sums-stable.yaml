@@ -1,0 +1,14 @@
+# The task of short/sums-in-words with the recipe of the preset `stable`. Create the prompts once with:
+#   python -m quorum.data.prepare.tables runs/tables
+extends: stable
+run: {dir: runs/sums-stable, num_steps: 8}
+model: {path: HuggingFaceTB/SmolLM2-135M-Instruct}
+data:
+  train: [{path: runs/tables/sums-in-words/train.jsonl}]
+  chat_template: "We know that {{ messages[-1].content }} "
+  max_prompt_tokens: 32
+rollout: {prompts_per_step: 32, completions_per_prompt: 8, max_completion_tokens: 4, stop: ["\n", ".", ",", " "]}
+evaluation: {data: [{path: runs/tables/sums-in-words/test.jsonl}], completions_per_prompt: 4, every_steps: 0}
+sync: {verify_every: 0}
+checkpoint: {every_steps: 0}
+cluster: {kv_cache_gib: 0.5}

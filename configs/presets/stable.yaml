@@ -1,0 +1,12 @@
+# The recommended start for your own runs. It makes small updates, so that the result depends little on the seed. Put
+# `extends: stable` at the top of your configuration file, or name the model and the prompts on the command line:
+#   quorum train stable model.path=NAME data.train.0.path=prompts.jsonl
+# LoRA needs a higher rate. Try learner.learning_rate=5e-5.
+run: {dir: runs/stable}
+learner:
+  learning_rate: 2.0e-6
+  # The learner lowers the rate if a model changes faster than this.
+  max_update_kl: 0.01
+  # Without dithering, updates this small do not survive rounding to bfloat16.
+  dither: true
+  skip: {zero_gradient: true}
