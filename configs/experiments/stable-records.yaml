@@ -8,7 +8,7 @@ base:
     - learner.max_update_kl=0.01
     - learner.dither=true
     - learner.skip.zero_gradient=true
-    - rollout.max_completion_tokens=96
+    - rollout.max_completion_tokens=256
 arms:
   vote: ["voting.rule=majority"]
 seeds: 3
