@@ -22,7 +22,7 @@ from .policy import Forward
 from .zero import ZeroEngine
 
 FIRST_RATE_FACTOR = 0.25
-"""With `learner.max_update_kl`, the first update uses this fraction of the learning rate, because its KL is unknown."""
+"""The fraction of the learning rate that `learner.max_update_kl` allows the first update, whose KL is unknown."""
 MIN_RATE_FACTOR = 1 / 32
 """The lowest fraction of the learning rate. In bfloat16, rounding keeps the measured KL above zero at any rate."""
 MAX_RISE, MAX_FALL = 2.0, 4.0

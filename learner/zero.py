@@ -106,6 +106,7 @@ of checkpoint data, up to MAX_CONVERTERS processes.
 MOMENTS = ("exp_avg", "exp_avg_sq")
 """The keys of Adam's per-parameter state."""
 SAMPLED_MASTERS = 1 << 18
+"""The number of master weights per rank on which `learn/update_lost_share` is measured."""
 
 
 def prepare_deepspeed(device: str) -> None:
