@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+import os
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -14,11 +16,16 @@ VERIFIER, TOTAL = "verifier", "total"
 """Names in the metrics for the scores of `voting.verifier` and for the total reward."""
 
 
+def is_file_source(source: str) -> bool:
+    """Return whether the part of a function's name before the colon is the path of a file, and not a module."""
+    return source.endswith(".py")
+
+
 class RewardFunction(Section):
     """A Python function that scores completions. It has the signature of a reward function of TRL or verl."""
 
     function: str
-    """The function, written as `module:function`. The module can be in the working directory."""
+    """The function, written as `module:function` or `PATH/file.py:function`. Both start at the working directory."""
     options: dict[str, Any] = {}
     """Extra keyword arguments for every call, like verl's `reward_kwargs`."""
     needs_label: bool | None = None
@@ -42,11 +49,13 @@ class RewardFunction(Section):
 
     @model_validator(mode="after")
     def _check_function(self) -> RewardFunction:
-        module, _, name = self.function.partition(":")
-        if not self.is_built_in and not all(part.isidentifier() for part in f"{module}.{name}".split(".")):
+        module, _, name = self.function.rpartition(":")
+        dotted = name if is_file_source(module) else f"{module}.{name}"
+        if not self.is_built_in and not all(part.isidentifier() for part in dotted.split(".")):
             raise ValueError(
-                f"{self.function!r} is not of the form module:function. For the function `score` in the file "
-                f"my/rewards.py, write my.rewards:score. voting.rewards also accepts {VOTE} and {SELF_CERTAINTY}."
+                f"{self.function!r} is not of the form module:function or file.py:function. For the function `score` "
+                f"in the file my/rewards.py, write my/rewards.py:score. voting.rewards also accepts {VOTE} and "
+                f"{SELF_CERTAINTY}."
             )
         return self
 
@@ -56,15 +65,23 @@ class RewardFunction(Section):
 
     @property
     def module(self) -> str:
-        return self.function.partition(":")[0]
+        """The name of the module, or the path of the file, that defines the function."""
+        return self.function.rsplit(":", 1)[0]
+
+    def with_absolute_path(self) -> Self:
+        """Return these settings with the path of the function's file made absolute. A module's name is unchanged."""
+        if not is_file_source(self.module):
+            return self
+        return self.model_copy(update={"function": str(Path(os.path.expanduser(self.function)).absolute())})
 
 
 class RewardTerm(RewardFunction):
     """One term of the weighted sum that gives a completion's reward."""
 
     function: str
-    """A reward function as `module:function`, or a built-in term. `vote` is the reward of `voting.rule`.
-    `self_certainty` is the policy's confidence in the completion, which costs one extra forward pass in the learner.
+    """A reward function as `module:function` or `PATH/file.py:function`, or a built-in term. `vote` is the reward of
+    `voting.rule`. `self_certainty` is the policy's confidence in the completion, which costs one extra forward pass in
+    the learner.
     """
     weight: Annotated[float, Field(allow_inf_nan=False)] = 1.0
     """The factor by which the term is multiplied. A term with weight 0 is only logged."""

@@ -21,10 +21,15 @@ def is_ray_job() -> bool:
     return JOB_CONFIG in os.environ
 
 
+def is_in_upload(path: Path) -> bool:
+    """Return whether a path is inside Ray's temporary copy of an uploaded working directory."""
+    return _UPLOAD_FOLDERS in pairwise(path.resolve().parts)
+
+
 def refuse_run_dir_in_upload(run_dir: Path) -> None:
     """Raise ConfigError if the run directory is inside Ray's temporary copy of an uploaded working directory."""
     resolved = run_dir.resolve()
-    if _UPLOAD_FOLDERS in pairwise(resolved.parts):
+    if is_in_upload(resolved):
         raise ConfigError(
             f"run.dir resolves to {resolved}, inside Ray's temporary copy of the working directory. Other nodes cannot "
             "see that copy, and Ray deletes it after the job. Set run.dir to an absolute path that all nodes share, "

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
-import pkgutil
 import reprlib
 import threading
 import traceback
@@ -146,13 +145,12 @@ def _without_arrays(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def score(function: Function | str, request: ScoringRequest, who: str) -> Values | str:
-    """Call a reward function, given as an object or as "module:function", on the completions in `request`.
+def score(target: Function, request: ScoringRequest, who: str) -> Values | str:
+    """Call a reward function on the completions in `request`.
 
     Returns:
         One value per completion. If the call fails or its result is invalid, an error message that begins with `who`.
     """
-    target = pkgutil.resolve_name(function) if isinstance(function, str) else function
     try:
         call = _call_trl if _is_trl_style(target) else _call_verl
         return checked_values(call(target, request), len(request["texts"]), who)

@@ -7,20 +7,18 @@ together with the prompt's answers before it trains on them, and a resumed run r
 from __future__ import annotations
 
 import asyncio
-import pkgutil
 import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from typing import Any
 
-from quorum.configs import trust
-from quorum.configs.load import import_plugins
 from quorum.configs.reward_sections import SELF_CERTAINTY, VERIFIER, RewardFunction
 from quorum.configs.schema import VotingSection
 from quorum.errors import ConfigError, VotingError
 from quorum.types import Role, RolloutGroup, Tally, TermValues
 
+from .function_loader import load_function, resolve_function
 from .job_runner import Budget, JobStatus, Lane
 from .resolve import uses_past_votes
 from .reward_calls import (
@@ -83,16 +81,14 @@ def load_functions(section: VotingSection, callables: Mapping[str, Function] | N
         setting = "voting.verifier" if name == VERIFIER else "voting.rewards"
         target = (callables or {}).get(settings.function)
         if target is None:
-            trust.check_name(settings.function)
-            import_plugins([settings.module], setting)
             try:
-                target = pkgutil.resolve_name(settings.function)
-            except AttributeError as error:
-                problems.append(f"{setting}: cannot find {settings.function}: {error}. Correct the function's name.")
+                target = load_function(settings, setting)
+            except ConfigError as error:
+                problems += error.problems
                 continue
         if problem := signature_problem(target, section.columns, settings.options):
             problems.append(f"{setting}: the function {settings.function} {problem}")
-        loaded.append(LoadedFunction(name, settings, target))
+        loaded.append(LoadedFunction(name, settings.with_absolute_path(), target))
         is_label_withheld = name != VERIFIER and settings.needs_label is None and not loaded[-1].needs_label
         if is_label_withheld and (key := label_read_from_kwargs(target)) and key not in settings.options:
             problems.append(
@@ -229,7 +225,7 @@ class RewardFunctions:
         """Return the function's values, an error message if the call failed, or None if it timed out."""
         self.start()
         job, budget = (function.settings.function, request, who), Budget(self._section.service.reward_seconds)
-        [result] = await self.pool.run(f"{score.__module__}:score", [job], lane=Lane.SLOW, budget=budget)
+        [result] = await self.pool.run(f"{__name__}:score_in_worker", [job], lane=Lane.SLOW, budget=budget)
         return f"{who} crashed: {result.value}." if result.status is JobStatus.ERROR else result.value
 
     async def _call_in_thread(self, function: LoadedFunction, request: ScoringRequest, who: str) -> Values | str | None:
@@ -246,6 +242,11 @@ class RewardFunctions:
                 return await asyncio.wait_for(asyncio.wrap_future(result), service.reward_seconds)
             except TimeoutError:
                 return None
+
+
+def score_in_worker(name: str, request: ScoringRequest, who: str) -> Values | str:
+    """Call the reward function with the given name in a worker process."""
+    return score(resolve_function(name), request, who)
 
 
 def name_callables(terms: Sequence[Any]) -> tuple[list[Any], dict[str, Function]]:

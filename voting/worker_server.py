@@ -48,14 +48,16 @@ def main(control_fd: int, settings: dict[str, Any]) -> None:
 
     Args:
         control_fd: The file descriptor of the control socket.
-        settings: `preload` lists modules to import ("module") and functions to call ("module:function"). `memory_bytes`
-            is the memory limit per worker. `parent` is the pool's process ID.
+        settings: `preload` lists modules or files to import ("module", "/path/file.py") and functions to call
+            ("module:function"). `memory_bytes` is the memory limit per worker. `parent` is the pool's process ID.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     logging.disable(logging.CRITICAL)
     control = socket.socket(fileno=control_fd)
     for spec in settings["preload"]:
-        if ":" in spec:
+        if os.path.isabs(spec):
+            _function("quorum.voting.function_loader:load_source")(spec)
+        elif ":" in spec:
             _function(spec)()
         else:
             importlib.import_module(spec)
