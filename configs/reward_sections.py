@@ -2,18 +2,52 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, JsonValue, field_validator, model_validator
 
-from .sections import Section
+from .sections import Section, flattened
 
 VOTE, SELF_CERTAINTY = "vote", "self_certainty"
 """Names of the two built-in rewards that the setting `voting.rewards` can list besides the user's functions."""
 VERIFIER, TOTAL = "verifier", "total"
 """Names in the metrics for the scores of `voting.verifier` and for the total reward."""
+OBJECT_PREFIX = "python:"
+"""A function that is given as an object has this prefix in its name, in place of "module:"."""
+LABEL_PARAMETERS = ("solution", "ground_truth", "answer")
+"""The argument names under which a reward function receives the pseudo-label even if they have a default value."""
+_GROUND_TRUTH = re.compile(
+    r"(?:(?:correct|expected|final|gold|golden|gt|ref|reference|target|true)_)?"
+    r"(?:answer|solution|label|ground_?truth)s?|(?:gold|gt|target|reference|expected|expected_output)s?"
+)
+_LABEL, _PARSED_LABEL = "{label}", "{label:json}"
+
+
+def suggests_ground_truth(name: str) -> bool:
+    """Return whether a parameter or a data column has a name that usually stands for the ground truth.
+
+    Example:
+        >>> [suggests_ground_truth(name) for name in ("labels", "info.Gold Answer", "target_language")]
+        [True, True, False]
+    """
+    return bool(_GROUND_TRUTH.fullmatch(re.sub(r"[ -]+", "_", name.rpartition(".")[2].strip().casefold())))
+
+
+def _filled(template: JsonValue, label: str) -> Any:
+    if isinstance(template, dict):
+        return {key: _filled(value, label) for key, value in template.items()}
+    if isinstance(template, list):
+        return [_filled(value, label) for value in template]
+    if template == _PARSED_LABEL:
+        try:
+            return label if (value := json.loads(label)) is None else value
+        except (ValueError, RecursionError):
+            return label
+    return template.replace(_LABEL, label) if isinstance(template, str) else template
 
 
 def is_file_source(source: str) -> bool:
@@ -28,13 +62,15 @@ class RewardFunction(Section):
     """The function, written as `module:function` or `PATH/file.py:function`. Both start at the working directory."""
     options: dict[str, Any] = {}
     """Extra keyword arguments for every call, like verl's `reward_kwargs`."""
-    needs_label: bool | None = None
-    """Whether the function needs the pseudo-label. If so, it is skipped when a prompt's vote selects no label. If
-    unset, this is true for a function with a parameter named `solution`, `ground_truth` or `answer`.
+    needs_label: bool | str | None = None
+    """Whether the function needs the pseudo-label, or the name of the argument that receives it. Such a function is
+    skipped when a prompt's vote selects no label. If unset, this is true for a function with a parameter such as
+    `solution`, `ground_truth`, `answer` or `label`.
     """
-    label_template: Annotated[str, Field(pattern=r"\{label\}")] = "{label}"
-    """The text that the function receives as the label, in which `{label}` stands for the answer. For example,
-    `${label}$` suits a function that reads LaTeX only between dollar signs.
+    label_template: JsonValue = _LABEL
+    """The text, list or mapping that the function receives as the label, in which `{label}` stands for the answer. For
+    example, `${label}$` suits a function that reads LaTeX only between dollar signs. The value `{label:json}` stands
+    for the answer as a number, list or dictionary, if the answer is valid JSON.
     """
     format: Literal["auto", "chat", "text"] = "auto"
     """Whether a TRL reward function receives prompts and completions as chat messages or as strings. `auto` follows the
@@ -46,6 +82,24 @@ class RewardFunction(Section):
     @classmethod
     def _accept_bare_name(cls, value: Any) -> Any:
         return {"function": value} if isinstance(value, str) else value
+
+    @field_validator("needs_label")
+    @classmethod
+    def _read_boolean_words(cls, value: bool | str | None) -> bool | str | None:
+        if value == "":
+            raise ValueError("the value is empty. Give true, false or the name of the argument that takes the label.")
+        words = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
+        return words.get(str(value).lower(), value)
+
+    @field_validator("label_template")
+    @classmethod
+    def _check_template(cls, template: JsonValue) -> JsonValue:
+        if not any(isinstance(one, str) and (_LABEL in one or one == _PARSED_LABEL) for _, one in flattened(template)):
+            raise ValueError(
+                f'{template!r} has no place for the label. Put "{_LABEL}" into a string, or use "{_PARSED_LABEL}" as a '
+                "whole value. YAML needs the quotes."
+            )
+        return template
 
     @model_validator(mode="after")
     def _check_function(self) -> RewardFunction:
@@ -67,6 +121,15 @@ class RewardFunction(Section):
     def module(self) -> str:
         """The name of the module, or the path of the file, that defines the function."""
         return self.function.rsplit(":", 1)[0]
+
+    @property
+    def display_name(self) -> str:
+        """The function's name in messages. Of a path, only the file's name is shown."""
+        return Path(self.function.removeprefix(OBJECT_PREFIX)).name
+
+    def label_argument(self, label: str) -> Any:
+        """Return the value that the function receives for the answer `label`, according to `label_template`."""
+        return label and _filled(self.label_template, label)
 
     def with_absolute_path(self) -> Self:
         """Return these settings with the path of the function's file made absolute. A module's name is unchanged."""

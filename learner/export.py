@@ -11,6 +11,7 @@ import json
 import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -336,6 +337,9 @@ def write_model(
             write_adapter(model, adapter, section.path, staged / "adapter")
         for code in Path(section.path).glob("*.py"):
             shutil.copy(code, staged)
+        for weights in staged.rglob("*.safetensors"):  # safetensors ignores the umask and lets only the owner read.
+            with suppress(OSError):  # Some mounted stores have no permissions.
+                shutil.copymode(staged / "config.json", weights)
         if path.exists():
             shutil.rmtree(path)
         staged.rename(path)

@@ -10,6 +10,7 @@ stop after ten idle minutes or when the program exits.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import reprlib
 import threading
@@ -24,6 +25,7 @@ from numpy.typing import NDArray
 from pydantic import ValidationError
 
 from quorum.configs.load import import_plugins
+from quorum.configs.reward_sections import LABEL_PARAMETERS
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import describe, unknown_name
 from quorum.configs.voting_sections import VotingServiceSection
@@ -45,8 +47,9 @@ from quorum.types import (
 from .job_runner import finish
 from .phases import Phases
 from .resolve import NO_CONTEXT, StepContext, check, labels_to_score, resolve
-from .reward_calls import LABEL_PARAMETERS, Function
-from .reward_functions import name_callables
+from .reward_calls import Function, is_extra
+from .reward_checks import LabelCheck
+from .reward_functions import input_warnings, name_callables
 from .rewards import apply_verifier, reward
 from .rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions, make_rule
 from .similarity import add_similarities, prepare_measure
@@ -318,7 +321,7 @@ class VotedGroup:
         The scores of the verifier, a function that weights the votes, are included. A score is None if the function
         does not apply to that completion.
         """
-        return {term.name: term.values for term in self.tally.terms}
+        return {term.name: term.values for term in self.tally.terms if not is_extra(term.name)}
 
     @property
     def trained(self) -> NDArray[np.bool_]:
@@ -377,7 +380,10 @@ class Voting:
         self.pool = self._phases.pool
         if is_kept:
             self.pool.take_kept()
-        self._num_done = 0
+        self._num_done, self._label_check = 0, LabelCheck(self.section)
+        if functions := self._phases.functions.loaded:
+            for warning in input_warnings(self.section, functions):
+                logging.getLogger(__name__).warning(warning)
 
     def vote(self, groups: Iterable[Group], juries: Sequence[Jury | None] | None = None) -> list[VotedGroup]:
         """Extract answers, select pseudo-labels and compute rewards for a batch of groups.
@@ -483,6 +489,7 @@ class Voting:
         if section.rewards or section.verifier:
             weighed = self._run_functions(made, weighed, section, context)
         resolutions = resolve(weighed, section, context)
+        self._label_check.check(weighed, resolutions)
         kept = [vote for vote in zip(made, weighed, resolutions, strict=True) if vote[2].end_state is None]
         if rule.judge is None:
             paid = [finish(reward(*vote, section)) for vote in kept]
@@ -603,11 +610,12 @@ def vote(
         juries: Answers from outside voters, such as a teacher model. Give one `Jury` per group, or None for a group
             without such answers. This argument is required unless `voting.labels` is "vote".
         rewards: The terms whose weighted sum is the reward, as in the setting `voting.rewards`. A term is "vote", a
-            reward function of TRL or verl, its name as "module:function", or a dictionary such as
+            reward function of TRL or verl, its name as "module:function" or "file.py:function", or a dictionary such as
             `{"function": f, "weight": 0.5}`. None keeps the terms in `section`.
         verifier: A function whose scores weight the votes, in the same forms. None keeps the one in `section`.
         prompts: The prompt of each group, as text or as chat messages. Only reward functions read the prompts.
         columns: Data about the prompts, such as `{"unit": ["km", "kg"]}`. Each column has one value per group.
+            The column `data_source` also supplies verl's argument of that name.
         options: Other voting settings as keyword arguments, such as `min_agreement=0.5`. Use a plain name for an option
             of the rule and for `truncated`. Plain names also work for the fields of `voting.elect`, `voting.batch` and
             `voting.train`. Pass a dotted name in a dictionary: `**{"equivalence.strict": False}`.
@@ -702,21 +710,17 @@ def with_columns(groups: Iterable[Group], columns: Mapping[str, Sequence[Any]]) 
         if name in LABEL_PARAMETERS:
             raise ValueError(
                 f"The column name {name!r} is reserved, because reward functions receive the pseudo-label under that "
-                "name. Remove the column. To vote with known labels, use the arguments labels and juries."
+                "name. Remove the column."
             )
         if isinstance(values, str) or len(values) != len(made):
             raise ValueError(
                 f"The column {name!r} must be a list with one value for each of the {len(made)} groups, got "
                 f"{reprlib.repr(values)}."
             )
-    return (
-        [
-            replace(group, columns={**group.columns, **{name: values[i] for name, values in columns.items()}})
-            for i, group in enumerate(made)
-        ]
-        if columns
-        else made
-    )
+    for index, group in enumerate(made if columns else ()):
+        row = {**group.columns, **{name: values[index] for name, values in columns.items()}}
+        made[index] = replace(group, columns=row, data_source=group.data_source or str(row.get("data_source") or ""))
+    return made
 
 
 def group_of_texts(number: int, texts: Iterable[str], prompt_id: str | None = None) -> RolloutGroup:

@@ -10,6 +10,8 @@ import importlib
 import importlib.util
 import sys
 import traceback
+from collections.abc import Callable
+from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
@@ -22,7 +24,7 @@ from quorum.configs.sections import changed
 from quorum.errors import ConfigError, one_line
 from quorum.ray_job import is_in_upload
 
-from .reward_calls import Function
+from .reward_signatures import Function, unfilled_parameters
 
 
 def load_function(settings: RewardFunction, setting: str) -> Function:
@@ -106,9 +108,33 @@ def with_absolute_function_paths(config: RunConfig) -> RunConfig:
         return config
     for one in relative:
         trust.check_name(one.function)
-    rewards = tuple(term.with_absolute_path() for term in voting.rewards)
-    verifier = voting.verifier and voting.verifier.with_absolute_path()
-    absolute = changed(config, {"voting.rewards": rewards, "voting.verifier": verifier})
+    absolute = _with_changed_functions(config, RewardFunction.with_absolute_path)
     names = {one.with_absolute_path().function for one in relative}
     trust.agree([need for need in trust.needs(absolute) if need.subject in names])
     return absolute
+
+
+def with_answer_parameters(config: RunConfig) -> RunConfig:
+    """Set `needs_label` for each function that requires a parameter with the name of the data's answer column.
+
+    TRL passes the ground truth under the name of its column. Voting workers do not know the data's settings.
+    """
+    answers = {source.columns.answer for source in config.data.train} - {None}
+
+    def name_parameter(one: RewardFunction) -> RewardFunction:
+        if answers and one.needs_label in (None, True):
+            with suppress(ConfigError):  # The checks before a run report this error together with all others.
+                unfilled = unfilled_parameters(load_function(one, "voting"), one, config.voting.columns)
+                if names := [name for name, is_required in unfilled.items() if is_required and name in answers]:
+                    return changed(one, {"needs_label": names[0]})
+        return one
+
+    return _with_changed_functions(config, name_parameter)
+
+
+def _with_changed_functions(config: RunConfig, change: Callable[[RewardFunction], RewardFunction]) -> RunConfig:
+    voting = config.voting
+    rewards = tuple(term if term.is_built_in else change(term) for term in voting.rewards)
+    verifier = voting.verifier and change(voting.verifier)
+    is_same = (rewards, verifier) == (voting.rewards, voting.verifier)
+    return config if is_same else changed(config, {"voting.rewards": rewards, "voting.verifier": verifier})

@@ -1,7 +1,8 @@
 """Calls a reward function with the arguments that TRL or verl would pass, and validates what it returns.
 
 A TRL function has the parameter `completions` or `completion_ids`, and scores a whole group in one call. A verl
-function has the parameter `solution_str`, and scores one completion per call. Either kind can be a coroutine function.
+function has the parameter `solution_str`, and scores one completion per call. verl's batch functions have the parameter
+`solution_strs`, and score a whole group. Each kind can be a coroutine function.
 """
 
 from __future__ import annotations
@@ -9,26 +10,42 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import re
 import reprlib
 import threading
 import traceback
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from numbers import Real
 from typing import Any, TypedDict
 
 import numpy as np
 
+from quorum.configs.reward_sections import LABEL_PARAMETERS
 from quorum.configs.sections import merged
 from quorum.errors import VotingError, one_line
 
-Function = Callable[..., Any]
+from .reward_signatures import (
+    NO_TRAINER_STATE,
+    TRL,
+    VERL,
+    VERL_BATCH,
+    accepted,
+    convention_of,
+    missing_input_advice,
+    parameters_of,
+)
+from .reward_signatures import Function as Function
+
 Values = list[float | None]
 
-LABEL_PARAMETERS = ("solution", "ground_truth", "answer")
-"""The parameter names under which a reward function receives the pseudo-label."""
-TRL_PARAMETERS = ("prompts", "completions", "completion_ids", "log_extra", "log_metric", *LABEL_PARAMETERS)
-VERL_PARAMETERS = ("data_source", "solution_str", "ground_truth", "extra_info")
+LABEL_ADVICE = (
+    'If it expects the label in another form, set its `label_template`: for example, "${label}$" for LaTeX, '
+    '"{label:json}" for a number or {target: ["{label}"]} for a dictionary.'
+)
+MAX_EXTRAS = 32
+"""The most values besides the score that are logged from one function's results for one group."""
+_LABEL_CHARACTERS = 200
 _LARGEST_REWARD = float(np.finfo(np.float32).max)
 
 
@@ -40,8 +57,10 @@ class ScoringRequest(TypedDict):
     texts: list[str]
     token_ids: list[list[int]] | None
     """The tokens of each completion, or None if only the texts are known."""
-    labels: Sequence[str | None]
+    labels: Sequence[Any]
     """The answer to compare each completion with, or None if the function uses no label."""
+    label_names: Sequence[str]
+    """The arguments that receive the label, besides those of the function's calling convention."""
     data_source: str
     columns: dict[str, Any]
     options: dict[str, Any]
@@ -50,74 +69,28 @@ class ScoringRequest(TypedDict):
     """The timeout for a call to an `async` reward function."""
 
 
-def parameters_of(function: Function) -> Mapping[str, inspect.Parameter]:
-    """Return the parameters of a function, except those to which `functools.partial` has given a value.
+class ScoringResult(TypedDict, total=False):
+    """The JSON data that results from scoring completions of one prompt. It has either `values` or `error`."""
 
-    The mapping is empty if Python cannot determine the parameters.
-    """
-    try:
-        parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):
-        return {}
-    return {name: parameter for name, parameter in parameters.items() if name not in _bound_names(function)}
-
-
-def _bound_names(function: Function) -> Collection[str]:
-    return function.keywords if isinstance(function, partial) else ()
+    values: Values
+    extras: dict[str, Values]
+    """Further numbers that the function reports for logging, by name."""
+    error: str
+    has_advice: bool
+    """Whether `error` names a likely mistake, which a retry would not correct."""
+    output: str
+    """What the function printed in its worker process."""
 
 
-def _takes_any_keyword(function: Function) -> bool:
-    return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters_of(function).values())
+def is_extra(name: str) -> bool:
+    """Return whether stored values are only for logging. Their name then has the form `TERM/KEY`."""
+    return "/" in name
 
 
-def label_read_from_kwargs(function: Function) -> str | None:
-    """Guess whether a reward function reads the label from its `**kwargs`, and return the key that it uses, or None.
-
-    The guess is based on finding a string such as "solution" in the function's code.
-    """
-    inner = inspect.unwrap(function.func if isinstance(function, partial) else function)
-    code = getattr(inner if inspect.isroutine(inner) else type(inner).__call__, "__code__", None)
-    constants = code.co_consts if code and _takes_any_keyword(function) else ()
-    return next((name for name in LABEL_PARAMETERS if name in constants and name not in _bound_names(function)), None)
-
-
-def _is_trl_style(function: Function) -> bool:
-    return bool(parameters_of(function).keys() & {"completions", "completion_ids"})
-
-
-def signature_problem(function: Function, columns: Collection[str], options: Collection[str]) -> str | None:
-    """Explain why a reward function cannot be called, or return None if it can.
-
-    `columns` holds the names of the data columns that are passed to voting. `options` holds the names of the extra
-    keyword arguments that the configuration gives to this function.
-    """
-    parameters = parameters_of(function)
-    if _is_trl_style(function):
-        given = [*TRL_PARAMETERS, *(name.partition(".")[0] for name in columns)]
-    elif "solution_str" in parameters:
-        given = list(VERL_PARAMETERS)
-    else:
-        return (
-            f"has the parameters ({', '.join(parameters)}), which match neither TRL's signature (completions, "
-            "**kwargs) nor verl's (data_source, solution_str, ground_truth, extra_info). Rename its parameters. If it "
-            "creates a reward function, call it in your own module and name the result."
-        )
-    for name, parameter in parameters.items():
-        is_required = parameter.default is parameter.empty and not str(parameter).startswith("*")
-        if is_required and name == "trainer_state" and name not in options:
-            return (
-                "requires TRL's argument 'trainer_state', which is not available because groups can be scored before "
-                "their training step is known. Remove the parameter, or give it a default value."
-            )
-        if is_required and (name not in (*given, *options) or parameter.kind is parameter.POSITIONAL_ONLY):
-            return (
-                f"requires the argument {name!r}, but receives only these keyword arguments: {', '.join(given)}. Add "
-                "the name to voting.columns if it is a data column, or give it a value in the term's `options`."
-            )
-    unknown = sorted(set(options) - {*parameters, *_bound_names(function)})
-    if unknown and not _takes_any_keyword(function):
-        return f"has no parameter {unknown[0]!r}. Remove that name from the term's `options`."
-    return None
+def format_label(label: Any) -> str:
+    """Format the label that a function received for a message, so that its type is visible."""
+    text = f"'{label}'" if isinstance(label, str) and label.isprintable() else repr(label)
+    return text if len(text) <= _LABEL_CHARACTERS else f"{text[:_LABEL_CHARACTERS]}..."
 
 
 def checked_values(result: Any, count: int, who: str) -> Values:
@@ -133,11 +106,15 @@ def checked_values(result: Any, count: int, who: str) -> Values:
         raise VotingError(f"{who} returned {got} for {count} completions. Return one number per completion.")
     numbers = list(map(_without_arrays, values))
     for index, value in enumerate(numbers):
-        if value is not None and not (isinstance(value, Real) and abs(float(value)) <= _LARGEST_REWARD):
+        if value is not None and not _is_finite(value):
             wanted = 'a finite number. A verl function may put it under the key "score"'
             wanted = wanted if isinstance(value, Mapping) else "a finite number"
             raise VotingError(f"{who} returned {reprlib.repr(value)} for completion {index}. Return {wanted}.")
     return [None if value is None else float(value) for value in numbers]
+
+
+def _is_finite(value: Any) -> bool:
+    return isinstance(value, Real) and bool(value <= _LARGEST_REWARD and -value <= _LARGEST_REWARD)
 
 
 def _without_arrays(value: Any) -> Any:
@@ -145,68 +122,98 @@ def _without_arrays(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def score(target: Function, request: ScoringRequest, who: str) -> Values | str:
-    """Call a reward function on the completions in `request`.
-
-    Returns:
-        One value per completion. If the call fails or its result is invalid, an error message that begins with `who`.
-    """
+def score(function: Function, request: ScoringRequest, who: str) -> ScoringResult:
+    """Call a reward function on the completions in `request`. An error message in the result begins with `who`."""
     try:
-        call = _call_trl if _is_trl_style(target) else _call_verl
-        return checked_values(call(target, request), len(request["texts"]), who)
+        call = _call_trl if convention_of(function) == TRL else _call_verl
+        scores, records = call(function, request)
+        return {"values": checked_values(scores, len(request["texts"]), who), "extras": _numeric_fields(records)}
     except VotingError as error:
-        return str(error)
+        return {"error": str(error)}
     except (Exception, SystemExit) as error:  # noqa: BLE001 - a user's function can raise anything
         frames = traceback.extract_tb(error.__traceback__)
-        source = getattr(inspect.getmodule(target), "__file__", None)
+        source = getattr(inspect.getmodule(function), "__file__", None)
         place = ([frame for frame in frames if frame.filename == source] or frames)[-1]
         message = f"{who} raised {type(error).__name__}: {one_line(error)} ({place.filename}, line {place.lineno})."
-        if isinstance(error, (TypeError, AttributeError)) and "completions" in parameters_of(target):
-            is_text = isinstance(request["prompt"], str)
-            given, other = ("strings", "chat") if is_text else ("lists of chat messages", "text")
-            message += f" It received the completions as {given}. For the other form, set its `format` to {other}."
-        return message
+        advice = _advice(error, function, request)
+        return {"error": " ".join([message, *advice]), "has_advice": bool(advice)}
 
 
-def _call_trl(function: Function, request: ScoringRequest) -> Any:
+def _advice(error: BaseException, function: Function, request: ScoringRequest) -> list[str]:
+    """Describe the arguments that may have caused an exception, and how to change them."""
+    advice, label, source = [], request["labels"][0], request["data_source"]
+    key = error.args[0] if isinstance(error, KeyError) and error.args else None
+    if key == "trainer_state":
+        return [f"It reads {NO_TRAINER_STATE}"]
+    if convention_of(function) != TRL and (key == source or isinstance(error, NotImplementedError)):
+        return [f"It received the data source {source!r}. To pass another name, give the prompts a column data_source."]
+    if isinstance(key, str) and key != label:
+        advice.append(missing_input_advice(function, key))
+    if label is not None and isinstance(error, (TypeError, AttributeError, ValueError, LookupError, AssertionError)):
+        if not advice or not isinstance(label, str):
+            advice.append(f"It received the label {format_label(label)}. {LABEL_ADVICE}")
+    if isinstance(error, (TypeError, AttributeError)) and "completions" in parameters_of(function):
+        is_text = isinstance(request["prompt"], str)
+        given, other = ("strings", "chat") if is_text else ("lists of chat messages", "text")
+        advice.append(f"It received the completions as {given}. For the other form, set its `format` to {other}.")
+    return advice
+
+
+def _call_trl(function: Function, request: ScoringRequest) -> tuple[Any, list[dict[Any, Any]]]:
+    """Return the function's result, and the values that it logged for each completion."""
     prompt, texts = request["prompt"], request["texts"]
     arguments: dict[str, Any] = {name: [value] * len(texts) for name, value in _nested(request["columns"]).items()}
-    if None not in request["labels"]:
-        arguments |= {name: list(request["labels"]) for name in LABEL_PARAMETERS}
-    elif labels := parameters_of(function).keys() & LABEL_PARAMETERS:
-        arguments |= {name: [None] * len(texts) for name in labels}
-    arguments |= {
+    names = {*LABEL_PARAMETERS, *request["label_names"]}
+    if None in request["labels"]:
+        names &= parameters_of(function).keys()
+    logged: dict[str, Any] = {}
+    arguments |= {name: list(request["labels"]) for name in sorted(names)} | {
         "prompts": [prompt] * len(texts),
         "completions": [
             text if isinstance(prompt, str) else [{"role": "assistant", "content": text}] for text in texts
         ],
         "completion_ids": request["token_ids"],
         "log_extra": _ignore,
-        "log_metric": _ignore,
+        "log_metric": partial(_log_metric, logged),
     }
-    [result] = _awaited([function(**_accepted(function, arguments) | request["options"])], request["seconds"])
-    return result
-
-
-def _call_verl(function: Function, request: ScoringRequest) -> Any:
-    columns = _nested(request["columns"])
-    fields = columns.pop("extra_info") if isinstance(columns.get("extra_info"), dict) else {}
-    results = []
-    for text, label in zip(request["texts"], request["labels"], strict=True):
-        arguments = dict(zip(VERL_PARAMETERS, (request["data_source"], text, label, columns | fields), strict=True))
-        results.append(function(**_accepted(function, arguments) | request["options"]))
-    awaited = _awaited(results, request["seconds"])
-    return [result.get("score", result) if isinstance(result, Mapping) else result for result in awaited]
+    [result] = _awaited([function(**accepted(function, arguments) | request["options"])], request["seconds"])
+    return result, [logged] * len(texts)
 
 
 def _ignore(*arguments: Any, **keywords: Any) -> None:
-    """Discard what a TRL function logs through `log_extra` or `log_metric`."""
+    """Discard the text columns that a TRL function logs through `log_extra`."""
 
 
-def _accepted(function: Function, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the keyword arguments that `function` accepts, except those that `functools.partial` has already set."""
-    names = arguments.keys() - _bound_names(function) if _takes_any_keyword(function) else parameters_of(function)
-    return {name: value for name, value in arguments.items() if name in names}
+def _log_metric(logged: dict[str, Any], name: str = "", value: Any = None, *others: Any, **keywords: Any) -> None:
+    logged[str(name)] = value
+
+
+def _call_verl(function: Function, request: ScoringRequest) -> tuple[Any, list[dict[Any, Any]]]:
+    """Return the function's scores, and the other entries of its result for each completion."""
+    columns, convention = _nested(request["columns"]), convention_of(function)
+    fields = columns.pop("extra_info") if isinstance(columns.get("extra_info"), dict) else {}
+    pairs = zip(request["texts"], request["labels"], strict=True)
+    rows: list[Sequence[Any]] = [(request["data_source"], text, label, columns | fields) for text, label in pairs]
+    if convention == VERL_BATCH:
+        rows = [[list(column) for column in zip(*rows, strict=True)]]
+    calls = [dict.fromkeys(request["label_names"], row[2]) | dict(zip(convention, row, strict=True)) for row in rows]
+    replies = _awaited([function(**accepted(function, one) | request["options"]) for one in calls], request["seconds"])
+    results = replies if convention == VERL else _without_arrays(replies[0])
+    if not isinstance(results, (list, tuple)):
+        return results, []
+    records = [dict(result) if isinstance(result, Mapping) else {} for result in results]
+    return [record.pop("score", result) for record, result in zip(records, results, strict=True)], records
+
+
+def _numeric_fields(records: Sequence[Mapping[Any, Any]]) -> dict[str, Values]:
+    """Collect the finite numbers of one record per completion, under keys that every experiment tracker accepts."""
+    found: dict[str, Values] = {}
+    for index, record in enumerate(records):
+        for key, value in record.items():
+            name, number = re.sub(r"[^A-Za-z0-9_]", "_", str(key)), _without_arrays(value)
+            if _is_finite(number) and (name in found or len(found) < MAX_EXTRAS):
+                found.setdefault(name, [None] * len(records))[index] = float(number)
+    return found
 
 
 def _nested(columns: Mapping[str, Any]) -> dict[str, Any]:

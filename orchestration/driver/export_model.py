@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from quorum.configs.schema import RunConfig
+from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.model_files import check_model_dir, write_prompt_format
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
@@ -32,9 +32,21 @@ def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
     learner.export(str(beside))
     with storage_errors(final):
         write_prompt_format(beside, config, final, suffix_reader(config))
+        with open(beside / "README.md", "a", encoding="utf-8") as card:
+            card.write(describe_rewards(config.voting))
         shutil.rmtree(final, ignore_errors=True)
         os.replace(beside, final)
         fsync_dir(final.parent)
+
+
+def describe_rewards(section: VotingSection) -> str:
+    """Return the part of the model card that lists the reward terms and the verifier, or "" if there are none."""
+    lines = []
+    if terms := [f"| `{term.key}` | {term.weight:g} |" for term in section.rewards if term.weight]:
+        lines += ["The reward was the weighted sum of these terms:", "", "| Term | Weight |", "|---|---|", *terms, ""]
+    if section.verifier is not None:
+        lines += [f"The function `{section.verifier.function.rpartition(':')[2]}` weighted the votes.", ""]
+    return "\n".join(["", "## Rewards", "", *lines]) if lines else ""
 
 
 def export(run: str, out: str | Path, *, step: int | None = None, overrides: Sequence[str] = ()) -> LoopState:

@@ -17,9 +17,11 @@ from typing import IO, TYPE_CHECKING, Any
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StoppedByGuard, first_line
 from quorum.terminal import escape_control_characters
+from quorum.voting import reward_output
 from quorum.worker_log import relaying_once
 
 from .metrics import TIME_PARTS, format_value
+from .reward_metrics import reward_labels
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -27,7 +29,6 @@ if TYPE_CHECKING:
 LOG_FILE = "run.log"
 """The name of the log file in the run directory."""
 SHOWN = {
-    "vote/reward_mean": "reward",
     "vote/agreement_mean": "agreement",
     "vote/no_label_share": "no label",
     "vote/unanimous_share": "unanimous",
@@ -43,9 +44,9 @@ SHOWN = {
     "rollout/tokens_per_second": "tokens/s",
     "time/step_seconds": "step seconds",
 }
-"""Maps each metric in the live table to its label."""
+"""Maps each metric in the live table to its label. The rewards come before these metrics."""
 PLAIN = (
-    *("vote/reward_mean", "vote/agreement_mean", "audit/label_accuracy", "learn/entropy_mean", "learn/kl_mean"),
+    *("vote/agreement_mean", "audit/label_accuracy", "learn/entropy_mean", "learn/kl_mean"),
     *("rollout/completion_tokens_mean", "rollout/tokens_per_second", "time/step_seconds"),
 )
 """The metrics in each step's progress line when the output is plain text instead of a live panel."""
@@ -155,7 +156,8 @@ class Display:
         measured = {name: value for name, value in values.items() if value is not None}
         self._values = self._values[1], measured
         if not self._is_live:
-            shown = (f"{SHOWN[name]} {format_value(name, measured[name])}" for name in PLAIN if name in measured)
+            labels = reward_labels(measured) | {name: SHOWN[name] for name in PLAIN if name in measured}
+            shown = (f"{label} {format_value(name, measured[name])}" for name, label in labels.items())
             self._write_line(f"step {step + 1}/{self._num_steps}: " + ", ".join(shown))
 
     def event(self, text: str) -> None:
@@ -164,6 +166,14 @@ class Display:
         self._events.append(f"{_format_elapsed(time.monotonic() - self._began)}  {text}")
         if not self._is_live:
             self._write_line(text)
+
+    def lasting_event(self, text: str) -> None:
+        """Show a message above the live panel, where later events do not replace it."""
+        if self._live is None:
+            self.event(text)
+            return
+        with self._ignore_output_errors():
+            self._live.console.out(escape_control_characters(text), highlight=False)
 
     def _write_line(self, text: str) -> None:
         with self._ignore_output_errors():
@@ -212,7 +222,7 @@ class Display:
         before, newest = self._values
         cells = [
             (f"[dim]{title}[/dim]", f"{format_value(name, newest[name])} {_trend(newest[name], before.get(name))}")
-            for name, title in SHOWN.items()
+            for name, title in (reward_labels(newest) | SHOWN).items()
             if name in newest
         ]
         return two_columns(cells)
@@ -236,7 +246,8 @@ class _DisplayHandler(logging.Handler):
         self._display = display
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._display.event(record.getMessage())
+        is_lasting = record.levelno >= logging.WARNING or record.name == reward_output.__name__
+        (self._display.lasting_event if is_lasting else self._display.event)(record.getMessage())
 
 
 def _open_log_handler(run_path: Path) -> logging.Handler:

@@ -14,7 +14,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError
 from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
-from quorum.voting.function_loader import with_absolute_function_paths
+from quorum.voting.function_loader import with_absolute_function_paths, with_answer_parameters
 
 from ..cluster.diagnostics import has_bfloat16_units, usable_cores
 from ..cluster.resources import resolve_device, started_teacher
@@ -67,12 +67,12 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
     """Fill the unset, hardware-dependent settings of `config` with the values from an existing run.
 
     `run` is the configuration of that run. Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
-    The paths of reward functions become absolute.
+    The paths of reward functions become absolute, and a parameter named like the answer column gets the pseudo-label.
 
     Raises:
         ConfigError: The numbers of samplers and ranks contradict other settings.
     """
-    config = with_absolute_function_paths(_on_job_cluster(config))
+    config = with_answer_parameters(with_absolute_function_paths(_on_job_cluster(config)))
     names = (*_NAMES, *_LAYOUT, *(["learner.gradient_checkpointing"] if run.learner.gradient_checkpointing else []))
     found = changed(config, {name: _get(run, name) for name in _unset_settings(config, names)})
     if problems := found.problems():

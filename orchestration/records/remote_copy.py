@@ -440,12 +440,7 @@ def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     named = [word.partition("=")[2] for word in overrides if word.partition("=")[0].strip() == "run.dir"]
     path = Path(named[-1] if named else f"runs/{PurePosixPath(store.url).name}").expanduser().absolute()
     refuse_run_dir_in_upload(path)
-    with _store_errors(store):
-        held = _read_remote_info(store)
-    if held is None:
-        raise DataError(
-            f"There is no run at {store.url}: run.json is missing. Give the URL that the run had as run.copy_to."
-        )
+    held = _require_remote_info(store)
     if path.exists():
         if not (path / "run.json").is_file() or read_info(path).run_id != held["run_id"]:
             raise already_exists_error(path)
@@ -465,6 +460,31 @@ def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     finally:
         shutil.rmtree(beside, ignore_errors=True)
     return path, words
+
+
+def fetch_records(url: str, folder: Path) -> Path:
+    """Download a run's remote copy, without its checkpoints and model, to a new directory in `folder` and return that.
+
+    The result can be read but not resumed. The errors are those of `fetch_run`.
+    """
+    refuse_secrets({"RUN": url})
+    store = Store(url)
+    _require_remote_info(store)
+    path = folder / (PurePosixPath(store.url).name.strip(".") or "run")
+    with _store_errors(store):
+        names = [name for name in files_of_run(store, read_table(store)) if ".." not in name.split("/")]
+        store.get({name: path / name for name in names if not name.startswith(("/", "checkpoints/", "model/"))})
+    return path
+
+
+def _require_remote_info(store: Store) -> dict[str, Any]:
+    with _store_errors(store):
+        held = _read_remote_info(store)
+    if held is None:
+        raise DataError(
+            f"There is no run at {store.url}: run.json is missing. Give the URL that the run had as run.copy_to."
+        )
+    return held
 
 
 def _fetch(store: Store, folder: Path) -> None:

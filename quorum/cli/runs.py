@@ -25,11 +25,19 @@ def report(
 
     The report is one self-contained file with plots, the configuration, sample completions before and after training,
     and the prompts whose majority answer turned right or wrong. This command does not need Ray, torch or vLLM.
+
+    RUN can also be the URL of a run's copy (run.copy_to). The report is then written to the working directory.
     """
     from quorum.orchestration.jobs.client import run_directory
+    from quorum.orchestration.records.remote_copy import is_url
 
-    from ..analysis.report.report import story, write_report
+    from ..analysis.report.report import story, write_remote_report, write_report
 
+    if is_url(run):
+        summary, page = write_remote_report(run, between)
+        print_escaped(f"{summary}\n\nOther commands, except `quorum train --resume`, need a local copy of this run.")
+        print_escaped(f"report: {page}")
+        return
     path = run_directory(run)
     print_escaped(story(path, between))  # Print the summary first, in case the page cannot be written.
     print_escaped(f"report: {write_report(path, between)}")

@@ -126,6 +126,7 @@ def test_terms_are_summed_and_logged(tmp_path):
     assert metrics["reward/self_certainty_mean"] == 1.5
     assert metrics["vote/reward_mean"] == pytest.approx(sum(votes) / len(votes))
     assert metrics["reward/points_mean"] == pytest.approx(sum(points) / len(points))
+    assert metrics["reward/points/acc_mean"] == pytest.approx(sum(votes) / len(votes))
     assert metrics["reward/total_mean"] == pytest.approx(sum(sum(row["rewards"]) for row in rows) / (K * len(rows)))
 
 

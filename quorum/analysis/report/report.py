@@ -9,6 +9,7 @@ from html import escape
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from quorum.configs.load import dump_config
 from quorum.configs.schema import Plugin
@@ -16,8 +17,9 @@ from quorum.data.identity import extractors_by_prompt
 from quorum.data.prompts import describe_requested_format, format_stop_conditions, format_tokens
 from quorum.orchestration.guard.greedy_runs import BASELINE_METRICS
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
-from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, format_value
+from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, find_metric, format_value
 from quorum.orchestration.records.jsonl import Row
+from quorum.orchestration.records.remote_copy import fetch_records
 from quorum.voting.extract import ChainOptions, first_answer, make_extractor
 
 from ...errors import ConfigError, DataError
@@ -40,6 +42,7 @@ from .report_page import (
     table,
     tile,
 )
+from .rewards import reward_plots
 from .run_view import RunView, SampleGroup, SamplePrompt
 from .summary import clock, ending, list_outputs, sentences, story
 from .verdict import TABLE_HEAD, TITLE, WARNINGS, verdict
@@ -51,7 +54,7 @@ CHARACTERS_SHOWN = 1500
 NARROW_CHARACTERS = 18
 """A chart of vote counts widens its answer column if any answer has more characters than this."""
 CURVES = (
-    ("Reward and agreement", "reward", "vote/reward_mean"),
+    ("Reward and agreement", "vote reward", "vote/reward_mean"),
     ("Reward and agreement", "agreement", "vote/agreement_mean"),
     ("Reward and agreement", "majority ratio", "vote/majority_ratio_mean"),
     ("Training accuracy", "pseudo-labels", "audit/label_accuracy"),
@@ -117,6 +120,18 @@ def write_report(run_dir: str | Path, between: Between = None) -> Path:
     path = view.path / "report.html"
     write_atomic(path, render(view, between))
     return path
+
+
+def write_remote_report(url: str, between: Between = None) -> tuple[str, Path]:
+    """Report on a run's copy in an object store, without downloading its weights.
+
+    Return the text summary and the path of the report, which is NAME-report.html in the working directory.
+    """
+    with TemporaryDirectory() as folder:
+        run = fetch_records(url, Path(folder))
+        path, url = Path(f"{run.name}-report.html").absolute(), url.rstrip("/")
+        write_atomic(path, render(RunView(run), between).replace(escape(str(run)), escape(url)))
+        return story(run, between).replace(str(run), url), path
 
 
 def render(view: RunView, between: Between = None) -> str:
@@ -189,6 +204,7 @@ def _tiles(view: RunView) -> str:
 
 def _plots(view: RunView) -> str:
     cards = [_evaluation_plot(view)]
+    cards += [card(title, line_chart(_lines(view, names)), note) for title, names, note in reward_plots(view)]
     for title, curves in groupby(CURVES, key=itemgetter(0)):
         names = {metric: label for _, label, metric in curves}
         shown = share if any(METRICS[name].unit == "share" for name in names) else number
@@ -207,9 +223,15 @@ def _plots(view: RunView) -> str:
 
 
 def _lines(view: RunView, names: Mapping[str, str]) -> list[Series]:
-    """Build one chart series over steps for each metric. `names` maps a metric name to its label."""
-    measured = {label: view.series(name) for name, label in names.items()}
-    return [Series(label, [*series], [*series.values()]) for label, series in measured.items()]
+    """Build one chart series over steps for each metric. `names` maps a metric name to its label.
+
+    Training steps are numbered from 1, as in the terminal. An evaluation has the number of the steps before it.
+    """
+    lines = []
+    for name, label in names.items():
+        series, shift = view.series(name), 0 if name.startswith("eval/") else 1
+        lines.append(Series(label, [step + shift for step in series], [*series.values()]))
+    return lines
 
 
 def _stacked(title: str, lines: list[Series], note: str, shown: Shown = number) -> str:
@@ -255,7 +277,7 @@ def _threshold_section(view: RunView) -> str:
     evaluated, trained = view.threshold_curves(Role.EVAL), view.threshold_curves(Role.TRAIN)[-STEPS_POOLED:]
     curves = {f"Evaluation after {row['step']} steps": row for row in (*evaluated[:1], *evaluated[-1:])}
     if trained:
-        first, last = trained[0]["step"], trained[-1]["step"]
+        first, last = trained[0]["step"] + 1, trained[-1]["step"] + 1
         curves[f"Training, steps {first}" + (f" to {last}" if last > first else "")] = pooled(trained)
     names = {"majority_accuracy": "majority", "average_accuracy": "average", "kept_share": "prompts kept"}
     cards = []
@@ -289,8 +311,9 @@ def _evaluation_table(view: RunView) -> str:
 
 def _metric_table(view: RunView) -> str:
     rows = []
-    for name, spec in METRICS.items():
-        if (values := [*view.series(name).values()]) and (view.health or name not in BASELINE_METRICS):
+    for name in [*sorted(set(view.metrics.column_names) - METRICS.keys()), *METRICS]:
+        spec, values = find_metric(name), [*view.series(name).values()]
+        if spec and values and (view.health or name not in BASELINE_METRICS):
             rows.append([name, *(format_value(name, values[at]) for at in (0, -1)), spec.unit, spec.help])
     return table(["metric", "first", "last", "unit", "meaning"], rows, {1, 2})
 
@@ -447,7 +470,7 @@ def _extractor_rows(view: RunView, step: int) -> Iterator[list[str]]:
                 end = " ".join(text[-_CHARACTERS:].split())
                 shown.append(end if answer is None else f"{cut(answer, 40)} from: {end}")
     for extractor_name, count in counts.most_common():
-        yield [str(step), extractor_name, f"{count:,}", "; ".join(examples[extractor_name])]
+        yield [str(step + 1), extractor_name, f"{count:,}", "; ".join(examples[extractor_name])]
 
 
 def _rerunnable_chain(plugin: Plugin) -> ChainOptions | None:

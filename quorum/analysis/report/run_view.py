@@ -221,4 +221,5 @@ class RunView(RunReader):
 
 def _read_samples(file: GroupFile) -> dict[str, SampleGroup]:
     rows = read_file(file.path, _COLUMNS).to_pylist()
-    return {row["prompt_id"]: SampleGroup(file.step, row) for row in rows if row["answers"] is not None}
+    step = file.step + (file.role is Role.TRAIN)  # Training steps are shown from 1, as in the terminal.
+    return {row["prompt_id"]: SampleGroup(step, row) for row in rows if row["answers"] is not None}

@@ -13,6 +13,7 @@ from quorum.orchestration.records.run_dir import is_locked
 from ...terminal import shell_quote
 from ..evaluation import Between
 from .report_page import counted, number, share
+from .rewards import describe_rewards, label_warnings
 from .run_view import RunView, SamplePrompt
 from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, Verdict, describe_change, verdict
 
@@ -35,7 +36,7 @@ def sentences(view: RunView) -> list[str]:
 
     The run does not need to have evaluations or ground-truth scores.
     """
-    parts = [_describe_training(view)]
+    parts = [_describe_training(view), *describe_rewards(view)]
     if agreement := view.ends("vote/agreement_mean"):
         parts.append(f"Agreement with the majority answer {describe_change(*agreement)} during training.")
     if similarities := [*view.series("eval/reference_similarity").values()]:
@@ -51,7 +52,7 @@ def sentences(view: RunView) -> list[str]:
             f"The label-free estimate (eval/health) {describe_change(health[0], health[-1])}. It cannot detect errors "
             "that the base model already makes, so it can rise while the true accuracy falls."
         )
-    return [*parts, *_describe_warnings(view)]
+    return [*parts, *_describe_warnings(view), *label_warnings(view)]
 
 
 def ending(view: RunView) -> str:

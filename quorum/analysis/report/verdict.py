@@ -23,6 +23,7 @@ from ..evaluation import (
     lacks_signal,
 )
 from .report_page import counted, share
+from .review_record import describe_review
 from .run_view import RunView
 
 TITLE = "Did training help?"
@@ -63,9 +64,10 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     rows, notes = ([], []) if found is None else (_table_rows(found), _comparison_notes(view, found))
     opening = [f"{NO_SIGNAL.capitalize()}.", NO_SIGNAL_ADVICE] if lacks_signal(view) else []
     is_trained &= not opening
+    review = describe_review(view.path)
     if not view.evaluations:
-        said = ["Accuracy is unknown because no evaluation was scored against ground truth."]
-        if is_trained:
+        said = review or ["Accuracy is unknown because no evaluation was scored against ground truth."]
+        if is_trained and not review:
             said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
             prompts = "" if view.config.evaluation.data else " --prompts FILE"
             advice = f"To find out whether training helped, run `quorum review {shell_quote(view.path)}{prompts}`."
@@ -89,7 +91,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             "To see what training achieves without the vote, with format-only or random rewards, run "
             f"`quorum controls {shell_quote(view.path / 'config.yaml')}`."
         )
-    return Verdict(opening + said, rows, notes)
+    return Verdict(opening + said + review, rows, notes)
 
 
 def describe_change(before: float, after: float, *, is_clear: bool = True) -> str:

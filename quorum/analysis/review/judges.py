@@ -13,7 +13,7 @@ from quorum.data.references import References, load_references
 from quorum.data.voting_columns import columns_by_prompt
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.voting.api import group_of_texts, map_concurrently, run_in_thread
-from quorum.voting.reward_calls import Function
+from quorum.voting.reward_calls import Function, is_extra
 from quorum.voting.reward_functions import RewardFunctions, load_functions, name_callables
 from quorum.voting.workers import START_SECONDS
 
@@ -101,7 +101,8 @@ def run_grader(
     async def judge(item: Item) -> None:
         group = replace(_as_group(item), columns=columns.get(item.prompt.prompt_id, {}))
         empty = Tally(group_id=0, answers=(), outcomes=(), cluster=(), sizes=(), representatives=())
-        for scores in (await functions.add_values(group, empty, labels.get(item.key))).terms:
+        terms = (await functions.add_values(group, empty, labels.get(item.key))).terms
+        for scores in (term for term in terms if not is_extra(term.name)):
             known = [(index, score) for index, score in enumerate(scores.values) if score is not None]
             store([Mark(item, index, score >= PASSING_SCORE) for index, score in known], name)
 

@@ -19,6 +19,7 @@ from ..inspect.server import HEADERS, LocalHandler, LocalServer
 from ..report.report_page import html_table, indented_record
 from .items import Item, Reply, shared_ends
 from .judgements import Mark
+from .prompt_text import readable_prompt
 from .result import TABLE_HEAD
 from .session import Review
 
@@ -38,7 +39,7 @@ class ReviewServer(LocalServer):
         self.review = review
         # Other websites cannot read this secret, so they cannot submit a form in the user's name.
         self.token = secrets.token_urlsafe(16)
-        self._shared_ends = shared_ends([item.prompt.text for item in review.items])
+        self._shared_ends = shared_ends([readable_prompt(item.prompt.text) for item in review.items])
         super().__init__(port, _Handler)
 
     def answer(self, target: str) -> str | None:
@@ -83,7 +84,7 @@ class ReviewServer(LocalServer):
     def _prompt_page(self, index: int) -> str:
         review = self.review
         item, total = review.selected[index], len(review.selected)
-        done, (start, end), text = total - len(review.pending), self._shared_ends, item.prompt.text
+        done, (start, end), text = total - len(review.pending), self._shared_ends, readable_prompt(item.prompt.text)
         parts = [_visible(part) for part in (text[:start], text[start : len(text) - end], text[len(text) - end :])]
         links = f'<a href="/prompt/{index}" data-key="arrowleft"><kbd>&larr;</kbd> Previous</a>' if index else ""
         if review.judgements.has_all(item):

@@ -11,6 +11,7 @@ from quorum.voting.reward_calls import Function
 
 from ...terminal import shell_quote
 from ..evaluation import lacks_signal
+from ..report.review_record import JUDGEMENTS_FILE, store_conclusion
 from . import judges, sheet
 from .items import BASE, Item
 from .judgements import Judgements
@@ -48,7 +49,7 @@ class Review:
         self.path, self.config, self.items, self.notes = path, config, items, tuple(notes)
         self._count, self._weights, self._has_signal = count, weights, not lacks_signal(RunReader(path))
         self.selected = select(items, count)
-        self.judgements = Judgements(path / FOLDER / "judgements.jsonl")
+        self.judgements = Judgements(path / JUDGEMENTS_FILE)
 
     @property
     def pending(self) -> list[Item]:
@@ -91,9 +92,16 @@ class Review:
         return [*notes, f"Earlier judgements that this sheet changed: {replaced}."] if replaced else notes
 
     def compare(self) -> ReviewResult:
-        """Compare each checkpoint with the base model, using the judgements made so far."""
+        """Compare each checkpoint with the base model, using the judgements made so far.
+
+        The conclusion of a complete review is stored for `quorum report`.
+        """
         self.judgements.refresh()
-        return compare(self.items, self.judgements, self._count, has_signal=self._has_signal)
+        result = compare(self.items, self.judgements, self._count, has_signal=self._has_signal)
+        if not result.num_pending:
+            basis = f"The latest review judged {result.num_selected:,} of {result.num_prompts:,} held-out prompts."
+            store_conclusion(self.path, f"{basis} {result.headline()}")
+        return result
 
     def recommendation(self, result: ReviewResult) -> str:
         """Say which model `result` recommends, and where to find its weights."""

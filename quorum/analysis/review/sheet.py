@@ -18,6 +18,7 @@ from ...text_files import read_text
 from ..report.report_page import cut
 from .items import Item, Reply, hash_id, shared_ends
 from .judgements import Mark
+from .prompt_text import readable_prompt
 
 ID, ANSWER, CORRECT = "id", "answer", "correct"
 INSTRUCTIONS = (
@@ -60,13 +61,13 @@ def write_sheet(path: Path, items: Sequence[Item]) -> None:
         raise ConfigError(f"The sheet is a CSV file, so it cannot be named {path.name}. Use {path.stem}.csv instead.")
     if path.exists():
         raise ConfigError(f"{path} already exists and may hold your marks. Choose another name for the new sheet.")
-    start, end = shared_ends([item.prompt.text for item in items])
+    start, end = shared_ends([readable_prompt(item.prompt.text) for item in items])
     # The byte order mark makes Excel read the file as UTF-8.
     with replacing(path) as beside, beside.open("w", encoding="utf-8-sig", newline="") as file:
         writer = csv.writer(file, quoting=csv.QUOTE_ALL)
         writer.writerow(("prompt", ANSWER, CORRECT, ID, "full prompt"))
         for number, item in enumerate(items, 1):
-            text, label = item.prompt.text, f"Q{number:02}"
+            text, label = readable_prompt(item.prompt.text), f"Q{number:02}"
             short, full = _cell(label, text[start : len(text) - end]), _cell(label, " ".join(text.split()))
             for reply, *_ in item.answers:
                 writer.writerow((short, _answer_cell(reply), "", _answer_id(item, reply), full))

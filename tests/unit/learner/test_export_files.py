@@ -25,5 +25,7 @@ def test_export_keeps_processor_files_and_custom_code(tmp_path, processor_templa
     for name, text in (kept | {"chat_template.json": json.dumps({"chat_template": processor_template})}).items():
         (base / name).write_text(text)
     write_model(model, None, ModelSection(path=str(base)), "float32", out)
+    (tmp_path / "ordinary").touch()
+    assert {file.stat().st_mode for file in out.iterdir()} == {(tmp_path / "ordinary").stat().st_mode}
     assert {name: (out / name).read_text() for name in kept} == kept
     assert (out / "chat_template.json").exists() is (processor_template != CHATML)

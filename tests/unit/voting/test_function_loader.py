@@ -102,3 +102,18 @@ def test_job_reads_the_file_from_its_upload(tmp_path, monkeypatch):
     check_needed_files(config, "demo", upload)
     with pytest.raises(ConfigError, match="needs code/mine.py, which the upload leaves out"):
         check_needed_files(config, "demo", upload, ["code"])
+
+
+def test_parameter_with_the_name_of_the_answer_column_gets_the_pseudo_label():
+    write("mine.py", "def score(completions, y):\n    return [float(y[0])] * len(completions)")
+    data = {"train": [{"path": "p.jsonl", "columns": {"answer": "y"}}]}
+    write("my.yaml", dump_config(run_config(data=data, voting={"rewards": ["mine.py:score"]})))
+    RunDir.create(config_of_run("my.yaml", ["run.dir=run"], None)[0]).close()
+    resumed, _ = config_of_run("my.yaml", [], "run")
+    assert vote([[r"\boxed{7}"] * 2], resumed.voting)[0].rewards.tolist() == [7, 7]
+
+
+def test_printed_text_is_shown_escaped_and_shortened(capsys):
+    write("mine.py", "def score(completions):\n    print('\\x1b' + 'x' * 5000)\n    return [1]")
+    vote([["1"]], rewards=["mine.py:score"])
+    assert capsys.readouterr().err == f"quorum: score printed: \\x1b{'x' * 3999} ... (1,002 more bytes)\n"

@@ -179,7 +179,7 @@ def test_run_without_evaluations_is_reported_from_its_training_groups(tmp_path: 
     assert "no evaluation was scored" in text and "Held-out accuracy" not in text and "Warning" not in text
     assert "Right and wrong" not in text and "Right and wrong" not in story(run)
     assert "Accuracy by agreement threshold" not in text and "Pass rates" not in text
-    assert "Before, step 0" in text and "After, step 3" in text
+    assert "Before, step 1" in text and "After, step 4" in text
 
 
 def test_report_of_a_killed_run_shows_the_resume_command(tmp_path: Path) -> None:

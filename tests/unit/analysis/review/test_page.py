@@ -6,8 +6,12 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlencode
 
+import pytest
+
 import quorum
+from quorum.analysis.report.report import story
 from quorum.analysis.review.page import ReviewServer
+from quorum.analysis.review.prompt_text import readable_prompt
 from tests.unit.review_builder import RIGHT, changes, greedy_run, serving
 
 
@@ -55,3 +59,28 @@ def test_page_is_the_same_whichever_model_gave_which_answer(tmp_path: Path) -> N
         with serving(quorum.review(greedy_run(tmp_path / name, changes(**{name: 3})))) as server:
             pages.append([request(server, f"/prompt/{n}")[1].replace(server.token, "") for n in (1, 2, 3)])
     assert pages[0] == pages[1] and "Tick every correct answer" in pages[0][0]
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "<|im_start|>user\n{}<|im_end|>\n<|im_start|>assistant\n<think>\n\n</think>\n\n",
+        "<|begin_of_text|><|start_header_id|>user<|end_header_id|>\n\n{}<|eot_id|><|start_header_id|>assistant",
+        "<bos><start_of_turn>user\n{}<end_of_turn>\n<start_of_turn>model\n",
+        "<s>[INST] {} [/INST]",
+        "<|user|>\n{}</s>\n<|assistant|>\n",
+    ],
+)
+def test_prompt_is_shown_without_chat_tokens(template: str) -> None:
+    question = "Is <s>1</s> < |2|?\nUse <think> tags."
+    assert (readable_prompt(template.format(question)), readable_prompt(question)) == (f"User:\n{question}", question)
+
+
+def test_summary_repeats_the_conclusion_until_judgements_change(tmp_path: Path) -> None:
+    opened = quorum.review(greedy_run(tmp_path, changes(gained=12)))
+    opened.judge_with_references()
+    headline = opened.compare().headline()
+    assert f"review judged 12 of 12 held-out prompts. {headline}" in " ".join(story(opened.path).split())
+    opened.judge_with_grader(lambda solution_str: {"score": RIGHT not in solution_str, "length": 9})
+    assert "This run has judgements from a review" in story(opened.path)
+    assert opened.compare().final.verdict == "worse"

@@ -103,3 +103,20 @@ def test_closed_output_pipe_does_not_raise(tmp_path: Path) -> None:
         display = Display(CONFIG, tmp_path, live=False, stream=stream)
         display.phase("checkpoint", "after 3 steps")
         display.event("and another line")
+
+
+def test_reward_is_the_total_and_each_term_follows() -> None:
+    stream = io.StringIO()
+    display = Display(CONFIG, Path("runs/x"), stream=stream)
+    display.step(0, {"vote/reward_mean": 0.5})
+    display.step(1, {"vote/reward_mean": 0.5, "reward/a_mean": 2, "reward/a/b_mean": 3, "reward/total_mean": 2.5})
+    assert re.findall("/4: (.*)", stream.getvalue()) == ["reward 0.5", "reward 2.5, reward/vote 0.5, reward/a 2"]
+
+
+def test_later_events_do_not_replace_a_warning_in_a_terminal() -> None:
+    stream = Terminal()
+    with Display(CONFIG, Path("runs/x"), stream=stream, live=True) as display:
+        logging.getLogger("quorum.test").warning("look [/here]")
+        for number in range(10):
+            display.event(f"checkpoint {number}")
+    assert stream.getvalue().count("look [/here]") == 1
