@@ -114,7 +114,7 @@ def checked_values(result: Any, count: int, who: str) -> Values:
 
 
 def _is_finite(value: Any) -> bool:
-    return isinstance(value, Real) and bool(value <= _LARGEST_REWARD and -value <= _LARGEST_REWARD)
+    return isinstance(value, Real) and bool(value <= _LARGEST_REWARD and not value < -_LARGEST_REWARD)
 
 
 def _without_arrays(value: Any) -> Any:
@@ -145,7 +145,7 @@ def _advice(error: BaseException, function: Function, request: ScoringRequest) -
     key = error.args[0] if isinstance(error, KeyError) and error.args else None
     if key == "trainer_state":
         return [f"It reads {NO_TRAINER_STATE}"]
-    if convention_of(function) != TRL and (key == source or isinstance(error, NotImplementedError)):
+    if convention_of(function) != TRL and (key == source or re.search("data.source", str(error), re.IGNORECASE)):
         return [f"It received the data source {source!r}. To pass another name, give the prompts a column data_source."]
     if isinstance(key, str) and key != label:
         advice.append(missing_input_advice(function, key))

@@ -89,7 +89,7 @@ def load_functions(section: VotingSection, callables: Mapping[str, Function] | N
         ConfigError: A function cannot be imported, or its signature is not supported.
         DataError: The settings come from a stored run, and the user has not approved running the code that they name.
     """
-    loaded, problems = [], []
+    loaded, problems = [], list[str]()
     for name, settings in section.functions.items():
         setting = "voting.verifier" if name == VERIFIER else "voting.rewards"
         target = (callables or {}).get(settings.function)

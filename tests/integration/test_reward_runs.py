@@ -130,6 +130,13 @@ def test_terms_are_summed_and_logged(tmp_path):
     assert metrics["reward/total_mean"] == pytest.approx(sum(sum(row["rewards"]) for row in rows) / (K * len(rows)))
 
 
+def test_output_and_misread_label_reach_the_log(tmp_path):
+    (tmp_path / "mine.py").write_text("def score(completions, label):\n    print('hello')\n    return [0] * len(label)")
+    run(tmp_path, ["vote", f"{tmp_path}/mine.py:score"])
+    log = (tmp_path / "run/run.log").read_text()
+    assert "score printed: hello" in log and log.count("mine.py:score did not favor the vote's winners") == 1
+
+
 def test_verifier_decides_the_labels_of_a_run(tmp_path):
     with reward_server(lambda prompt, completions: [float("{2}" in str(one)) for one in completions]) as url:
         verifier = {"function": "tests.reward_examples:ask_server", "options": {"url": url}}
