@@ -87,6 +87,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "learner.skip.zero_gradient": False,
     "learner.max_update_kl": None,
     "learner.dither": False,
+    "SOURCE.part": "all",
     "SOURCE.system_prompt": None,
     "SOURCE.prompt_suffix": None,
     "SOURCE.continue_final_message": False,

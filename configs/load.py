@@ -124,6 +124,13 @@ def write_yaml(value: Any) -> str:
     return yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
 
 
+def write_yaml_value(value: Any) -> str:
+    """Serialize a value for the right side of an override."""
+    style = '"' if "\\" in repr(value) else None  # Double quotes keep line breaks and other special characters exact.
+    options: dict[str, Any] = {"default_style": style, "allow_unicode": not style, "width": sys.maxsize}
+    return str(yaml.dump([value], Dumper=_Dumper, sort_keys=False, default_flow_style=True, **options)).strip()[1:-1]
+
+
 # ---- Loading a complete configuration
 
 PRESET_DIR = Path(__file__).parent / "presets"
@@ -135,7 +142,7 @@ _SHIPPED_ROOT = PRESET_DIR.parent.parent
 # files can be found again after Quorum has been moved.
 _DEMO = "data/demo/"
 # These fields of a data source control how much data is used, as opposed to how it is read.
-_SAMPLING_FIELDS = ("size", "seed", "share")
+_SAMPLING_FIELDS = ("size", "seed", "share", "part")
 _COMMENT = re.compile(r"\s#")
 _MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
 """The smallest valid configuration, with placeholders for the required settings."""
@@ -189,6 +196,15 @@ def load_config(
     return config
 
 
+def given_value(source: str | Path | RunConfig | None, overrides: Sequence[str], name: str) -> Any:
+    """Return the unvalidated value of the setting `section.field`, or None if it is unset."""
+    tree = _read_source(source)[0] if source is not None else {}
+    for override in overrides:
+        apply_override(tree, override)
+    section, field = name.split(".")
+    return tree[section].get(field) if isinstance(tree.get(section), dict) else None
+
+
 def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunConfig | None:
     """Build a configuration from the nested settings `tree` and `overrides`, or return None if they are invalid.
 
@@ -207,7 +223,7 @@ def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) ->
 
     Args:
         source: Preset name or YAML file. If it already lists `path`, the options of that entry are copied, such as its
-            columns and split. Only `size`, `seed` and `share` are left out.
+            columns and split. Only `size`, `seed`, `share` and `part` are left out.
         path: Any value that `data.train.N.path` accepts.
         is_evaluated: Copy the evaluation entry if `source` lists `path` for both training and evaluation.
 

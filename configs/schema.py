@@ -106,6 +106,10 @@ class DataSource(Section):
     """Fraction of the training prompts to take from this source. None mixes sources in proportion to their sizes."""
     split: str = "train"
     """Split to read from a `datasets` directory or a Hub data set."""
+    part: Literal["all", "train", "held_out"] = "all"
+    """The rows to use. `held_out` is a random 10% of the distinct prompts, but at most 200, and `train` is the rest.
+    Copies of a prompt stay in one part. `quorum train --data` sets this.
+    """
     columns: ColumnNames = ColumnNames()
     """Names of the columns that hold the prompt, the answer and other fields."""
     references: UserPath | None = None
@@ -120,7 +124,7 @@ class DataSource(Section):
     this many prompts.
     """
     seed: NonNegativeInt = 0
-    """Random seed for generating a reasoning-gym task."""
+    """Random seed for choosing the rows of `part`, and for generating a reasoning-gym task."""
     extractor: str | None = None
     """Name of the answer extractor for this data set. None uses `voting.extractor`."""
     system_prompt: str | None = None
@@ -279,8 +283,8 @@ class EvaluationSection(Section):
     """
     greedy: Literal["first_and_last", "always", "never"] = "first_and_last"
     """The evaluations that also generate one greedy completion per prompt, for `eval/greedy_accuracy` and the summary.
-    If the collapse guard may stop the run, any evaluation can be the last, so `first_and_last` acts like `always`. With
-    `temperature: 0`, the evaluation is already greedy and this setting has no effect.
+    If the collapse guard or a callback may stop the run, any evaluation can be the last, so `first_and_last` acts like
+    `always`. With `temperature: 0`, the evaluation is already greedy and this setting has no effect.
     """
 
 

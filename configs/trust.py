@@ -47,6 +47,8 @@ _LOGIN = re.compile(r"//[^/\s]*@")
 """Matches the credentials in a URL, which are removed before an approval is written to disk."""
 _MODEL_FILES = ("*.py", "config.json", "tokenizer_config.json")
 """Files that contain a model's custom code or specify where it is downloaded from."""
+_WANDB_LOG = "wandb/*run-*/logs/debug-core.log"
+"""A link to wandb's cache, which wandb creates at every start. Nothing reads or writes through this link."""
 
 # Maps each unapproved model or data set to the run directory whose configuration names it. `ask` adds entries when a
 # run is opened only for inspection, and `check_name` then refuses to load them.
@@ -123,7 +125,8 @@ def _links_out_of(home: Path) -> Iterator[ApprovalRequest]:
     inside = home.resolve()
     for folder, folders, files in os.walk(home):
         for path in (Path(folder, name) for name in (*folders, *files)):
-            if path.is_symlink() and not (target := path.resolve()).is_relative_to(inside):
+            is_followed = path.is_symlink() and not path.match(_WANDB_LOG)
+            if is_followed and not (target := path.resolve()).is_relative_to(inside):
                 yield ApprovalRequest(str(path), f"writes to {target}, through the link {path}")
 
 

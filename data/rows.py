@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from importlib import metadata
-from itertools import chain, islice, takewhile, zip_longest
+from itertools import chain, compress, islice, takewhile, zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
@@ -30,8 +30,18 @@ from quorum.configs.trust import check_name, is_hub_name
 from quorum.errors import DataError, nearest, one_line
 from quorum.text_files import find_encoding
 
-from .columns import ANSWER_COLUMNS, DATA_SOURCE_COLUMN, PROMPT_COLUMNS, Row, fold, match_columns
+from .columns import (
+    ANSWER_COLUMNS,
+    DATA_SOURCE_COLUMN,
+    PROMPT_COLUMNS,
+    Row,
+    detect_prompt_column,
+    fold,
+    match_columns,
+    prompt_columns,
+)
 from .conversation import is_conversation
+from .holdout import rows_in_part
 from .json_escapes import escape_latex
 from .reasoning_gym_source import PREFIX, generate_rows
 
@@ -392,7 +402,12 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
     Raises:
         DataError: The source is missing, unreadable or empty.
     """
-    rows = islice(READERS[source_format(source)](source, wanted), source.size)
+    read = READERS[source_format(source)]
+    rows = read(source, wanted)
+    if source.part != "all":
+        named = detect_prompt_column(source, columns_of(source))
+        rows = compress(rows, rows_in_part(named, read(source, prompt_columns(named))))
+    rows = islice(rows, source.size)
     if (first := next(rows, None)) is None:
         raise DataError(
             f"{source.path}: the data has no rows. Check the path, and that the file holds at least one prompt."
@@ -403,7 +418,7 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 
 def columns_of(source: DataSource) -> tuple[str, ...]:
     """Return a source's column names. Raises DataError if the source is missing, unreadable or empty."""
-    return next(read_rows(changed(source, {"size": 1}), frozenset())).columns
+    return next(read_rows(changed(source, {"size": 1, "part": "all"}), frozenset())).columns
 
 
 def content_fingerprint(source: DataSource) -> tuple[float, list[str]]:
@@ -499,6 +514,10 @@ def _matching_files(source: DataSource) -> list[Path]:
     """Return the source's file, or the sorted matches of its glob pattern."""
     if not glob.has_magic(source.path) or Path(source.path).exists():
         path = Path(source.path)
+        if not path.exists():
+            from .prepare.preset_prompts import write_if_generated
+
+            write_if_generated(path)
         if not path.is_file():
             raise DataError(f"{path}: a directory, not a file" if path.is_dir() else _no_such_file(source.path))
         return [path]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Mapping
+from typing import Any
 
+from quorum.configs.dictionaries import Overrides, Source, as_override, split_settings
 from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.registry import Registry
@@ -36,6 +37,7 @@ def registries() -> Mapping[str, Registry]:
     }
 
 
-def load_run_config(source: str | Path | RunConfig | None, overrides: Sequence[str] = ()) -> RunConfig:
+def load_run_config(source: Source | Mapping[str, Any], overrides: Overrides = ()) -> RunConfig:
     """Load a configuration, import its plug-ins and validate their names and options. Raise ConfigError if invalid."""
-    return load_config(source, overrides, registries=registries())
+    base, settings = split_settings(source, overrides)
+    return load_config(base, list(map(as_override, settings)), registries=registries())

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.actors import OpenActors, open_run_actors
+from quorum.orchestration.driver.callbacks import Callbacks, Step
 from quorum.orchestration.driver.training import run_training
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.start_times import StartTimes
 
 from .analysis.evaluation import read_evaluation
 from .analysis.report.report import write_report
+from .inputs.arguments import resolve_arguments
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,10 +67,15 @@ class RunResult:
 
 
 def train(
-    config: str | Path | RunConfig | None = None,
-    overrides: Sequence[str] = (),
+    config: str | Path | RunConfig | Mapping[str, Any] | None = None,
+    overrides: Sequence[str] | Mapping[str, Any] = (),
     *,
-    resume: str | Path | None = None,
+    model: str | Path | None = None,
+    train_dataset: Any = None,
+    eval_dataset: Any = None,
+    rewards: Sequence[str | Callable[..., Any] | Mapping[str, Any]] | None = None,
+    callbacks: Sequence[Callable[[Step], object]] = (),
+    resume: str | Path | bool | None = None,
     live: bool | None = None,
     times: StartTimes | None = None,
     open_stack: OpenActors = open_run_actors,
@@ -75,11 +83,19 @@ def train(
     """Start or resume a run, and train until `run.num_steps` steps are complete.
 
     Args:
-        config: a preset name, a YAML file or a `RunConfig`. It is optional with `resume`.
-        overrides: settings in the form `section.field=value`, as on the command line.
+        config: a preset name, a YAML file, a dictionary or a `RunConfig`. It is optional with `resume`.
+        overrides: a dictionary with dotted or nested keys, or strings of the form `section.field=value`.
+        model: the Hub name or directory of the base model.
+        train_dataset: the prompts, as a `datasets.Dataset`, an Arrow table, a list or a path.
+        eval_dataset: held-out prompts, in the same forms.
+        rewards: the terms of the reward. A term is "vote", a reward function of TRL or verl, or a dictionary such as
+            `{"function": f, "weight": 0.5}`. The functions run in other processes.
+        callbacks: functions that receive each finished `Step` in this process. If one raises an exception, the run
+            saves a checkpoint and the exception propagates.
         resume: the directory or name of a run to continue, or the URL of its remote copy (`run.copy_to`), which is
             downloaded first. The run keeps its stored configuration. Overrides may change operational settings such as
-            samplers, steps, paths and timeouts, but not settings that affect what the run learns.
+            samplers, steps, paths and timeouts, but not settings that affect what the run learns. True resumes the run
+            in `run.dir` if there is one, and starts it otherwise.
         live: whether to show the live display. With None, the configuration and the terminal decide.
         times: startup timings that the caller began to measure before this call.
         open_stack: a function that provides the run's Ray actors, such as samplers and learner ranks. By default, the
@@ -92,6 +108,13 @@ def train(
         StoppedByGuard: the guard detected a collapse and is configured to stop. A checkpoint was saved first.
     """
     began = time.monotonic()
-    with run_training(config, overrides, resume=resume, live=live, times=times, open_stack=open_stack) as run:
+    on_step = Callbacks(callbacks or ())
+    datasets = {"train_dataset": train_dataset, "eval_dataset": eval_dataset}
+    source, words, resumed = resolve_arguments(
+        config, overrides, resume=resume, model=model, rewards=rewards, **datasets
+    )
+    with run_training(
+        source, words, resume=resumed, live=live, times=times, open_stack=open_stack, callbacks=on_step
+    ) as run:
         report = write_report(run.path)
     return RunResult(run.path, run.num_steps, run.path / "model", report, time.monotonic() - began, run.seed)

@@ -1,7 +1,6 @@
 # Compares adaptive sampling with full sampling, on a task where many groups are unanimous. The arm `half-size` tests
 # whether plainly halving the groups saves as much. The two cheaper arms take more steps, in case they need them.
-# Run it on an otherwise idle machine, because it compares times. Create the prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# Run it on an otherwise idle machine, because it compares times.
 title: Adaptive sampling with SmolLM2-135M-Instruct
 base: short/sequences
 arms:

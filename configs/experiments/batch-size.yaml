@@ -1,6 +1,5 @@
 # Tests whether larger batches change the outcome of the experiment `methods`. The task and the learning rate are the
-# same, but no training prompt repeats and accuracy is measured with greedy decoding. Create the prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# same, but no training prompt repeats and accuracy is measured with greedy decoding.
 title: 8 and 64 prompts per step on SmolLM2-135M-Instruct
 base:
   preset: short/sums

@@ -1,6 +1,5 @@
 # Compares the preset short/sums-in-words with the base model, with a format-only control and with adaptive sampling.
-# Run it on an otherwise idle machine, because it compares times. Create the prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# Run it on an otherwise idle machine, because it compares times.
 title: Sums in words with SmolLM2-135M-Instruct
 base: short/sums-in-words
 arms:

@@ -1,7 +1,6 @@
 # Compares label-free methods on a pretrained model: their gains, when they collapse, and whether the guard detects it.
 # In every arm, the policy samples 8 completions for each of 8 prompts per step. In `anchored` and `sustained`, the
-# frozen base model samples the same number again. Create the prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# frozen base model samples the same number again.
 title: Label-free methods on SmolLM2-135M-Instruct
 source: "arXiv 2505.21444, figures 2 and 3; arXiv 2609.36750, table 1"
 base: {preset: short/sums, overrides: ["run.num_steps=75"]}  # SRT first peaks after a fifth of these steps.

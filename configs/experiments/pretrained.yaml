@@ -2,9 +2,7 @@
 #
 # Tests whether a pretrained model improves by self-training, when it collapses, and which method lasts longest. The
 # model is SmolLM2-135M-Instruct on times tables, where one sample in five and most majority votes are correct. Every
-# arm samples the same number of completions. A fifth of the operand pairs are held out, in both orders. Create the
-# prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# arm samples the same number of completions. A fifth of the operand pairs are held out, in both orders.
 title: Self-training of a pretrained model
 source: "arXiv 2505.21444, figures 2 and 3; arXiv 2609.36750, table 1"
 base:

@@ -1,5 +1,4 @@
-# Tests whether a vote on the results of SQL queries improves greedy accuracy. Create the prompts once with:
-#   python -m quorum.data.prepare.tasks runs/tasks
+# Tests whether a vote on the results of SQL queries improves greedy accuracy.
 title: Votes on SQL queries with SmolLM2-360M-Instruct
 base: tasks/queries
 arms:

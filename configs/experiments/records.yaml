@@ -1,5 +1,4 @@
-# Tests whether votes on JSON records improve greedy accuracy. Create the prompts once with:
-#   python -m quorum.data.prepare.tasks runs/tasks
+# Tests whether votes on JSON records improve greedy accuracy.
 title: Votes on JSON records with SmolLM2-360M-Instruct
 base: tasks/records
 arms:

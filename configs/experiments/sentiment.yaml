@@ -1,5 +1,4 @@
-# Tests whether a vote on class labels improves greedy accuracy. Create the prompts once with:
-#   python -m quorum.data.prepare.tasks runs/tasks
+# Tests whether a vote on class labels improves greedy accuracy.
 title: Votes on class labels with SmolLM2-360M-Instruct
 base: tasks/sentiment
 arms:

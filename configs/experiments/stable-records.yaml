@@ -1,5 +1,4 @@
-# Applies the recipe of the preset `stable` to a task that it was not chosen on. Create the prompts once with:
-#   python -m quorum.data.prepare.tasks runs/tasks
+# Applies the recipe of the preset `stable` to a task that it was not chosen on.
 title: The preset stable on JSON records with SmolLM2-360M-Instruct
 base:
   preset: tasks/records

@@ -1,5 +1,4 @@
-# Applies the recipe of the preset `stable` to a task that it was not chosen on. Create the prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# Applies the recipe of the preset `stable` to a task that it was not chosen on.
 title: The preset stable on sums in symbols with SmolLM2-135M-Instruct
 base:
   preset: short/sums

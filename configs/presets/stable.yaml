@@ -1,6 +1,6 @@
 # The recommended start for your own runs. It makes small updates, so that the result depends little on the seed. Put
 # `extends: stable` at the top of your configuration file, or name the model and the prompts on the command line:
-#   quorum train stable model.path=NAME data.train.0.path=prompts.jsonl
+#   quorum train stable --model NAME --data prompts.csv
 # LoRA needs a higher rate. Try learner.learning_rate=5e-5.
 run: {dir: runs/stable}
 learner:

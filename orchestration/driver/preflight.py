@@ -596,7 +596,7 @@ def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] 
         name = source.columns.answer
         if source.references is not None or (name is None and not is_evaluated):
             continue
-        first = next(iter(read_rows(source, frozenset())), None)
+        first = next(iter(read_rows(changed(source, {"part": "all"}), frozenset())), None)
         wanted = set(map(fold, top_level([name] if name else ANSWER_COLUMNS)))
         if first is None or wanted & set(map(fold, first.columns)):
             continue
@@ -605,7 +605,8 @@ def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] 
         else:
             notes.append(
                 f"{first.where}: no ground-truth answers were found, so accuracy cannot be measured on this data. "
-                f"Set columns.answer to the column that holds them ({describe(first.columns, 'answer')})"
+                f"Set columns.answer to the column that holds them ({describe(first.columns, 'answer')}), or judge "
+                "the trained model with `quorum review`."
             )
     return notes
 

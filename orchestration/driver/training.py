@@ -48,6 +48,8 @@ from ..records.guard_record import GuardRecord
 from ..records.remote_copy import check_copy_to
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
+from .callbacks import Callbacks
+from .data_summary import data_lines
 from .export_model import write_model
 from .fallbacks import (
     budget_note,
@@ -85,6 +87,7 @@ def run_training(
     live: bool | None,
     times: StartTimes | None,
     open_stack: OpenActors,
+    callbacks: Callbacks,
 ) -> Iterator[FinishedRun]:
     """Train to the last step, then yield the finished run.
 
@@ -97,6 +100,7 @@ def run_training(
         live: whether to show a live progress panel. None chooses automatically.
         times: collects the duration of each startup phase.
         open_stack: starts the run's Ray actors.
+        callbacks: receive each finished step.
     """
     times = times or StartTimes()
     times.mark(IMPORTS)
@@ -118,13 +122,13 @@ def run_training(
             with run_dir.recording_end(), signals.translate_errors():
                 found = [*checked.notes, *mode_notes(resolved, checked), *safe_mode_notes(resolved)]
                 found += dtype_notes(resolved, checked.plan.device, has_units=has_bfloat16_units())
-                for note in notes + found:
+                for note in (*data_lines(resolved, checked), *notes, *found):
                     _LOG.info(note)
                 if checked.sample is not None:
                     sample = TypeAdapter(PromptSample).dump_json(checked.sample, indent=2).decode()
                     write_atomic(run_dir.path / SAMPLE_FILE, sample)
                 times.mark(CHECKS)
-                num_steps = _train(run_dir, checked, display, signals, times, open_stack)
+                num_steps = _train(run_dir, checked, display, signals, times, open_stack, callbacks)
             yield FinishedRun(run_dir.path, num_steps, resolved.run.seed)
 
 
@@ -135,6 +139,7 @@ def _train(
     signals: StopSignals,
     times: StartTimes,
     open_stack: OpenActors,
+    callbacks: Callbacks,
 ) -> int:
     """Start the actors, train to the last step and return the number of steps.
 
@@ -144,6 +149,7 @@ def _train(
         config, attempts = run_dir.config, None
         try:
             with open_attempts(config, run_dir, checked, display, signals, times, open_stack) as attempts:
+                attempts.callbacks = callbacks
                 attempts.actors.stop_on_device_failure(config.run.safe_mode == "auto")
                 return _drive(attempts)
         except QuorumError as error:
@@ -180,7 +186,10 @@ def _attempt(attempts: Attempts) -> int:
     with attempts.open() as loop:
         try:
             loop.train()
-        except (Interrupted, StoppedByGuard, StageError, NothingToLearn) as end:
+        except BaseException as end:
+            is_expected = isinstance(end, (Interrupted, StoppedByGuard, StageError, NothingToLearn))
+            if not is_expected and end is not attempts.callbacks.error:
+                raise
             if isinstance(end, (LearnerError, StorageError)):  # Saving needs working ranks and a working disk.
                 raise
             if isinstance(end, StoppedByGuard):

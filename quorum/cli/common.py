@@ -12,7 +12,7 @@ AnyRun = Annotated[
     typer.Argument(metavar="RUN", help="Run directory, the name of a run under runs/, or the name of a submitted run."),
 ]
 Prompts = Annotated[
-    str, typer.Argument(help="Prompts, as a JSONL file, Parquet file, datasets directory or Hugging Face Hub name.")
+    str, typer.Argument(help="Prompts, as a CSV, JSONL or Parquet file, datasets directory or Hugging Face Hub name.")
 ]
 Overrides = Annotated[
     list[str] | None,

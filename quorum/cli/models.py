@@ -22,8 +22,8 @@ def evaluate(
     data: Annotated[
         str,
         typer.Argument(
-            help="Prompts with ground-truth answers, as a JSONL file, Parquet file, datasets directory or Hugging Face "
-            "Hub name."
+            help="Prompts with ground-truth answers, as a CSV, JSONL or Parquet file, datasets directory or Hugging "
+            "Face Hub name."
         ),
     ],
     overrides: Overrides = None,
@@ -154,7 +154,13 @@ def probe(
         list[str] | None,
         typer.Argument(help="Setting overrides as section.field=value, for example learner.learning_rate=1e-6."),
     ] = None,
-    preset: Annotated[str, typer.Option(help="Preset or YAML file that you plan to use for the full run.")] = "srt",
+    preset: Annotated[
+        str | None,
+        typer.Option(
+            help="Preset or YAML file that you plan to use for the full run. Without a GPU, stable replaces the "
+            "default.  [default: srt]"
+        ),
+    ] = None,
     steps: Annotated[
         int,
         typer.Option("--steps", min=1, help="Number of training steps. The trial stops early if the policy collapses."),
@@ -170,9 +176,10 @@ def probe(
     the majority is confidently wrong. With at least 20 such prompts, the verdict also depends on that comparison. The
     last line of output is RESULT followed by a JSON summary.
     """
-    from ..offline.probe import run_trial
+    from ..offline.probe import default_preset, run_trial
 
     where = out or Path("runs") / time.strftime("probe-%Y%m%d-%H%M%S")
+    preset = preset or default_preset(overrides or ())
     found = run_trial(
         model, data, num_steps=steps, num_prompts=prompts, out=where, preset=preset, overrides=overrides or ()
     )

@@ -22,8 +22,8 @@ def train(
     config: Annotated[
         str | None,
         typer.Argument(
-            help="Preset name (demo, srt) or YAML file. Optional with --resume, or when overrides set every required "
-            "setting."
+            help="Preset name (such as stable, guessing or srt) or YAML file. Optional with --resume, or when "
+            "overrides set every required setting."
         ),
     ] = None,
     overrides: Annotated[
@@ -47,23 +47,42 @@ def train(
             "--dry-run", help="Run the checks and print the resolved configuration and resource plan, without training."
         ),
     ] = False,
+    model: Annotated[
+        str | None, typer.Option("--model", metavar="NAME", help="Hub name or directory of the model to train.")
+    ] = None,
+    data: Annotated[
+        str | None,
+        typer.Option(
+            "--data",
+            metavar="FILE",
+            help="Prompts as a CSV, JSONL or Parquet file, or a Hub name. Answers are optional. Unless evaluation.data "
+            "is set, 10% of the prompts are held out, but at most 200.",
+        ),
+    ] = None,
 ) -> None:
     """Train a model on unlabeled prompts by rewarding the completions that agree with the majority answer.
 
     The run directory (run.dir) receives the rollouts as Parquet, metrics, checkpoints, any scores against ground truth
     (audit/), the trained model (model/) and report.html. The output ends with a summary and a line with the word RESULT
-    followed by JSON. Ctrl-C and SIGTERM save a checkpoint before exiting.
+    followed by JSON. Ctrl-C and SIGTERM save a checkpoint before exiting. With --model or --data, run.dir defaults to
+    runs/NAME-TIME.
     """
     words = list(overrides or [])
     if config is not None and "=" in config and not Path(config).is_file():
         # CONFIG is optional, so the first positional argument may already be an override.
         words, config = [config, *words], None
+    typed = words
+    if model is not None or data is not None:
+        with exit_on_signal():
+            from ..inputs.options import with_options
+
+            words = with_options(config, words, model=model, data=data, is_resumed=resume is not None)
     if resume is not None:
         with exit_on_signal():
             words = [*_job_overrides(resume, has_config=config is not None), *words]
     if dry_run:
         with exit_on_signal():
-            _print_plan(config, words, resume)
+            _print_plan(config, words, resume, typed)
         return
     if sys.stderr.isatty():  # The imports and checks delay the run's first output.
         print_status("checking configuration, model and data")
@@ -140,9 +159,11 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
     return [] if has_config else ["cluster.address=auto"]
 
 
-def _print_plan(config: str | None, overrides: list[str], resume: str | None) -> None:
+def _print_plan(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
+    """Print the dry run's configuration, plan and summary. `typed` holds the overrides that the user wrote."""
     from quorum.configs.load import dump_config
     from quorum.configs.sections import changed
+    from quorum.orchestration.driver.data_summary import summary_lines
     from quorum.orchestration.driver.preflight import plan_lines, preflight
     from quorum.orchestration.driver.resume import config_of_run, resume_notes
     from quorum.orchestration.records.remote_copy import check_copy_to
@@ -159,3 +180,6 @@ def _print_plan(config: str | None, overrides: list[str], resume: str | None) ->
         print_escaped(f"#   {line}")
     for note in notes:
         print_escaped(f"#   note             {note}")
+    print_escaped("# summary")
+    for line in summary_lines(resolved, checked, typed):
+        print_escaped(f"#   {line}")

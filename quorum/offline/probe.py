@@ -9,11 +9,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.data.references import load_references
 from quorum.data.rows import source_format
+from quorum.orchestration.cluster.diagnostics import detect_device
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
 from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
@@ -32,6 +34,7 @@ from ..analysis.report.report_page import counted
 from ..analysis.report.run_view import RunView
 from ..api import train
 from ..errors import ConfigError, DataError, ResourceError, StageError, StoppedByGuard
+from ..ray_job import is_ray_job
 from ..types import Role
 from .evaluate_model import config_for, measure
 from .majority_check import FEW_PROMPTS, MajorityCheck
@@ -287,6 +290,15 @@ used for both training and evaluation.
 """
 
 
+def default_preset(overrides: Sequence[str]) -> str:
+    """Return `srt`, or `stable` if `srt` would need a GPU that this machine does not have."""
+    device, address = (given_value("srt", overrides, f"cluster.{name}") for name in ("device", "address"))
+    if device != "cuda" or address not in (None, "local") or is_ray_job() or detect_device() == "cuda":
+        return "srt"
+    _LOG.warning("This machine has no GPU, so the trial uses the preset stable instead of srt.")
+    return "stable"
+
+
 def run_trial(
     model: str,
     data: str,
@@ -302,7 +314,7 @@ def run_trial(
 
     Args:
         model: a Hugging Face model directory or Hub name.
-        data: a dataset, as a JSONL or Parquet file, a `datasets` directory or a Hub name. Ground-truth answers are
+        data: a dataset, as a CSV, JSONL or Parquet file, a `datasets` directory or a Hub name. Ground-truth answers are
             optional.
         num_steps: the maximum number of training steps.
         num_prompts: the number of prompts to evaluate on, taken from the start of `data`. The majority is checked on

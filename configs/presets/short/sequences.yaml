@@ -1,6 +1,5 @@
 # SmolLM2-135M-Instruct continues sequences such as "964, 966, 968," without labels. The base model is sure of many
-# answers, so many groups are unanimous from the first step. Create the prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# answers, so many groups are unanimous from the first step.
 extends: short/sums
 run: {dir: runs/sequences, num_steps: 8}
 data:

@@ -1,6 +1,5 @@
 # SmolLM2-135M-Instruct completes sentences such as "We know that 17 plus 42 equals" without labels. The base model
-# nearly always answers with a number, so a gain cannot come from the answer format. Create the prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# nearly always answers with a number, so a gain cannot come from the answer format.
 extends: short/sums
 run: {dir: runs/sums-in-words, num_steps: 8}
 data:

@@ -1,5 +1,4 @@
-# The task of short/sums-in-words with the recipe of the preset `stable`. Create the prompts once with:
-#   python -m quorum.data.prepare.tables runs/tables
+# The task of short/sums-in-words with the recipe of the preset `stable`.
 extends: stable
 run: {dir: runs/sums-stable, num_steps: 8}
 model: {path: HuggingFaceTB/SmolLM2-135M-Instruct}

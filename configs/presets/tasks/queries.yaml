@@ -1,6 +1,4 @@
 # SmolLM2-360M-Instruct writes SQL queries for one table. Queries agree if they return the same rows on two databases.
-# Create the prompts and databases once with:
-#   python -m quorum.data.prepare.tasks runs/tasks
 run: {dir: runs/queries, num_steps: 4}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data: {train: [{path: runs/tasks/queries/train.jsonl}], max_prompt_tokens: 128}

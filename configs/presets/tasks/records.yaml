@@ -1,5 +1,4 @@
-# SmolLM2-360M-Instruct extracts a person's name, age and city from a sentence as JSON. Create the prompts once with:
-#   python -m quorum.data.prepare.tasks runs/tasks
+# SmolLM2-360M-Instruct extracts a person's name, age and city from a sentence as JSON.
 run: {dir: runs/records, num_steps: 6}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data: {train: [{path: runs/tasks/records/train.jsonl}], max_prompt_tokens: 128}

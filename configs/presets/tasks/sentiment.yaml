@@ -1,5 +1,4 @@
-# SmolLM2-360M-Instruct classifies product reviews as positive or negative. Create the prompts once with:
-#   python -m quorum.data.prepare.tasks runs/tasks
+# SmolLM2-360M-Instruct classifies product reviews as positive or negative.
 run: {dir: runs/sentiment, num_steps: 8}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data: {train: [{path: runs/tasks/sentiment/train.jsonl}], max_prompt_tokens: 128}

@@ -1,0 +1,164 @@
+"""Converts the arguments of `quorum.train` to a configuration file or preset, and overrides.
+
+Data sets and functions are saved as files whose paths contain a hash of their content. The files lie beside the run
+directory, so that sharing or uploading a run discloses neither its ground truth nor a function's variables.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pkgutil
+from collections.abc import Mapping, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Any, NamedTuple
+
+from quorum.configs.dictionaries import Overrides, Setting, Source, as_override, split_settings
+from quorum.configs.load import given_value
+from quorum.configs.schema import RunConfig
+from quorum.orchestration.records.remote_copy import is_url
+from quorum.orchestration.records.run_dir import read_config, resolve_run
+from quorum.voting.reward_functions import name_callables
+
+from ..errors import ConfigError
+from .datasets import save_dataset
+
+_LOG = logging.getLogger(__name__)
+
+FOLDER = ".inputs"
+"""The objects of the run `runs/a` are saved in `runs/.inputs/a`."""
+_SCRIPT = "__main__:"
+_DATA_SETTINGS = {"train_dataset": "data.train", "eval_dataset": "evaluation.data"}
+
+
+class Request(NamedTuple):
+    """A call of `quorum.train`, in the terms of the command line."""
+
+    config: Source
+    overrides: list[str]
+    resume: str | Path | None
+
+
+def resolve_arguments(
+    config: Source | Mapping[str, Any],
+    overrides: Overrides,
+    *,
+    resume: str | Path | bool | None = None,
+    model: str | Path | None = None,
+    rewards: Any = None,
+    **datasets: Any,
+) -> Request:
+    """Save the objects among the arguments of `quorum.train`, and return the equivalent request.
+
+    Raises:
+        ConfigError, DataError: An object is unusable, or differs from the one that the resumed run started with.
+    """
+    source, settings = split_settings(config, overrides)
+    if not isinstance(model, str | os.PathLike | None):
+        raise ConfigError(
+            f"model has the type {type(model).__name__}, but the workers load the model themselves. Pass a Hub name, "
+            "or a directory that holds the model and its tokenizer (see save_pretrained)."
+        )
+    settings += [one for one in (("model.path", model), ("voting.rewards", rewards)) if one[1] is not None]
+    run = _Run(source, settings, resume)
+    settings = [one if isinstance(one, str) else (one[0], run.with_saved_functions(*one)) for one in settings]
+    for argument, data in datasets.items():
+        if data is not None:
+            name = _DATA_SETTINGS[argument]
+            # Remove the preset's sources first, so that a setting such as data.train.0.columns applies to `data`.
+            cleared: list[Setting] = [] if run.resume else [(name, [{}])]
+            settings = [*cleared, *settings, (f"{name}.0.path", run.saved_dataset(argument, data))]
+    words = list(map(as_override, settings))
+    for name in ("voting.rewards", "voting.verifier"):  # Workers cannot import a function from the user's script.
+        if _SCRIPT in str(value := given_value(source, words, name)):
+            words.append(as_override((name, run.with_saved_functions(name, value))))
+    if run.changes:
+        raise ConfigError(
+            f"Cannot resume {run.path}, because these inputs changed since it started: {', '.join(run.changes)}. "
+            "Start a new run with another run.dir, or omit the arguments to continue with the saved versions."
+        )
+    return Request(source, words, run.resume)
+
+
+def _with_script_function(term: Any) -> Any:
+    """Replace a name such as `__main__:score` in a reward term with the function itself."""
+    if isinstance(term, Mapping) and "function" in term:
+        return {**term, "function": _with_script_function(term["function"])}
+    try:
+        return pkgutil.resolve_name(term) if isinstance(term, str) and term.startswith(_SCRIPT) else term
+    except (AttributeError, ValueError) as error:
+        raise ConfigError(f"Cannot find {term} in this script. Define it before calling quorum.train.") from error
+
+
+class _Run:
+    """Saves the objects of one run, and compares them with the earlier ones if the run is resumed."""
+
+    def __init__(self, source: Source, settings: Sequence[Setting], resume: str | Path | bool | None) -> None:
+        self._source = source
+        self._overrides = [as_override(one) for one in settings if isinstance(one, str) or one[0] == "run.dir"]
+        self.resume = None if isinstance(resume, bool) else resume
+        if resume is True and (self.path / "run.json").is_file():
+            self.resume = self.path
+        self.changes: list[str] = []
+
+    @property
+    def path(self) -> Path:
+        """The run directory, which may not exist yet."""
+        if self.resume is None:
+            named = given_value(self._source, self._overrides, "run.dir")
+        elif is_url(str(self.resume)):
+            named = given_value(None, self._overrides, "run.dir") or f"runs/{PurePosixPath(self.resume).name}"
+        else:
+            return resolve_run(str(self.resume))
+        if not named or is_url(str(named)):
+            raise ConfigError(f'run.dir must be a directory, got {named!r}. Pass {{"run.dir": "runs/my-run"}}.')
+        return Path(str(named)).expanduser().absolute()
+
+    def _folder(self) -> Path:
+        path = self.path
+        if self.resume is None and path.exists():
+            raise ConfigError(
+                f"Run directory {path} already exists. Pass resume=True to continue that run, or set another run.dir."
+            )
+        return path.parent / FOLDER / path.name
+
+    def _stored(self) -> RunConfig | None:
+        return read_config(self.path) if self.path.exists() else None
+
+    def saved_dataset(self, argument: str, data: Any) -> str:
+        """Save the value of `train_dataset` or `eval_dataset`, and return its path."""
+        if isinstance(data, str | os.PathLike):
+            return str(os.fspath(data))
+        path = save_dataset(data, argument, self._folder())
+        if stored := self._stored():
+            sources = stored.data.train if argument == "train_dataset" else stored.evaluation.data
+            is_changed = path.parts[-2:] not in [Path(source.path).parts[-2:] for source in sources]
+            if is_changed and argument == "train_dataset":
+                self.changes.append(argument)
+            elif is_changed:
+                _LOG.warning("eval_dataset has changed, so new evaluations may not be comparable with earlier ones.")
+        return str(path)
+
+    def with_saved_functions(self, name: str, value: Any) -> Any:
+        """Return the value of the setting `name`, with the address of a saved file in place of each function."""
+        if name == "voting.rewards":
+            return self._saved_terms(value if isinstance(value, list | tuple) else [value])
+        if name == "voting.verifier" and value is not None:
+            return self._saved_terms([value])[0]
+        if name == "voting.verifier.function":
+            return self._saved_terms([value])[0]["function"]
+        return value
+
+    def _saved_terms(self, given: Sequence[Any]) -> list[Any]:
+        from .functions import save_function  # The base install has no cloudpickle.
+
+        terms, functions = name_callables(list(map(_with_script_function, given)))
+        for term in terms:
+            if (function := functions.get(str(term.get("function")))) is not None:
+                name = term["function"].partition(":")[2]
+                term["function"] = save_function(function, name, self._folder())
+                if stored := self._stored():
+                    known = [Path(one.function).name for one in stored.voting.functions.values()]
+                    if Path(term["function"]).name not in known:
+                        self.changes.append(f"the function {name} (its code or a value that it uses)")
+        return terms

@@ -1,0 +1,87 @@
+"""Saves a data set from memory as a file, which the run and later commands read like any other prompt file."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import sys
+import tempfile
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import parquet
+
+from ..errors import DataError, one_line
+from ..storage import storage_errors
+
+# The JSON reader repairs LaTeX such as `\neq`. It leaves these longer spellings of the same escapes unchanged.
+_ESCAPES = {json.dumps(character)[1:-1]: f"\\u{ord(character):04x}" for character in "\\\b\f\n\r\t"}
+_ESCAPE = re.compile(r"\\[\\bfnrt]")
+
+
+def save_dataset(data: Any, name: str, folder: Path) -> Path:
+    """Save a data set as `folder/HASH/name` and return the path.
+
+    Raises:
+        DataError: `data` is empty, or is not a table or a list of rows.
+    """
+    data = _checked(data, name)
+    rows = (row for batch in data.to_batches(1024) for row in batch.to_pylist()) if isinstance(data, pa.Table) else data
+    suffix = ".parquet" if isinstance(data, pa.Table) else ".jsonl" if isinstance(data, list) else ""
+    path = folder / _hash(rows) / f"{name}{suffix}"
+    if path.exists():
+        return path
+    with storage_errors(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=path.parent) as temporary:
+            _write(data, Path(temporary, path.name))
+            Path(temporary, path.name).rename(path)
+    return path
+
+
+def _checked(data: Any, name: str) -> Any:
+    """Return `data` as a `datasets.Dataset`, an Arrow table or a list of dictionaries."""
+    datasets = sys.modules.get("datasets")
+    if datasets and isinstance(data, datasets.DatasetDict | datasets.IterableDatasetDict):
+        raise DataError(f"{name} has the splits {list(data)}. Pass one split, as in {name}=dataset[SPLIT].")
+    if datasets and isinstance(data, datasets.Dataset):
+        data = list(data) if data.format["type"] == "custom" else data.with_format(None)
+    elif isinstance(data, Mapping) or hasattr(data, "__arrow_c_stream__"):
+        try:
+            data = pa.table(data)
+        except (pa.ArrowException, TypeError, ValueError) as error:
+            raise DataError(f"{name} is not a table ({one_line(error)}). Pass a list of rows instead.") from error
+    elif isinstance(data, Sequence):
+        data = [dict(row) if isinstance(row, Mapping) else {"prompt": row} for row in data]
+    else:
+        raise DataError(
+            f"{name} has the type {type(data).__name__}. Pass a datasets.Dataset, an Arrow table, a list or a path. "
+            "For a stream, pass list(itertools.islice(stream, N))."
+        )
+    if not len(data):
+        raise DataError(f"{name} has no rows. Pass at least one prompt.")
+    return data
+
+
+def _write(data: Any, path: Path) -> None:
+    if isinstance(data, pa.Table):
+        parquet.write_table(data, path)
+    elif isinstance(data, list):
+        with path.open("w", encoding="utf-8") as file:
+            file.writelines(_ESCAPE.sub(lambda found: _ESCAPES[found[0]], _as_json(row)) + "\n" for row in data)
+    else:
+        data.save_to_disk(str(path))
+
+
+def _as_json(row: Mapping[str, Any]) -> str:
+    return json.dumps(row, default=lambda value: value.tolist() if hasattr(value, "tolist") else str(value))
+
+
+def _hash(rows: Iterable[Mapping[str, Any]]) -> str:
+    digest = hashlib.blake2b(digest_size=8)
+    for row in rows:
+        digest.update(_as_json(dict(sorted(row.items()))).encode())
+    return digest.hexdigest()
