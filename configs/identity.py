@@ -106,6 +106,8 @@ _PATHS = (
     "voting.labels.options.path",
     "voting.labels.options.model",
     "voting.prompts.table",
+    "voting.rewards.*.function",
+    "voting.verifier.function",
     "learner.kl.reference",
     "learner.critic.model",
     "evaluation.data.*.path",

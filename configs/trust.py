@@ -29,6 +29,7 @@ from typing import Any
 from quorum.errors import ConfigError, DataError
 from quorum.terminal import shell_quote
 
+from .reward_sections import is_file_source
 from .schema import RunConfig
 
 TRUSTED = "QUORUM_TRUSTED"
@@ -302,21 +303,27 @@ def module_files_in_runs(module: str) -> list[ApprovalRequest]:
     """List the files in run directories that importing `module` would execute, as actions for the user to approve.
 
     A run directory may come from someone else, so its code is untrusted. The files of parent packages are included.
-    This function imports nothing.
+    `module` can also be the path of a file. This function imports nothing.
     """
-    found: list[ApprovalRequest] = []
+    patterns = [f"*{suffix}" for suffix in all_suffixes()]
+    return [
+        ApprovalRequest(str(file), f"executes {file}", _hash_of(file.parent, patterns))
+        for file in _module_files(module)
+        if any(_is_run(folder) for folder in file.parents)
+    ]
+
+
+def _module_files(module: str) -> Iterator[Path]:
+    if is_file_source(module):
+        yield Path(os.path.expanduser(module)).resolve()
     folders = with_working_directory(sys.path)
     for part in module.split("."):
         spec = PathFinder.find_spec(part, folders)
         if spec is None:
             break
         if spec.has_location and spec.origin:
-            file = Path(spec.origin).resolve()
-            if any(_is_run(folder) for folder in file.parents):
-                version = _hash_of(file.parent, [f"*{suffix}" for suffix in all_suffixes()])
-                found.append(ApprovalRequest(str(file), f"executes {file}", version))
+            yield Path(spec.origin).resolve()
         folders = list(spec.submodule_search_locations or ())
-    return found
 
 
 def _is_run(folder: Path) -> bool:

@@ -10,6 +10,7 @@ import hashlib
 import logging
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -22,6 +23,7 @@ from quorum.types import RevealedLabel
 from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
 from .answer_kinds import AnswerKind, answer_kind, whole_answers
 from .columns import ANSWER_COLUMNS, MISSING, lookup, require, top_level
+from .fallback_answers import with_fallback_answers
 from .identity import ANSWER_COLUMN, resolved, row_ids, source_identities
 from .rows import read_rows, source_format
 
@@ -142,7 +144,8 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
     """Read the ground-truth answers of all sources. A paraphrase gets the answer of its original prompt.
 
     If a source names a separate `references` file, answers are joined from it by the ID column. If `columns.answer` is
-    unset, the names in `ANSWER_COLUMNS` are tried, and rows with none of them have no answer.
+    unset, the names in `ANSWER_COLUMNS` are tried, and rows with none of them have no answer. If no source has any of
+    them, a column named `answers` or `label` is used.
 
     A worked solution is reduced to its final answer. If the `voting` settings expect records, classes, queries or free
     text instead, each answer is kept whole.
@@ -177,6 +180,9 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
             require(first, configured, "answer")
         _warn_of_doubtful_answers(located if kind is AnswerKind.SHORT else [], skipped)
         answers |= found
+    if not answers and (others := with_fallback_answers(sources, voting.columns if voting else ())) != list(sources):
+        with suppress(DataError):  # The user did not ask for these columns, so they must not stop a run.
+            return load_references(others, voting)
     return References(answers)
 
 

@@ -23,6 +23,7 @@ from quorum.errors import QuorumError, ResourceError, VotingError, last_line
 from quorum.types import GroupScores, PromptData, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
 
 from .phases import Phases
+from .reward_output import TallyWithOutput, attach_output, log_output
 from .rewards import apply_verifier, summarize_scores
 from .tally import Jury
 
@@ -42,6 +43,8 @@ class Voter(Phases):
         Invalid settings raise `ConfigError`. Workers that do not start in time raise `VotingError`.
         """
         super().__init__(section, plugins)
+        self._output: list[str] = []
+        self.functions.show_output = self._output.append
         self.start()
 
     async def tally_group(
@@ -54,7 +57,7 @@ class Voter(Phases):
         *jury_groups: RolloutGroup,
         prompt: PromptData | None = None,
         answers_only: bool = False,
-    ) -> Tally:
+    ) -> Tally | TallyWithOutput:
         """Extract the answers of one group and cluster equivalent ones, together with any votes from outside the group.
 
         The verifier and the reward functions that need no label also run now, while other groups are still generating.
@@ -75,14 +78,17 @@ class Voter(Phases):
         if answers_only:
             return await self.count_answers(group, extractor, jury)
         made = await self.tally(group, extractor, jury, scores)
-        return apply_verifier(await self.functions.add_values(group, made))
+        return attach_output(apply_verifier(await self.functions.add_values(group, made)), self._output)
 
-    async def score_group(self, group: RolloutGroup, tally: Tally, label: str, prompt: PromptData | None) -> Tally:
+    async def score_group(
+        self, group: RolloutGroup, tally: Tally, label: str, prompt: PromptData | None
+    ) -> Tally | TallyWithOutput:
         """Score a prompt's completions with the reward functions that need the pseudo-label `label`.
 
         Return a copy of their counted answers, `tally`, that includes the scores.
         """
-        return await self.functions.add_values(prompt.attach_to(group) if prompt else group, tally, label)
+        scored = await self.functions.add_values(prompt.attach_to(group) if prompt else group, tally, label)
+        return attach_output(scored, self._output)
 
     async def reward_groups(
         self, tallies: Sequence[Tally], resolutions: Sequence[Resolution], *groups: RolloutGroup
@@ -396,7 +402,7 @@ class VotingService:
         for ref in ready:
             ticket = replica.tickets[ref]
             try:
-                ticket.answer.set_result(ray.get(ref, timeout=self._deadlines.vote_seconds))
+                ticket.answer.set_result(log_output(ray.get(ref, timeout=self._deadlines.vote_seconds)))
             except (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError) as error:
                 self._handle_death(replica, error)
                 return

@@ -16,6 +16,7 @@ from quorum.configs.schema import DataSource, ModelSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.configs.sections import changed
 from quorum.data.columns import ANSWER_COLUMNS, describe, fold, top_level
+from quorum.data.fallback_answers import with_fallback_answers
 from quorum.data.identity import resolved
 from quorum.data.json_escapes import latex_repair
 from quorum.data.model_files import ModelFacts, check_model_dir, check_trainable, load_tokenizer
@@ -66,6 +67,7 @@ from .evaluation_passes import evaluation_sources, health_notes
 from .guard_actions import switched
 from .labels import check_pairs, make_label_provider, needs_pairs
 from .prompt_notes import check_formats, instruction_notes, prompt_notes
+from .reward_trial import reward_notes, trial_notes
 from .stored_groups import GroupSource, find_groups
 from .vision_check import check_torchvision
 from .votes import load_base_agreements
@@ -250,9 +252,9 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
             evaluation = attempt(_load, config, evaluation_sources(config), tokenizer)
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
-    notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts))
-    notes += sql_notes(config)
-    notes += attempt(answer_notes, config.data.train, config.evaluation.data) or []
+    notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
+    evaluated = with_fallback_answers(config.evaluation.data, config.voting.columns)
+    notes += attempt(answer_notes, config.data.train, evaluated) or []
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     memory: list[str] = []
     overrides: dict[str, Any] = {}
@@ -266,7 +268,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     assert plan is not None and model is not None
     plan = with_gpu_budget(changed(config, overrides), plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
-    told = (*notes, *unread)
+    told = (*notes, *unread, *reward_notes(config.voting))
     return Preflight(
         plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, overrides
     )
@@ -631,7 +633,7 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     if any(source.share is not None for source in config.data.train):
         seen = f"a prompt is seen {often} times on average"
     yield f"total            {steps:,} steps; {seen}"
-    for note in checked.notes:
+    for note in (*checked.notes, *trial_notes(config.voting, checked.train.prompts)):
         yield f"note             {note}"
 
 

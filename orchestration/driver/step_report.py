@@ -14,6 +14,7 @@ import numpy as np
 from quorum.configs.schema import RunConfig
 from quorum.learner.batching import StepTable, needs_reference
 from quorum.types import EndState, Role, RolloutMetadata, ScoreReceipt, UpdateStats
+from quorum.voting.reward_checks import LabelCheck
 from quorum.voting.split_numbers import SplitNumberWarning
 from quorum.voting.tally import MAX_COMPARED
 
@@ -112,6 +113,7 @@ class StepReporter:
         self._has_warned = False
         self._split_numbers = SplitNumberWarning()
         self._constant_terms = ConstantTermWarning()
+        self._label_check = LabelCheck(run.config.voting)
         self._peak_seconds_per_token = peak_seconds_per_token(run.config, find_rank_accelerators(run.actors))
         limits = {**alarm_limits(run.config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
         self.alarms = Alarms(limits, state.alarms)
@@ -180,6 +182,7 @@ class StepReporter:
             _LOG.info(f"alarm: {sentence}")
         self._warn_of_many_answers(step, vote)
         self._constant_terms.check(vote.tallies)
+        self._label_check.check(vote.tallies, vote.resolutions)
         self._split_numbers.check(vote.tallies, self._config.voting.equivalence.name)
         values["guard/score"] = self._guard.see(step, values)
         self.write(step, values)

@@ -15,6 +15,7 @@ from typing import Any
 
 from quorum.configs.identity import is_path_setting
 from quorum.configs.load import find_file, preset_names, read_tree
+from quorum.configs.reward_sections import is_file_source
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import flattened
 from quorum.data.voting_columns import columns_by_prompt
@@ -146,7 +147,8 @@ def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, st
         modules.append((f"The function {function}", function.partition(":")[0]))
     for setting, module in modules:
         stem = module.replace(".", os.sep)
-        yield from ((setting, path) for path in (f"{stem}.py", f"{stem}/**/*.py"))
+        paths = [module] if is_file_source(module) else [f"{stem}.py", f"{stem}/**/*.py"]
+        yield from ((setting, path) for path in paths)
     for database in database_paths(config.voting, _local_prompt_columns(config, working_dir)):
         yield "voting.equivalence", str(database)
 
@@ -166,6 +168,8 @@ def _local_prompt_columns(config: RunConfig, working_dir: Path) -> Iterator[Mapp
 
 def _is_keyword(setting: str, value: str) -> bool:
     """Return whether the value of a path setting is a keyword rather than a path, as in `learner.kl.reference=base`."""
+    if setting.endswith(".function"):
+        return True  # The file of a function is checked together with the modules.
     return setting == "learner.kl.reference" and value in ("base", "average")
 
 

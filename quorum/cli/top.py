@@ -12,6 +12,7 @@ import typer
 from quorum.orchestration.guard.greedy_runs import COMPLETIONS, HEALTH, began_with_greedy_baseline
 from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, alarm_limits, alarms, format_value
+from quorum.orchestration.monitoring.reward_metrics import reward_labels
 from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, supersession
 from quorum.orchestration.records.run_dir import is_locked, read_config, read_info
 from quorum.orchestration.records.run_reader import METRICS_FILE
@@ -150,7 +151,7 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     if status.get("samplers"):
         parts.append(_samplers(status))
     if values:
-        shown = {name: title for name, title in {**SHOWN, **MORE}.items() if name in values}
+        shown = {name: title for name, title in (reward_labels(values) | SHOWN | MORE).items() if name in values}
         parts.append(two_columns([(title, format_value(name, values[name])) for name, title in shown.items()]))
     parts += [Text(f"alarm: {line}", style="red") for line in alarms(values, alarm_limits(config.voting.alarms))]
     parts += [Text(escape_control_characters(event), style="dim") for event in status.get("events", [])[-EVENTS_SHOWN:]]
