@@ -31,8 +31,7 @@ _BASE = ".base_layer"
 def add_adapters(model: Any, section: LoraSection) -> None:
     """Add adapters to a model's linear layers in place, and freeze all other parameters. New adapters change no output.
 
-    A target that matches no layer is skipped, so that stored runs with such targets still load. The checks before a
-    run refuse such targets in a new run.
+    A target that matches no layer is skipped. The checks before a run warn about such targets.
 
     Raises:
         DataError: `section.target_modules` selects no layer, or peft cannot add exactly the selected adapters.

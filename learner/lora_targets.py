@@ -122,6 +122,15 @@ def target_problems(model: Any, targets: Sequence[str]) -> list[str]:
     return problems
 
 
+def can_train(model: Any, targets: Sequence[str]) -> bool:
+    """Return whether the LoRA `targets` select a layer that text trains, and none that is tied or not linear."""
+    selected = select_layers(linear_layers(model), targets)
+    idle = [one for one in targets if not any(matches(layer.name, one) for layer in selected)]
+    named = [one for one in idle if one.rpartition(".")[2] not in _EXPERT_NAMES]
+    is_not_linear = any(matches(name, one) for name, _ in model.named_modules() for one in named)
+    return not (is_not_linear or any(one.is_tied for one in selected) or all(one.is_unused for one in selected))
+
+
 def _explain_unmatched(model: Any, layers: Sequence[LinearLayer], target: str) -> str:
     if target.lower() == ALL_LINEAR:
         return f"{target} has no effect beside other names."

@@ -7,7 +7,7 @@ import warnings
 from quorum.configs.learner_sections import LoraSection
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
-from quorum.learner.lora_targets import SETTING, describe_choices, target_problems
+from quorum.learner.lora_targets import SETTING, can_train, describe_choices, target_problems
 
 from .shape import build_on_meta_device, read_model_config
 
@@ -20,7 +20,7 @@ def check_lora(config: RunConfig, *, is_resumed: bool) -> list[str]:
         is_resumed: whether the run already exists. Its targets cannot change, so unusable targets only get a note.
 
     Raises:
-        ConfigError: a new run has a target that cannot be used.
+        ConfigError: a new run's targets select no usable layer, or name a layer that cannot have an adapter.
         DataError: the model cannot be built, or its adapters cannot be added or sent.
     """
     lora, section = config.learner.lora, config.model
@@ -31,13 +31,15 @@ def check_lora(config: RunConfig, *, is_resumed: bool) -> list[str]:
 
     model = build_on_meta_device(read_model_config(section), section.path, trust_remote_code=section.trust_remote_code)
     problems = " ".join(target_problems(model, lora.target_modules))
-    if problems and not is_resumed:
+    if problems and not is_resumed and not can_train(model, lora.target_modules):
         raise ConfigError(f"{SETTING} does not fit the model {section.path}: {problems} {describe_choices(model)}")
+    advice = f"Only the layers that the other names match are trained. {describe_choices(model)}"
     with warnings.catch_warnings(action="ignore"):  # The learner shows peft's warnings when it makes the same call.
         add_adapters(model, lora)
     if config.sync.lora == "adapters":
         plan_merges(published_parts(model, config.rollout.dtype))
-    return [f"{SETTING}: {problems} The run continues with the adapters that it started with."] if problems else []
+    effect = "The run continues with the adapters that it started with." if is_resumed else advice
+    return [f"{SETTING}: {problems} {effect}"] if problems else []
 
 
 def _ignored_settings(lora: LoraSection) -> list[str]:

@@ -77,9 +77,7 @@ def reasons_to_refuse(row: Row) -> list[str]:
     reasons = {
         "gives wrong probability ratios": bool(row.limits) and row.importance != "off",
         "sync.lora=adapters needs LoRA": row.targets is None and row.sync == "adapters",
-        "v_prj matches no layer": row.targets == "[o_proj, v_prj]",
         "q_proj matches no layer": row.targets == "[q_proj, v_proj]" and row.family == "phi3",
-        "down_proj refers to the experts": row.targets == "[o_proj, down_proj]" and row.family == "qwen3_moe",
         "lm_head shares its weight": row.targets == "[lm_head]" and row.is_tied,
     }
     return [reason for reason, applies in reasons.items() if applies]
@@ -257,7 +255,7 @@ async def train_rows(rows: list[Row], folder: Path) -> None:
 
 def test_every_reason_to_refuse_occurs_and_every_model_trains() -> None:
     trained, refused = chosen_rows()
-    assert len({reason for row in refused for reason in reasons_to_refuse(row)}) == 6
+    assert len({reason for row in refused for reason in reasons_to_refuse(row)}) == 4
     assert {row[:3] for row in trained} == set(MODELS)
 
 

@@ -1,5 +1,7 @@
 """Tests of the LoRA checks before a run. The model directories hold only a config.json."""
 
+import re
+
 import pytest
 
 transformers = pytest.importorskip("transformers")
@@ -30,9 +32,7 @@ def save_config(directory, family, **fields):
 
 def test_every_unmatched_target_is_named_and_the_existing_layers_are_listed(tmp_path):
     save_config(tmp_path, "phi3")
-    with pytest.raises(ConfigError) as error:
-        check_lora(config_for(tmp_path, LLAMA_NAMES), is_resumed=False)
-    message = str(error.value)
+    [message] = check_lora(config_for(tmp_path, LLAMA_NAMES), is_resumed=False)
     assert all(f"{name}_proj matches no layer" in message for name in ("q", "k", "v", "gate", "up"))
     assert message.count("matches no layer") == 5
     assert "Choose from [o_proj, qkv_proj, gate_up_proj, down_proj, lm_head]" in message
@@ -42,15 +42,26 @@ def test_every_unmatched_target_is_named_and_the_existing_layers_are_listed(tmp_
     ("family", "targets", "said"),
     [
         ("llama", "[q_proj,v_prj]", r"v_prj matches no layer \(did you mean v_proj\?\)"),
+        ("llama", "[all-linear,lm_head]", "all-linear has no effect beside other names"),
+        ("qwen3_moe", LLAMA_NAMES, "gate_proj refers to the experts"),
+        ("glm4_moe", "[q_proj,down_proj]", "down_proj refers to the experts"),
+        ("mixtral", "[q_proj,w1,w3]", "w1 refers to the experts"),
+    ],
+)
+def test_partly_matching_targets_get_a_warning(tmp_path, family, targets, said):
+    save_config(tmp_path, family)
+    [note] = check_lora(config_for(tmp_path, targets), is_resumed=False)
+    assert re.search(said, note)
+
+
+@pytest.mark.parametrize(
+    ("family", "targets", "said"),
+    [
         ("llama", "all_linear", "did you mean all-linear"),
         ("llama", "'.*_proj'", "matches no layer"),
         ("llama", "[q_proj,embed_tokens]", "embed_tokens is of type Embedding, but only linear"),
         ("llama", "[self_attn]", "self_attn is of type LlamaAttention"),
-        ("llama", "[all-linear,lm_head]", "all-linear has no effect beside other names"),
         ("gemma3_text", "[q_proj,lm_head]", r"lm_head shares its weight.*down_proj\], or set"),
-        ("qwen3_moe", LLAMA_NAMES, "gate_proj refers to the experts"),
-        ("glm4_moe", "[q_proj,down_proj]", "down_proj refers to the experts"),
-        ("mixtral", "[q_proj,w1,w3]", "w1 refers to the experts"),
     ],
 )
 def test_unusable_target_is_refused_with_its_reason(tmp_path, family, targets, said):
@@ -66,7 +77,8 @@ def test_target_that_exists_only_in_the_vision_tower_is_refused(tmp_path):
     assert check_lora(config_for(tmp_path, LLAMA_NAMES), is_resumed=False) == []
     assert check_lora(config_for(tmp_path, "[]"), is_resumed=False) == []
     with pytest.raises(ConfigError, match="fc1 matches only layers outside the language model"):
-        check_lora(config_for(tmp_path, "[q_proj,fc1]"), is_resumed=False)
+        check_lora(config_for(tmp_path, "[fc1]"), is_resumed=False)
+    assert "fc1 matches only" in check_lora(config_for(tmp_path, "[q_proj,fc1]"), is_resumed=False)[0]
 
 
 @pytest.mark.parametrize(
@@ -91,7 +103,7 @@ def test_adapter_that_cannot_be_sent_separately_is_refused(tmp_path):
         check_lora(config_for(tmp_path, "[q_proj]", "sync.lora=adapters"), is_resumed=False)
 
 
-@pytest.mark.parametrize(("target", "said"), [("v_prj", "v_prj matches no layer"), ("lm_head", "shares its weight")])
+@pytest.mark.parametrize(("target", "said"), [("embed_tokens", "only linear layers"), ("lm_head", "shares its weight")])
 def test_preflight_refuses_a_new_run_but_only_warns_a_resumed_one(tmp_path, target, said):
     words = [f"run.dir={tmp_path / 'run'}", "learner.lora.rank=4", f"learner.lora.target_modules=[q_proj,{target}]"]
     config = load_config("demo", words)
