@@ -7,8 +7,11 @@ text are kept whole.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from decimal import Decimal
 from enum import Enum, auto
+from itertools import product
+from math import prod
 from typing import Any
 
 from quorum.configs.schema import VotingSection
@@ -30,6 +33,8 @@ class AnswerKind(Enum):
     TEXT = auto()
 
 
+MAX_ALTERNATIVES = 4096
+"""Ground truth that allows more combinations of argument values than this is not used."""
 _BY_EXTRACTOR = {"json": AnswerKind.RECORD, "tool_call": AnswerKind.TOOL_CALL, "label": AnswerKind.LABEL}
 
 
@@ -65,6 +70,48 @@ def whole_answers(value: Any, kind: AnswerKind, *, has_fixed_fields: bool) -> tu
     forms = [value, without_nulls(value)] if has_fixed_fields else [value]
     # Training uses the first form. A null argument of a tool call is almost always an absent one.
     return tuple(dict.fromkeys(map(_as_json, forms[::-1] if kind is AnswerKind.TOOL_CALL else forms)))
+
+
+def allowed_calls(answer: str) -> tuple[str, ...]:
+    """Return every answer that ground truth in BFCL's format allows. Other ground truth is returned as it is.
+
+    BFCL writes a call as `{function: {parameter: [allowed values]}}`. The value "" allows omitting the parameter.
+
+    Example:
+        >>> allowed_calls('[{"f": {"x": [1, ""]}}]')
+        ('[{"name": "f", "arguments": {"x": 1}}]', '[{"name": "f", "arguments": {}}]')
+    """
+    record = parsed(answer)
+    calls = record if isinstance(record, list) else [record]
+    if not all(isinstance(call, dict) and len(call) == 1 and _lists_values(*call.values()) for call in calls):
+        return (answer,)
+    named = [pair for call in calls for pair in call.items()]
+    try:
+        each = ([{"name": name, "arguments": one} for one in _allowed_values(given)] for name, given in named)
+        return tuple(map(_as_json, _combinations(each)))
+    except OverflowError:
+        return (answer,)
+
+
+def _lists_values(value: Any) -> bool:
+    return isinstance(value, dict) and all(isinstance(one, list) for one in value.values())
+
+
+def _allowed_values(value: Any) -> list[Any]:
+    """Expand a value in which each field of an object lists its allowed values."""
+    if isinstance(value, list):
+        return _combinations(map(_allowed_values, value))
+    if not _lists_values(value):
+        return [value]
+    each = ([one for given in listed or [""] for one in _allowed_values(given)] for listed in value.values())
+    return [{key: one for key, one in zip(value, chosen, strict=True) if one != ""} for chosen in _combinations(each)]
+
+
+def _combinations(choices: Iterable[list[Any]]) -> list[Any]:
+    listed = list(choices)
+    if prod(map(len, listed)) > MAX_ALTERNATIVES:
+        raise OverflowError
+    return list(map(list, product(*listed)))
 
 
 def _as_json(value: Any) -> str:

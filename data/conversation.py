@@ -121,6 +121,7 @@ def read_prompt(
             f"{where}: the prompt must be a string or a list of {{role, content}}, got {type(value).__name__}. Correct "
             "this row, or set columns.prompt to the column that holds the question."
         )
+    value = _only_chat(value, where)
     is_record = is_record or any(isinstance(turn, Mapping) and "from" in turn for turn in value)
     messages, begun = [_message(turn, where) for turn in value], ""
     if messages and _begins_answer(messages[-1], is_record=is_record, is_continued=is_continued):
@@ -140,6 +141,18 @@ def read_prompt(
             "continue_final_message for this data source, as in data.train.0.continue_final_message=true."
         )
     return ParsedPrompt(None, tuple(kept), len(kept) < len(messages), begun)
+
+
+def _only_chat(value: Any, where: str) -> Any:
+    """Unwrap a list that holds one chat, which is how BFCL stores prompts. Other values are returned unchanged."""
+    if not (isinstance(value, list | tuple) and value and all(map(is_conversation, value))):
+        return value
+    if len(value) > 1:
+        raise DataError(
+            f"{where}: the prompt is a list of {len(value)} chats, as in a multi-turn task, but Quorum trains on a "
+            "single reply. Keep only the first chat, or remove this row."
+        )
+    return value[0]
 
 
 def _begins_answer(last: Message, *, is_record: bool, is_continued: bool) -> bool:
@@ -172,7 +185,7 @@ def _parse_serialized_turns(text: str, where: str) -> list[Any] | None:
         return _parse_serialized_turns(value, where) if isinstance(value, str) else None
     if start not in ("[", "{") or not any(name in text for name in _QUOTED):
         return None
-    value = parsed(text)
+    value = _only_chat(parsed(text), where)
     if isinstance(value, dict):
         value = next((value[key] for key in RECORDS if key in value), [value])
     if is_conversation(value):

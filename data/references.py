@@ -21,7 +21,7 @@ from quorum.errors import DataError
 from quorum.types import RevealedLabel
 
 from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
-from .answer_kinds import AnswerKind, answer_kind, whole_answers
+from .answer_kinds import AnswerKind, allowed_calls, answer_kind, whole_answers
 from .columns import ANSWER_COLUMNS, MISSING, lookup, require, top_level
 from .fallback_answers import with_fallback_answers
 from .identity import ANSWER_COLUMN, resolved, row_ids, source_identities
@@ -39,6 +39,7 @@ _DATE = re.compile(r"[0-9]{1,2}-(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|D
 """Matches a fraction or range that a spreadsheet has turned into a date, such as "4-Mar" for "3/4"."""
 _ACCOUNTING = re.compile(r"[$€£]? *\((?:[0-9]+|[$€£][0-9,.]+|[0-9,]+\.[0-9]{2})\)|[0-9][0-9.,]*-|[$€£] *-")
 """Matches a negative number or zero as accountants write it: "(7)", "7-" or "$ -"."""
+_CLASS_NUMBER = re.compile(r"[0-9]{1,6}(?:\.0)?")
 _DOT_GROUP = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
 _EUROPEAN = re.compile(r"-?(?:[0-9.]+,[0-9]{1,2}|[0-9]{1,3}(?:\.[0-9]{3}){2,})")
 
@@ -179,11 +180,40 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
         if configured and not found:
             require(first, configured, "answer")
         _warn_of_doubtful_answers(located if kind is AnswerKind.SHORT else [], skipped)
-        answers |= found
+        answers |= found if voting is None else _spelled_out(found, kind, voting, source.path)
     if not answers and (others := with_fallback_answers(sources, voting.columns if voting else ())) != list(sources):
         with suppress(DataError):  # The user did not ask for these columns, so they must not stop a run.
             return load_references(others, voting)
     return References(answers)
+
+
+def _spelled_out(
+    answers: dict[str, tuple[str, ...]], kind: AnswerKind, voting: VotingSection, path: str
+) -> dict[str, tuple[str, ...]]:
+    """Replace class numbers with class names, and BFCL's lists of allowed values with the calls that they allow."""
+    if not voting.counts_ineligible:  # A run of an earlier release keeps its labels.
+        return answers
+    if kind is AnswerKind.TOOL_CALL:
+        return {key: tuple(chain.from_iterable(map(allowed_calls, given))) for key, given in answers.items()}
+    classes = voting.extractor.options.get("classes", ()) if kind is AnswerKind.LABEL else ()
+    if not classes or any(_CLASS_NUMBER.fullmatch(name.lstrip("+-")) for name in classes):
+        return answers
+    values = {one for given in answers.values() for one in given} - {"-1"}  # `datasets` writes -1 for "no label".
+    if not values or not all(map(_CLASS_NUMBER.fullmatch, values)):
+        return answers
+    numbers = {value: int(float(value)) for value in values}
+    if max(numbers.values()) >= len(classes):
+        _LOG.warning(
+            f"{path}: the ground truth holds class numbers, but not all are between 0 and {len(classes) - 1}, so none "
+            "is used. Number the classes from 0 in the order of voting.extractor.options.classes, or write their names."
+        )
+        return answers
+    _LOG.warning(
+        f"{path}: the ground truth holds class numbers. Quorum reads 0 as {classes[0]!r}, 1 as {classes[1]!r} and so "
+        "on. If the data set numbers its classes differently, reorder voting.extractor.options.classes."
+    )
+    names = {value: classes[number] for value, number in numbers.items()}
+    return {key: tuple(names.get(one, one) for one in given) for key, given in answers.items()}
 
 
 def _warn_of_doubtful_answers(answers: Sequence[tuple[str, str]], skipped: Sequence[str]) -> None:
