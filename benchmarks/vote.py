@@ -5,8 +5,8 @@ and the "warm" pass votes on the same completions again. The baseline is a seque
 against the majority answer with math-verify. A short run of the demo measures the fraction of a step that is spent
 waiting for votes.
 
-The benchmark also votes on JSON records and SQL queries, using 128 prompts and empty caches. The queries run on a table
-of 1,000 rows.
+The benchmark also votes on JSON records, SQL queries and free text, using 128 prompts and empty caches. The queries run
+on a table of 1,000 rows. Records are voted on with the rules `majority` and `fields`, and free text with `consensus`.
 """
 
 from __future__ import annotations
@@ -87,40 +87,52 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
 
 
 def structured_rates(root: Path, repeats: int, seed: int) -> Figures:
-    """Measure the answers voted on per second when the answers are JSON records, and when they are SQL queries.
+    """Measure the answers voted on per second for JSON records, SQL queries and the rules `fields` and `consensus`.
 
     The SQLite database for the queries is created in `root`.
     """
-    report_progress("voting on JSON records and SQL queries")
+    report_progress("voting on JSON records, SQL queries and free text")
     generator, database = random.Random(seed), root / "staff.db"
     root.mkdir(parents=True, exist_ok=True)
     with closing(sqlite3.connect(database)) as connection, connection:
         connection.execute("CREATE TABLE staff (name TEXT, salary INTEGER)")
         connection.executemany("INSERT INTO staff VALUES (?, ?)", [(f"n{i}", 2 * i) for i in range(TABLE_ROWS)])
-    records, queries = [], []
+    records, queries, sentences = [], [], []
     for prompt in range(STRUCTURED_PROMPTS):
         numbers = [10 * prompt + rank for rank in generator.choices(range(9), [1 / n for n in range(1, 10)], k=K)]
         fields = [{"name": "Ann", "salary": number, "skills": ["sql", "go"]} for number in numbers]
         records.append([f"```json\n{json.dumps(one, indent=generator.choice([None, 2]))}\n```" for one in fields])
         forms = ("SELECT count(*) FROM staff WHERE salary > {}", "select count(name) from staff where {} < salary;")
         queries.append([f"```sql\n{generator.choice(forms).format(number)}\n```" for number in numbers])
+        sentences.append([f"{SENTENCE}Case {case} leaves {number}." for case, number in enumerate(numbers)])
     by_result = Plugin(name="sql", options={"databases": [str(database)]})
-    sides = (partial(_cold_rate, records, "json", Plugin(name="exact")), partial(_cold_rate, queries, "sql", by_result))
-    rates = run_alternating(repeats, *sides, warm_up=0)
-    return {"json_per_second": Median(rate for rate, _ in rates), "sql_per_second": Median(rate for _, rate in rates)}
+    exact = Plugin(name="exact")
+    sides = {
+        "json_per_second": partial(_cold_rate, records, "json", exact),
+        "sql_per_second": partial(_cold_rate, queries, "sql", by_result),
+        "fields_per_second": partial(_cold_rate, records, "json", exact, "fields"),
+        "consensus_per_second": partial(_cold_rate, sentences, "text", exact, "consensus"),
+    }
+    rates = run_alternating(repeats, *sides.values(), warm_up=0)
+    return {name: Median(repeat[place] for repeat in rates) for place, name in enumerate(sides)}
 
 
-def _cold_rate(texts: Sequence[Sequence[str]], extractor: str, equivalence: Plugin) -> float:
+def _cold_rate(texts: Sequence[Sequence[str]], extractor: str, equivalence: Plugin, rule: str = "majority") -> float:
     """Return the answers voted on per second, with empty caches and one worker process.
 
     `texts` holds each prompt's completions. Raises VotingError if a completion has no readable answer.
     """
     groups = [make_group(number, drawn) for number, drawn in enumerate(texts)]
     phases = Phases(
-        VotingSection(extractor=Plugin(name=extractor), equivalence=equivalence, service={"num_workers": 1})
+        VotingSection(
+            extractor=Plugin(name=extractor),
+            equivalence=equivalence,
+            rule=Plugin(name=rule),
+            service={"num_workers": 1},
+        )
     )
     try:
-        phases.start()
+        phases.pool.start()
         began = time.perf_counter()
         tallies = asyncio.run(map_concurrently(groups, phases.tally, OPEN_GROUPS))
         seconds = time.perf_counter() - began

@@ -37,6 +37,11 @@ Rows = list[list[float] | Outcome]
 """A similarity matrix with one row per answer and values in [0, 1]. A failed row is replaced by the reason."""
 Measure = Callable[[Sequence[str], Any], Steps[Rows]]
 """A function that takes distinct, sorted answers and a vote rule's options, and computes their similarity matrix."""
+QUICK_CHARACTERS = 4000
+"""If a group's answers have more characters than this in total, comparing them may exceed the fast lane's time limit.
+
+Their jobs start in the slow lane, because each job that exceeds the limit costs a worker process.
+"""
 
 # ---- Labels and rewards from similarities
 
@@ -118,13 +123,17 @@ def similarity_rewards(tally: Tally, decided: Resolution, ballots: Ballots, opti
     return rewards
 
 
-def _rows_from_workers(function: str, answers: Sequence[str], *settings: Any) -> Steps[Rows]:
+def _rows_from_workers(function: str, answers: Sequence[str], *settings: Any, is_slow: bool = False) -> Steps[Rows]:
     """Compute the similarity matrix of `answers` in worker processes, with one job per row.
 
     Each job calls `function(answer, answers, *settings)`, where `function` names a function of this module.
+    `is_slow` says that the function may be slow even for short answers.
     """
     subjects = tuple((answer,) for answer in answers)
-    results = yield Ask(f"{__name__}:{function}", subjects, (tuple(answers), *settings), is_remembered=False)
+    is_slow = is_slow or sum(map(len, answers)) > QUICK_CHARACTERS
+    results = yield Ask(
+        f"{__name__}:{function}", subjects, (tuple(answers), *settings), is_remembered=False, is_slow=is_slow
+    )
     return [result.value if outcome_of(result) is Outcome.ANSWERED else outcome_of(result) for result in results]
 
 
@@ -256,18 +265,19 @@ class ConsensusOptions(Options):
 def prepare_measure(options: object) -> tuple[str, ...]:
     """Prepare the text similarity that a vote rule's `options` select, by loading its embedding model if it has one.
 
-    Return the modules that worker processes must import to run a custom similarity function.
+    Return the modules that worker processes must import to compare answers.
 
     Raises:
         VotingError: The model cannot be loaded.
         DataError: The options come from a stored run, and the user has not approved its model or function.
     """
     if not isinstance(options, ConsensusOptions):
-        return ()
+        return (__name__,) if isinstance(options, FieldsOptions) else ()
     trust.check_name(options.model or options.similarity)
     if options.model is not None:
         _embedding_model(options.model)
-    return (options.similarity.partition(":")[0],) if ":" in options.similarity else ()
+        return ()
+    return (__name__, "fastchrf" if options.similarity == "chrf" else options.similarity.partition(":")[0])
 
 
 def compare_texts(answers: Sequence[str], options: ConsensusOptions) -> Steps[Rows]:
@@ -278,7 +288,8 @@ def compare_texts(answers: Sequence[str], options: ConsensusOptions) -> Steps[Ro
             list(answers), normalize_embeddings=True, show_progress_bar=False
         )
         return [row.tolist() for row in np.clip(np.nan_to_num(vectors @ vectors.T), 0.0, 1.0)]
-    return (yield from _rows_from_workers("text_similarities", answers, options.similarity))
+    is_custom = options.similarity != "chrf"
+    return (yield from _rows_from_workers("text_similarities", answers, options.similarity, is_slow=is_custom))
 
 
 def text_similarities(answer: str, others: Sequence[str], similarity: str) -> list[float]:

@@ -242,4 +242,6 @@ def test_snippets_of_the_growth_benchmark_can_read_a_run(
 def test_every_record_and_query_of_the_vote_benchmark_votes(tmp_path: Path, monkeypatch) -> None:
     """`structured_rates` raises an error if any completion abstains."""
     monkeypatch.setattr("quorum.benchmarks.vote.STRUCTURED_PROMPTS", 4)
-    assert sorted(structured_rates(tmp_path, repeats=1, seed=0)) == ["json_per_second", "sql_per_second"]
+    assert sorted(structured_rates(tmp_path, repeats=1, seed=0)) == [
+        f"{name}_per_second" for name in ("consensus", "fields", "json", "sql")
+    ]

@@ -24,6 +24,7 @@ from quorum.voting.job_runner import JobStatus
 from quorum.voting.similarity import FieldsOptions, add_similarities, compare_fields, field_overlap
 from quorum.voting.subset import stop_problems
 from quorum.voting.tally import Jury
+from quorum.voting.workers import Server
 from tests.votes import answer_all, section_of, tally_of
 
 GROUP = ['{"a": 1, "b": 2}', '{"a": 1, "b": 3}', '{"a": 4, "b": 2}', "{}"]
@@ -173,3 +174,19 @@ def test_a_given_label_matches_only_its_own_class() -> None:
     extractor = Plugin(name="label", options={"classes": ["3.1", "3.10"]})
     [result] = vote([["3.1", "3.10"]], extractor=extractor, labels="ground_truth", juries=[jury])
     assert result.rewards.tolist() == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("extractor", "rule", "size"),
+    [
+        ({"name": "json", "options": {"json_schema": {"type": "object"}}}, "fields", 1),
+        ("text", "consensus", 1),
+        ("text", "consensus", 300),
+    ],
+)
+def test_number_of_processes_does_not_grow_with_the_answers(extractor, rule: str, size: int, monkeypatch) -> None:
+    lanes, fork = [], Server.fork
+    monkeypatch.setattr(Server, "fork", lambda server, lane: lanes.append(lane) or fork(server, lane))
+    group = [f'{{"a": {list(range(first, first + size))}}}' for first in range(24)]
+    [made] = vote([group], section_of(service={"num_workers": 1}), extractor=extractor, rule=rule)
+    assert None not in made.answers and len(lanes) <= 3
