@@ -34,7 +34,7 @@ from .answers.spelling import to_halfwidth
 from .answers.wording import layout_free_key, normalize
 from .extractors.sql import extract_sql, trim_query
 from .job_runner import Ask, JobResult, JobStatus, Steps
-from .sql_execution import RESULT, Database, find_database
+from .sql_execution import RESULT, Database, database_file, find_database
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches a plain integer without leading zeros. Two such integers can be compared as text, without math-verify."""
@@ -274,11 +274,13 @@ class SqlOptions(Options):
     databases: tuple[str, ...] = ()
     """The paths of the SQLite files on which the queries of all prompts run."""
     column: str | None = None
-    """The data column that holds the path of each prompt's SQLite file, or a list of such paths."""
+    """The data column that holds the path of each prompt's SQLite file or of its folder, or a list of such paths."""
     directory: str = "."
     """The directory at which relative database paths start."""
     ordered: bool = False
     """Whether two queries must return their rows in the same order to be equal."""
+    ignore_column_order: bool = False
+    """Whether two queries are equal if they return the same columns in a different order."""
     max_steps: Annotated[int, Field(ge=1000)] = 20_000_000
     """A query casts no vote if it needs more SQLite instructions than this, over all of its databases together."""
     max_rows: Annotated[int, Field(ge=1)] = 100_000
@@ -331,7 +333,7 @@ class Sql(Equivalence):
                 f"The data column {options.column!r} must hold the path of a SQLite file or a list of such paths, but "
                 f"a prompt has {value!r}. Fill in the column, or correct voting.equivalence.options.column."
             )
-        return [Path(options.directory, path) for path in paths]
+        return [database_file(Path(options.directory, path)) for path in paths]
 
     def for_prompt(self, columns: Mapping[str, Any]) -> Sql:
         return Sql(self._options, tuple(map(find_database, self.database_paths(columns))))
@@ -349,7 +351,7 @@ class Sql(Equivalence):
         outcomes = dict.fromkeys(keys, Outcome.ANSWERED)
         if queries := [key for key in keys if key not in results]:
             databases = self._databases or self.for_prompt({})._databases
-            settings = (databases, options.ordered, options.max_steps, options.max_rows)
+            settings = (databases, options.ordered, options.max_steps, options.max_rows, options.ignore_column_order)
             jobs = yield Ask("quorum.voting.sql_execution:run_query", tuple((query,) for query in queries), settings)
             for query, job in zip(queries, jobs, strict=True):
                 outcome, summary = job.value if job.status is JobStatus.DONE else (outcome_of(job), None)

@@ -12,11 +12,14 @@ The limits count SQLite instructions, rows and bytes instead of time, so machine
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import sqlite3
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import cache, lru_cache, partial
+from itertools import chain, groupby, islice, permutations, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -48,6 +51,18 @@ _REFUSED_FUNCTIONS = re.compile(
 _DATE_FUNCTIONS = ("date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff")
 _CLOCK_ARGUMENTS = frozenset({"now", "localtime", "utc", "subsec", "subsecond"})
 """The arguments that can make a date function read the clock or the machine's time zone."""
+_MAY_READ_CLOCK = re.compile(rf"""['"](?:{"|".join(sorted(_CLOCK_ARGUMENTS))})['"]""", re.IGNORECASE)
+_CHECKED_DATE_CALLS = 200
+"""The number of date function calls whose arguments are checked, in a query that quotes none of `_CLOCK_ARGUMENTS`.
+
+A checked call goes through Python and is many times slower. After these calls, the query restarts without the check.
+"""
+_DATABASE_SUFFIXES = (".sqlite", ".sqlite3", ".db")
+_MAX_COLUMN_ORDERS = 120
+"""The limit on the orders that are tried for columns whose values do not tell them apart."""
+
+Rows = list[tuple[str, ...]]
+"""The result of a query on one database, with each value as text."""
 
 
 class Database(NamedTuple):
@@ -56,6 +71,27 @@ class Database(NamedTuple):
     path: str
     size: int
     modified_ns: int
+
+
+def database_file(path: Path) -> Path:
+    """Return the database in the folder `path`, or `path` itself if it is not a folder.
+
+    The database is the file that has the folder's name, as in Spider and BIRD, or else the folder's only SQLite file.
+
+    Raises:
+        DataError: The folder has no such file.
+    """
+    folder = os.path.expanduser(path)
+    if not os.path.isdir(folder):
+        return path
+    files = [one for one in Path(folder).glob("*") if one.suffix in _DATABASE_SUFFIXES]
+    chosen = [one for one in files if one.stem == path.name] or files
+    if len(chosen) != 1:
+        raise DataError(
+            f"The folder {path} must hold one SQLite database, but has {len(files)} files that end in "
+            f"{' or '.join(_DATABASE_SUFFIXES)}. Give the path of a database file with at least one table."
+        )
+    return path / chosen[0].name
 
 
 def find_database(path: Path) -> Database:
@@ -107,7 +143,12 @@ def _table_names(database: Database) -> frozenset[str]:
 
 
 def run_query(
-    query: str, databases: Sequence[Sequence[Any]], ordered: bool, max_steps: int, max_rows: int
+    query: str,
+    databases: Sequence[Sequence[Any]],
+    ordered: bool,
+    max_steps: int,
+    max_rows: int,
+    ignore_column_order: bool = False,
 ) -> tuple[str, str | None]:
     """Run a query on each database and summarize the results. Call this function only in a worker process.
 
@@ -117,6 +158,7 @@ def run_query(
         ordered: Whether the order of the rows is part of the result.
         max_steps: The limit on SQLite instructions, over all databases together.
         max_rows: The limit on returned rows, over all databases together.
+        ignore_column_order: Whether results are equal if only the order of their columns differs.
 
     Returns:
         The value of an `Outcome`, and a summary such as "2 rows: 'Ann', 'Bob' #1f0c6e3a9b7d5c42". The summary shows the
@@ -131,12 +173,38 @@ def run_query(
         return Outcome.TIMED_OUT.value, None
     except (sqlite3.Error, UnicodeError) as error:
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # The higher bits only refine the kind of error.
-        return _OUTCOMES.get(code, Outcome.UNPARSED).value, None
+        return _OUTCOMES.get(code, Outcome.INVALID).value, None
     if not execution.has_read_table:
-        return Outcome.UNPARSED.value, None
+        return Outcome.INVALID.value, None
     if not execution.has_value:
         return Outcome.INELIGIBLE.value, None
-    return Outcome.ANSWERED.value, _summarize(results if ordered else [sorted(rows) for rows in results])
+    candidates = _reorder_columns(results, ordered) if ignore_column_order else [results]
+    return Outcome.ANSWERED.value, _summarize(min([_lines(rows, ordered) for rows in one] for one in candidates))
+
+
+def _lines(rows: Rows, ordered: bool) -> list[str]:
+    lines = [row[0] if len(row) == 1 else f"({', '.join(row)})" for row in rows]
+    return lines if ordered else sorted(lines)
+
+
+def _reorder_columns(results: list[Rows], ordered: bool) -> Iterator[list[Rows]]:
+    """Yield a query's results with their columns in orders that do not depend on the order in the query.
+
+    Columns are sorted by their content. Different columns can tie, as in a symmetric relation, and all their orders are
+    then yielded. One order applies to all rows and all databases.
+    """
+    rows = list(chain.from_iterable(results))
+    if len({len(row) for row in rows}) > 1:  # `SELECT *` on databases whose tables differ.
+        yield results
+        return
+    contexts = [str(number) if ordered else ",".join(sorted(row)) for number, row in enumerate(rows)]
+    copies = Counter(zip(*rows, strict=True))
+    content = {column: (sorted(zip(column, contexts, strict=True)), count) for column, count in copies.items()}
+    ties = [list(tied) for _, tied in groupby(sorted(copies, key=content.__getitem__), key=content.__getitem__)]
+    orders = product(*(islice(permutations(tied), _MAX_COLUMN_ORDERS) for tied in ties))
+    for order in islice(orders, _MAX_COLUMN_ORDERS):
+        moved = zip(*(column for column in chain(*order) for _ in range(copies[column])), strict=True)
+        yield [list(islice(moved, len(one))) for one in results]
 
 
 def _summarize(results: Sequence[Sequence[str]]) -> str:
@@ -159,14 +227,35 @@ class _Execution:
     def __init__(self, max_steps: int, max_rows: int) -> None:
         self._steps_left, self._rows_left, self._bytes_left = max_steps, max_rows, MAX_RESULT_BYTES
         self._tables: frozenset[str] = frozenset()
+        self._checks_left = 0.0
         self.has_read_table = self.has_value = False
 
-    def rows(self, query: str, database: Database) -> list[str]:
-        """Return each row as text. Raise `MemoryError` if the result is too large, and `sqlite3.Error` on failure."""
+    def rows(self, query: str, database: Database) -> Rows:
+        """Return the query's rows. Raise `MemoryError` if the result is too large, and `sqlite3.Error` on failure."""
         self._tables = _table_names(database)
+        self._checks_left = float("inf") if _MAY_READ_CLOCK.search(query) else _CHECKED_DATE_CALLS
+        limits = self._steps_left, self._rows_left, self._bytes_left
+        try:
+            return self._execute(query, database, checks_dates=True)
+        except sqlite3.OperationalError:
+            if self._checks_left >= 0:
+                raise
+        self._steps_left, self._rows_left, self._bytes_left = limits
+        return self._execute(query, database, checks_dates=False)
+
+    def _execute(self, query: str, database: Database, *, checks_dates: bool) -> Rows:
         with closing(_connect(database)) as connection:
             self._restrict(connection)
+            for name in _DATE_FUNCTIONS:  # A call without a date reads the clock, so that form is always replaced.
+                arity = -1 if checks_dates else int(name == "strftime")
+                connection.create_function(name, arity, partial(self._check_date, name), deterministic=True)
             return [self._format_row(row) for row in connection.execute(query)]
+
+    def _check_date(self, name: str, *arguments: Any) -> Any:
+        self._checks_left -= 1
+        if self._checks_left < 0:
+            raise InterruptedError
+        return _call_date_function(name, *arguments)
 
     def _restrict(self, connection: sqlite3.Connection) -> None:
         connection.executescript(
@@ -176,8 +265,6 @@ class _Execution:
         )
         connection.setlimit(sqlite3.SQLITE_LIMIT_ATTACHED, 0)
         connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
-        for name in _DATE_FUNCTIONS:
-            connection.create_function(name, -1, partial(_call_date_function, name), deterministic=True)
         connection.text_factory = partial(str, encoding="utf-8", errors="surrogateescape")
         connection.set_progress_handler(self._is_out_of_steps, _STEPS_PER_CHECK)
         connection.set_authorizer(self._authorize)
@@ -192,14 +279,13 @@ class _Execution:
         is_refused = action == sqlite3.SQLITE_FUNCTION and _REFUSED_FUNCTIONS.fullmatch(name or "")
         return sqlite3.SQLITE_OK if action in _QUERY_ACTIONS and not is_refused else sqlite3.SQLITE_DENY
 
-    def _format_row(self, row: tuple[Any, ...]) -> str:
+    def _format_row(self, row: tuple[Any, ...]) -> tuple[str, ...]:
         self._rows_left -= 1
         self._bytes_left -= sum(len(value) if isinstance(value, str | bytes) else 8 for value in row)
         if self._rows_left < 0 or self._bytes_left < 0:
             raise MemoryError
         self.has_value = self.has_value or row.count(None) < len(row)
-        text = ", ".join(map(_format_value, row))
-        return text if len(row) == 1 else f"({text})"
+        return tuple(map(_format_value, row))
 
 
 def _format_value(value: object) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from quorum.errors import ConfigError, DataError
 from quorum.orchestration.guard.probe_set import answered, probe_metrics
 from quorum.orchestration.records.group_state import LabelHistory
 from quorum.types import Outcome, Tally
+from quorum.voting import sql_execution
 from quorum.voting.api import Voting, vote, with_columns
 from quorum.voting.extractors.sql import extract_sql
 from quorum.voting.resolve import PromptPast, add_past_votes, check, resolve, update_vote_counts
@@ -193,7 +195,7 @@ def test_row_order_counts_only_on_request(voting: Voting, staff: str) -> None:
     ],
 )
 def test_failing_constant_and_unrepeatable_queries_abstain(voting: Voting, staff: str, query: str) -> None:
-    assert tally(voting, staff, query, query, NAMES).outcomes == (Outcome.UNPARSED, Outcome.UNPARSED, Outcome.ANSWERED)
+    assert tally(voting, staff, query, query, NAMES).outcomes == (Outcome.INVALID, Outcome.INVALID, Outcome.ANSWERED)
 
 
 @pytest.mark.timeout(60)
@@ -244,7 +246,7 @@ def test_no_statement_creates_or_changes_a_file(tmp_path: Path, monkeypatch, jou
     before = snapshot()
     with sql_voting(extractor="text") as voting:
         made = tally(voting, path, *statements, large_sort, NAMES)
-    assert made.outcomes == (*[Outcome.UNPARSED] * len(statements), Outcome.ANSWERED, Outcome.ANSWERED)
+    assert made.outcomes == (*[Outcome.INVALID] * len(statements), Outcome.ANSWERED, Outcome.ANSWERED)
     assert snapshot() == before
 
 
@@ -348,3 +350,41 @@ def test_changes_in_a_write_ahead_log_are_not_ignored(tmp_path: Path) -> None:
         with pytest.raises(DataError, match=r"only in a\.db-wal"):
             find_database(path)
     assert find_database(path).path == str(path)
+
+
+def test_missing_failing_and_empty_queries_have_different_outcomes(voting: Voting, staff: str) -> None:
+    texts = ("No idea.", "SELECT wage FROM staff", f"{NAMES} WHERE age = 0")
+    assert tally(voting, staff, *texts).outcomes == (Outcome.UNPARSED, Outcome.INVALID, Outcome.INELIGIBLE)
+    with Voting(voting.section.ignoring_ineligible()) as earlier:
+        assert tally(earlier, staff, *texts).outcomes == (Outcome.UNPARSED,) * 3
+
+
+def test_date_functions_on_a_large_table_run_in_sqlite(tmp_path: Path, monkeypatch) -> None:
+    database = find_database(Path(create_staff(tmp_path / "a.db", [("", "2021-05-01", n) for n in range(3000)])))
+    calls, call = [], sql_execution._call_date_function
+    monkeypatch.setattr(sql_execution, "_call_date_function", lambda *given: calls.append(given) or call(*given))
+    monkeypatch.setattr(sql_execution, "MAX_HEAP_BYTES", 0)  # The limit would apply to this whole process.
+
+    def run(value: str) -> tuple[str, str | None]:
+        return sql_execution.run_query(f"SELECT {value} FROM staff", [database], False, 10**6, 3000)
+
+    assert run("strftime('%Y', city)") == run("'2021'") and run("'2021'")[0] == "answered" and len(calls) < 300
+    for late in ("date('NOW')", "date()", "strftime('%Y')", "date(city, 'localtime')"):
+        assert run(f"CASE WHEN age < 2999 THEN date(city) ELSE {late} END") == ("invalid", None)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_column_order_is_ignored_on_request(tmp_path: Path, ordered: bool) -> None:
+    path = create_staff(tmp_path / "a.db", [("a", "b", 1), ("b", "c", 1), ("c", "a", 1)])
+    columns = [", ".join(one) for one in permutations(("name", "city", "age", "age"))]
+    others = ["name, name, age, age", "min(name, city), max(name, city), age, age", "name, city, age"]
+    with sql_voting(ignore_column_order=True, ordered=ordered) as voting:
+        made = tally(voting, path, *(f"SELECT {one} FROM staff" for one in columns + others))
+    assert made.cluster == (*[0] * 24, 1, 2, 3)
+
+
+def test_folder_stands_for_its_database(voting: Voting, tmp_path: Path) -> None:
+    create_staff(tmp_path / "other.db", STAFF[:1])
+    assert tally(voting, str(tmp_path), NAMES).answers[0].startswith("1 row:")
+    create_staff(tmp_path / f"{tmp_path.name}.sqlite")
+    assert tally(voting, str(tmp_path), NAMES).answers[0].startswith("4 rows:")
