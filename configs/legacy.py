@@ -22,8 +22,11 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
 - Version 4 stopped asking for an answer format in prompts that already ask for one.
 - Version 5 stopped merging evaluation sets whose files have the same name. It also repairs more LaTeX commands
   that were typed with a single backslash in a JSON file, and turns `learner.skip` on by default.
-- Version 6 lets ineligible answers, such as an empty list, stop another answer from becoming the pseudo-label.
+- Version 6 lets ineligible answers, such as an empty list, stop another answer from becoming the pseudo-label. It
+  also reads `<solution>` tags, class numbers and BFCL's ground truth, and tells invalid queries from missing ones.
 """
+VISIBLE_STOP_VERSION = 5
+"""In runs with exactly this `EXTRACTION_VERSION`, plug-in extractors always receive a closing stop string."""
 INELIGIBLE_VERSION = 6
 """In runs with an older `EXTRACTION_VERSION`, a completion with an ineligible answer abstains as unparsed."""
 SKIPPING_VERSION = 5
@@ -58,6 +61,8 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
         config = changed(config, {"learner.skip.enabled": False})
     if readers < INELIGIBLE_VERSION:
         config = changed(config, {"voting": config.voting.ignoring_ineligible()})
+    if readers == VISIBLE_STOP_VERSION and config.rollout.stop:
+        config = changed(config, {"voting": config.voting.hiding_stop(None)})
     named = [text.partition("=")[0].strip() for text in overrides]
     kept = {field for field in ("voting.extractor", "voting.equivalence") if any(n.startswith(field) for n in named)}
     return _renamed(config, readers, lambda name, known: f"{name}_1" if name in known else name, kept)
@@ -69,6 +74,16 @@ def without_legacy_names(config: RunConfig, readers: int) -> RunConfig:
     A run stores its configuration without these suffixes. `readers` is the run's `EXTRACTION_VERSION`.
     """
     return _renamed(config, readers, lambda name, known: one if (one := name.removesuffix("_1")) in known else name)
+
+
+def without_solution_tags(plugin: Plugin) -> Plugin:
+    """Return an extractor's settings for a run before version 6, in which `auto` did not know `<solution>` tags."""
+    if plugin.name == "auto":
+        return Plugin(name="auto", options={"solution_tags": False} | plugin.options)
+    if plugin.name.removesuffix("_1") == "chain" and "of" in plugin.options:
+        members = [without_solution_tags(Plugin.model_validate(one)).model_dump() for one in plugin.options["of"]]
+        return Plugin(name=plugin.name, options=plugin.options | {"of": members})
+    return plugin
 
 
 def _renamed(

@@ -230,7 +230,7 @@ class AlarmSection(Section):
 
     unparsed: Share = 0.5
     """Raise an alarm if more than this fraction of completions has no extractable answer. The same limit applies to
-    ineligible answers, such as empty lists.
+    ineligible answers, such as empty lists, and to invalid SQL queries.
     """
     truncated: Share = 0.5
     """Raise an alarm if more than this fraction of completions is truncated at the token limit."""
@@ -249,6 +249,10 @@ class VotingSection(Section):
 
     extractor: Plugin = Plugin(name="auto")
     """The answer extractor, which finds the final answer in a completion. `auto` accepts any common answer format."""
+    keep_stop_string: bool = False
+    """Whether a plug-in extractor always receives a stop string that closes the answer, such as `</answer>`. If false,
+    the plug-in receives that string only if it finds no answer without it.
+    """
     truncated: Literal["abstain", "vote"] = "abstain"
     """Whether a completion that was truncated at the token limit abstains or votes."""
     equivalence: Plugin = Plugin(name="exact")
@@ -285,6 +289,7 @@ class VotingSection(Section):
     alarms: AlarmSection = AlarmSection()
     """Alarm thresholds for failed answer extraction."""
     _counts_ineligible: bool = PrivateAttr(default=True)
+    _stop: tuple[str, ...] | None = PrivateAttr(default=())
 
     @field_validator("rewards")
     @classmethod
@@ -317,6 +322,20 @@ class VotingSection(Section):
         """Return a copy of these settings in which a completion with an ineligible answer simply abstains."""
         copy = self.model_copy()
         copy._counts_ineligible = False
+        return copy
+
+    @property
+    def hidden_stop(self) -> tuple[str, ...]:
+        """The strings of `rollout.stop` that a plug-in extractor is first called without, unless `keep_stop_string`."""
+        return self._stop or ()
+
+    def hiding_stop(self, stop: tuple[str, ...] | None) -> VotingSection:
+        """Return a copy of these settings that knows the run's stop strings.
+
+        None is for a stored run whose plug-ins have always received the stop strings. Later calls do not undo it.
+        """
+        copy = self.model_copy()
+        copy._stop = None if self._stop is None else stop
         return copy
 
     @property
@@ -391,7 +410,7 @@ class VotingSection(Section):
         That setting aborts a prompt's `k` completions early once the majority is certain. Conflicts with `voting.rule`
         and `voting.equivalence` are checked elsewhere.
         """
-        m = self.train.num_completions
+        m, reading = self.train.num_completions, self.extractor.options
         unfit = {
             f"voting.train.num_completions={m} trains on all {k} completions, and those are never stopped; set it to "
             f"fewer than rollout.completions_per_prompt": m is None or m >= k,
@@ -428,5 +447,9 @@ class VotingSection(Section):
                 "voting.rewards and voting.verifier score all completions, but early stopping aborts some depending "
                 "on timing; remove these settings"
             ): bool(self.rewards or self.verifier),
+            (
+                "voting.extractor.options.parser=transformers reads each prompt's tool definitions, which early "
+                "stopping does not have; list the definitions in voting.extractor.options.tools"
+            ): reading.get("parser") == "transformers" and reading.get("tools", "tools") in self.columns,
         }
         return [f"rollout.stop_decided: {why}, or set stop_decided=false" for why, is_so in unfit.items() if is_so]

@@ -1,4 +1,4 @@
-"""Tells which closing text, such as `</answer>`, an answer extractor needs to see in a completion.
+"""Tells which special tokens and closing text, such as `</answer>`, an extractor needs to see in a completion.
 
 Generation can end at a stop string, which is normally cut from the text. Text that the extractor needs must be kept.
 """
@@ -12,9 +12,17 @@ from typing import Any
 
 from .extract import BoundExtractor, ChainOptions
 from .extractors.marked import RegexOptions
+from .extractors.response_templates import CALL_TOKENS
+from .extractors.tool_call import ToolCallOptions
 
 _PARSER: Any = re._parser  # type: ignore[attr-defined]  # The standard library has no public parser for patterns.
 _WHITESPACE = list(_PARSER.parse(r"\s"))
+
+
+def kept_tokens(extractor: BoundExtractor) -> tuple[str, ...]:
+    """Return the special tokens that this extractor needs, although decoding normally removes them."""
+    options = extractor.options
+    return CALL_TOKENS if isinstance(options, ToolCallOptions) and options.parser == "transformers" else ()
 
 
 def reads_closing_marks(extractor: BoundExtractor) -> bool:

@@ -10,22 +10,23 @@ A completion without an answer can still have an ineligible one, such as an empt
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, PrivateAttr
 
-from quorum.configs.schema import Plugin
+from quorum.configs.legacy import without_solution_tags
+from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import check_plugin, choose, unknown_name
 from quorum.registry import Entry, Options, Registry
 
 from .answers.comparison import is_no_answer
 from .extractors import legacy
-from .extractors.auto import extract_auto, read_unmarked_record
+from .extractors.auto import AutoOptions, extract_auto, read_unmarked_record
 from .extractors.boxed import extract_boxed, extract_boxed_raw
-from .extractors.json_record import JsonOptions, extract_json, read_empty_record
+from .extractors.json_record import JsonOptions, extract_json, json_advice, read_empty_record
 from .extractors.label import LabelOptions, extract_label
 from .extractors.last_number import extract_last_number
 from .extractors.marked import (
@@ -41,7 +42,16 @@ from .extractors.marked import (
 from .extractors.repetition import MIN_LOOP_CHARACTERS, without_loop
 from .extractors.sql import extract_sql
 from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
-from .extractors.tool_call import ToolCallOptions, extract_tool_call, read_declined_call
+from .extractors.text import TextOptions, extract_text, text_advice
+from .extractors.tool_call import (
+    ToolCallOptions,
+    extract_tool_call,
+    read_declined_call,
+    tool_call_advice,
+    tool_call_preload,
+)
+
+_CLOSING_MARKS = (">", "]", "}", "```")
 
 ExtractorFunction = Callable[[str, Any], str | None]
 """The signature of an extractor: it takes the text and validated options, and returns the stripped answer or None."""
@@ -62,6 +72,10 @@ class ExtractorEntry(Entry[ExtractorFunction]):
     """
     ineligible: ExtractorFunction | None = None
     """A function that finds an ineligible answer in a completion for which the extractor returned None."""
+    preload: Callable[[Any], tuple[str, ...]] = lambda options: ()
+    """A function that takes the options and returns the modules or "module:function" setup that workers need."""
+    advice: Callable[[Sequence[str], Any], str | None] = lambda texts, options: None
+    """A function that takes a group's texts and the options, and returns a warning if the options do not suit them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +88,24 @@ class BoundExtractor:
     is_linear: bool
     function: ExtractorFunction = field(repr=False)
     ineligible: ExtractorFunction | None = field(default=None, repr=False)
+    stop: tuple[str, ...] = ()
+    """The stop strings to hide from a plug-in extractor (see `_hiding_stop`)."""
+
+    @property
+    def preload(self) -> tuple[str, ...]:
+        """The setup to run before worker processes are forked. It would not fit in the time limit of a first job."""
+        entry = EXTRACTORS.get(self.name)
+        return entry.preload(self.options) if isinstance(entry, ExtractorEntry) else ()
+
+    def advice(self, texts: Sequence[str]) -> str | None:
+        """Return a warning if this extractor's options do not suit the completions in `texts`."""
+        entry = EXTRACTORS.get(self.name)
+        return entry.advice(texts, self.options) if isinstance(entry, ExtractorEntry) else None
+
+    def for_prompt(self, columns: Mapping[str, Any]) -> BoundExtractor:
+        """Return the extractor for the completions of one prompt, given that prompt's data columns by name."""
+        options = self.options
+        return replace(self, options=options.for_prompt(columns)) if isinstance(options, ToolCallOptions) else self
 
     @property
     def is_canonical(self) -> bool:
@@ -114,14 +146,24 @@ class BoundExtractor:
         return answer, None
 
 
-def extract_text(text: str, options: Options | None = None) -> str | None:
-    r"""Return the whole text without surrounding whitespace, or None if the text is blank.
+def _hiding_stop(function: ExtractorFunction, stop: Sequence[str]) -> ExtractorFunction:
+    """Wrap a plug-in extractor, so that it sees a stop string only if it finds no answer without that string.
 
-    Example:
-        >>> extract_text(" Paris\n")
-        'Paris'
+    A completion's text keeps the part of a stop string that closes the answer, such as `</answer>`. Some plug-ins need
+    that part, and others would take it for a part of the answer.
     """
-    return text.strip() or None
+    kept = [one[:size] for one in stop for size in range(1, len(one) + 1) if one[:size].endswith(_CLOSING_MARKS)]
+
+    def extract(text: str, options: Any) -> str | None:
+        starts = [text.index(one) for one in stop if one in text]
+        starts += [len(text) - len(part) for part in kept if text.endswith(part)]
+        try:
+            answer = function(text[: min(starts)], options) if starts else None
+        except Exception:  # noqa: BLE001 - the second call raises again if the missing stop string was not the cause
+            answer = None
+        return answer or function(text, options)
+
+    return extract
 
 
 def _check_member(plugin: Plugin) -> Plugin:
@@ -144,11 +186,12 @@ class ChainOptions(Options):
         default=(Plugin(name="boxed"), Plugin(name="final_answer"), Plugin(name="last_number")), min_length=1
     )
     """The extractors to try, in order. Give each as a name or as `{name, options}`."""
+    _stop: tuple[str, ...] = PrivateAttr(default=())
 
     @cached_property
     def members(self) -> tuple[BoundExtractor, ...]:
         """The extractors of the chain, with their options bound."""
-        return tuple(make_extractor(plugin) for plugin in self.of)
+        return tuple(make_extractor(plugin, self._stop) for plugin in self.of)
 
 
 class LegacyChainOptions(ChainOptions):
@@ -196,7 +239,7 @@ def _is_linear_chain(options: ChainOptions) -> bool:
 
 
 EXTRACTORS: Registry = {
-    "auto": ExtractorEntry(extract_auto, is_linear=True, ineligible=read_unmarked_record),
+    "auto": ExtractorEntry(extract_auto, AutoOptions, is_linear=True, ineligible=read_unmarked_record),
     "boxed": ExtractorEntry(extract_boxed, is_linear=True),
     "boxed_raw": ExtractorEntry(extract_boxed_raw, is_linear=True),
     "answer_tags": ExtractorEntry(extract_answer_tags, TagOptions, is_linear=True),
@@ -204,14 +247,25 @@ EXTRACTORS: Registry = {
     "last_number": ExtractorEntry(extract_last_number, is_linear=True),
     "choice": ExtractorEntry(extract_choice, ChoiceOptions, is_linear=True),
     "reasoning_gym": ExtractorEntry(extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
-    "text": ExtractorEntry(extract_text, is_linear=True),
+    "text": ExtractorEntry(extract_text, TextOptions, is_linear=True, advice=text_advice),
     "sql": ExtractorEntry(extract_sql, is_linear=True),
     "regex": ExtractorEntry(extract_regex, RegexOptions),
     "json_field": ExtractorEntry(extract_json_field, JsonFieldOptions),
     "json": ExtractorEntry(
-        extract_json, JsonOptions, is_linear=lambda options: options.json_schema is None, ineligible=read_empty_record
+        extract_json,
+        JsonOptions,
+        is_linear=lambda options: options.json_schema is None,
+        ineligible=read_empty_record,
+        preload=lambda options: () if options.json_schema is None else ("jsonschema",),
+        advice=json_advice,
     ),
-    "tool_call": ExtractorEntry(extract_tool_call, ToolCallOptions, ineligible=read_declined_call),
+    "tool_call": ExtractorEntry(
+        extract_tool_call,
+        ToolCallOptions,
+        ineligible=read_declined_call,
+        preload=tool_call_preload,
+        advice=tool_call_advice,
+    ),
     "label": ExtractorEntry(extract_label, LabelOptions, is_linear=True),
     "chain": ExtractorEntry(extract_chain, ChainOptions, is_linear=_is_linear_chain, ineligible=_first_ineligible),
     "boxed_1": ExtractorEntry(legacy.extract_boxed, is_linear=True),
@@ -228,6 +282,8 @@ EXTRACTORS: Registry = {
 Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
 """
 
+_BUILT_IN = tuple(entry.target for entry in EXTRACTORS.values())
+
 CANONICAL = frozenset({"json", "tool_call", "label"})
 """The extractors that return each answer in one standard spelling, however the completion formats it."""
 
@@ -235,8 +291,16 @@ VERBATIM = frozenset({"boxed_raw", "text", "regex", "sql"})
 """The extractors that return part of the text unchanged, without checking that it looks like an answer."""
 
 
-def make_extractor(plugin: Plugin) -> BoundExtractor:
-    """Build the configured extractor with its options bound.
+def extractor_of(section: VotingSection, name: str | None = None) -> BoundExtractor:
+    """Build the extractor of the voting settings, or the extractor `name` that a data source selects instead."""
+    plugin = Plugin(name=name) if name and name != section.extractor.name else section.extractor
+    stop = () if section.keep_stop_string else section.hidden_stop
+    is_earlier_run = not section.counts_ineligible
+    return make_extractor(without_solution_tags(plugin) if is_earlier_run else plugin, stop)
+
+
+def make_extractor(plugin: Plugin, stop: tuple[str, ...] = ()) -> BoundExtractor:
+    """Build an extractor with its options bound. `stop` holds the stop strings to hide from plug-in extractors.
 
     Raises:
         ConfigError: The name is unknown or the options are invalid.
@@ -247,13 +311,19 @@ def make_extractor(plugin: Plugin) -> BoundExtractor:
     """
     target, options = choose(EXTRACTORS, plugin, "voting.extractor")
     entry = EXTRACTORS[plugin.name]
+    if isinstance(options, ChainOptions):
+        options._stop = stop
+    elif stop and target not in _BUILT_IN:
+        target = _hiding_stop(target, stop)
     if not isinstance(entry, ExtractorEntry):
-        return BoundExtractor(plugin.name, options, False, target)
+        return BoundExtractor(plugin.name, options, False, target, stop=stop)
     is_linear = entry.is_linear(options) if callable(entry.is_linear) else entry.is_linear
-    return BoundExtractor(plugin.name, options, is_linear, target, entry.ineligible)
+    return BoundExtractor(plugin.name, options, is_linear, target, entry.ineligible, stop)
 
 
-def extract_with(name: str, options: dict[str, Any], text: str) -> tuple[str | None, str | None]:
+def extract_with(
+    name: str, options: dict[str, Any], text: str, stop: Sequence[str] = ()
+) -> tuple[str | None, str | None]:
     """Return one completion's answer and its ineligible answer, given an extractor's name and JSON options.
 
     Worker processes call this function. It caches the extractors that it builds.
@@ -262,9 +332,9 @@ def extract_with(name: str, options: dict[str, Any], text: str) -> tuple[str | N
         >>> extract_with("regex", {"pattern": "is (.)"}, "It is 7.")
         ('7', None)
     """
-    return _bound(name, json.dumps(options, sort_keys=True)).read(text)
+    return _bound(name, json.dumps(options, sort_keys=True), tuple(stop)).read(text)
 
 
 @lru_cache(maxsize=64)
-def _bound(name: str, options: str) -> BoundExtractor:
-    return make_extractor(Plugin(name=name, options=json.loads(options)))
+def _bound(name: str, options: str, stop: tuple[str, ...]) -> BoundExtractor:
+    return make_extractor(Plugin(name=name, options=json.loads(options)), stop)

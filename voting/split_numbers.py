@@ -1,9 +1,9 @@
-"""Warns when a vote counts two spellings of one number, such as "243" and "243.0", as different answers."""
+"""Warns when the voting settings do not suit the completions, for example if "243" and "243.0" split a vote."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from quorum.types import Tally
 
@@ -15,17 +15,21 @@ _COMPARE_TEXT = ("exact", "exact_1", "raw")
 
 
 class SplitNumberWarning:
-    """Logs one warning, for the first group whose vote is split between two spellings of the same number."""
+    """Warns once about a vote that is split between two spellings of a number, and once about each `Tally.advice`."""
 
     def __init__(self) -> None:
         self._has_warned = False
+        self._given_advice: set[str] = set()
 
-    def check(self, tallies: Iterable[Tally], equivalence: str) -> None:
-        """Log a warning, at most once, if a vote counted two spellings of one number as different answers.
+    def check(self, tallies: Sequence[Tally], equivalence: str) -> None:
+        """Log each warning that these votes call for, unless it has been logged before.
 
         `tallies` holds the counted answers of each prompt. `equivalence` names the method that compared them, such as
         "exact".
         """
+        for advice in sorted({tally.advice for tally in tallies if tally.advice} - self._given_advice):
+            self._given_advice.add(advice)
+            _LOG.warning("%s", advice)
         if self._has_warned or equivalence not in _COMPARE_TEXT:
             return
         if pair := next(filter(None, (_same_number(tally.representatives) for tally in tallies)), None):

@@ -52,7 +52,8 @@ def tally(
 ) -> Steps[Tally]:
     """Extract the answer of each completion and cluster equivalent answers.
 
-    Completions whose generation was stopped early never vote.
+    Completions whose generation was stopped early never vote. The order of the completions affects only how the
+    clusters are numbered, not which answers share a cluster.
 
     Args:
         group: The completions of one prompt.
@@ -62,13 +63,10 @@ def tally(
         jury: Votes from outside the group, such as a teacher's answers. They are clustered with the group's own.
         jury_alone: Whether only the outside votes select the label. If True, the group's own answers affect neither the
             clustering of the outside answers nor the spelling of the label.
-        counts_ineligible: Whether to record ineligible answers. If False, their completions count as unparsed.
-
-    Returns:
-        The answers and their clusters. The order of the completions affects only how the clusters are numbered, not
-            which answers share a cluster.
+        counts_ineligible: Whether to record ineligible answers. If False, their completions count as unparsed, and so
+            do those with invalid answers.
     """
-    jury = jury or Jury("")
+    jury, extract = jury or Jury(""), extract.for_prompt(group.columns)
     voters = [*group.completions, *(completion for other in jury.groups for completion in other.completions)]
     answers, outcomes, ineligible = yield from read_answers(voters, extract, truncated)
     labels: list[str | None] = [label.answer for label in jury.revealed]
@@ -76,19 +74,21 @@ def tally(
         equivalence = Raw()
         given = [Finished(one.answer, "stop") for one in jury.revealed]
         labels = (yield from read_answers(given, extract, truncated)).answers
-    return (
-        yield from cluster(
-            group.group_id,
-            answers + labels,
-            equivalence.for_prompt(group.columns),
-            outcomes + [Outcome.ANSWERED] * len(jury.revealed),
-            num_own=len(group.completions),
-            jury_alone=jury_alone,
-            jury_provenance=jury.provenance,
-            num_labels=0 if extract.is_canonical else len(jury.revealed),
-            ineligible=ineligible_of_finished(voters, ineligible) if counts_ineligible else {},
-        )
+    made = yield from cluster(
+        group.group_id,
+        answers + labels,
+        equivalence.for_prompt(group.columns),
+        outcomes + [Outcome.ANSWERED] * len(jury.revealed),
+        num_own=len(group.completions),
+        jury_alone=jury_alone,
+        jury_provenance=jury.provenance,
+        num_labels=0 if extract.is_canonical else len(jury.revealed),
+        ineligible=ineligible_of_finished(voters, ineligible) if counts_ineligible else {},
     )
+    if not counts_ineligible:
+        made = replace(made, outcomes=tuple(Outcome.UNPARSED if o is Outcome.INVALID else o for o in made.outcomes))
+    advice = extract.advice([completion.text for completion in group.completions])
+    return replace(made, advice=advice) if advice else made
 
 
 class Finished(NamedTuple):
@@ -147,7 +147,7 @@ def read_answers(
     if texts:
         options = extract.options.model_dump(mode="json")
         asked = tuple((extract.name, options, text) for text in texts)
-        results = yield Ask("quorum.voting.extract:extract_with", asked, is_remembered=False)
+        results = yield Ask("quorum.voting.extract:extract_with", asked, (extract.stop,), is_remembered=False)
         by_text = dict(zip(texts, results, strict=True))
         for i in read:
             result = by_text[completions[i].text]

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from quorum.configs.schema import EvaluationSection, Plugin, RunConfig
+from quorum.configs.schema import EvaluationSection, RunConfig
 from quorum.types import (
     GroupKey,
     Prompt,
     Role,
     SamplingSettings,
 )
-from quorum.voting.answer_endings import answer_endings, reads_closing_marks
-from quorum.voting.extract import make_extractor
+from quorum.voting.answer_endings import answer_endings, kept_tokens, reads_closing_marks
+from quorum.voting.extract import extractor_of
 
 
 def train_sampling(config: RunConfig) -> SamplingSettings:
@@ -46,14 +46,14 @@ def evaluation_sampling(
 
 
 def for_prompt(sampling: SamplingSettings, prompt: Prompt, config: RunConfig) -> SamplingSettings:
-    """Adjust `sampling` for one prompt, so that a stop string does not cut off part of the answer.
+    """Adjust `sampling` for one prompt, so that neither decoding nor a stop string removes part of the answer.
 
     For example, if `</answer>` is a stop string and the answer extractor looks for that tag, the tag is kept.
     """
-    if not sampling.stop:
+    if not sampling.stop and config.voting.extractor.name != "tool_call":
         return sampling
-    configured, own = config.voting.extractor, prompt.extractor
-    extractor = make_extractor(Plugin(name=own) if own and own != configured.name else configured)
+    extractor = extractor_of(config.voting, prompt.extractor)
+    sampling = replace(sampling, kept_tokens=kept_tokens(extractor))
     keeps_marks = reads_closing_marks(extractor)
     return replace(sampling, keeps_closing_marks=keeps_marks, answer_endings=answer_endings(extractor))
 

@@ -145,8 +145,9 @@ def _vote(
     judged = next((one for one in sections if answer_kind(one) is not AnswerKind.SHORT), base)
     judged = judged if grader is None else judged.model_copy(update={"equivalence": Plugin(name=grader)})
     is_one_batch = any(choice.section.batch.keep_fraction < 1 for choice in choices)
-    with Grader(judged, plugins, stored.config) as judge, Votes(choices, plugins) as votes:
-        for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch):
+    columns = stored.columns(choices)
+    with Grader(judged, plugins, stored.config, columns) as judge, Votes(choices, plugins) as votes:
+        for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch, columns=columns):
             votes.add(part)
         if not votes.num_groups:
             raise DataError(f"{paths[0]} contains no groups to vote on. Pass a run or file that has completions.")

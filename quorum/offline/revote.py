@@ -7,10 +7,11 @@ all votes are complete.
 
 from __future__ import annotations
 
+import json
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, fields, replace
 from itertools import groupby
@@ -22,11 +23,12 @@ import pyarrow.parquet as pq
 
 from quorum.configs.load import YamlError, load_config, read_yaml
 from quorum.configs.schema import ColumnNames, DataSource, RunConfig, VotingSection
+from quorum.configs.sections import changed
 from quorum.data.columns import Row, row_key
 from quorum.data.identity import extractors_by_prompt, source_identities
 from quorum.data.references import References, load_references
 from quorum.data.rows import read_rows
-from quorum.data.voting_columns import columns_by_prompt
+from quorum.data.voting_columns import columns_by_prompt, columns_to_read, encode_columns
 from quorum.orchestration.monitoring.audit.audit_scores import reward_matches_correctness, score_rows
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.orchestration.records.group_table import (
@@ -39,6 +41,9 @@ from quorum.orchestration.records.group_table import (
 )
 from quorum.orchestration.records.run_dir import read_config
 from quorum.voting.api import READING, VotedGroup, Voting, check_tokens, default_section, group_of_texts, variant
+from quorum.voting.equivalence import make_equivalence
+from quorum.voting.extract import extractor_of
+from quorum.voting.extractors.tool_call import ToolCallOptions
 from quorum.voting.resolve import StepContext
 from quorum.voting.rewards import summarize_scores
 from quorum.voting.rules import NoveltyOptions, VoteRule, make_rule
@@ -110,17 +115,33 @@ class StoredRollouts:
     def plugins(self) -> tuple[str, ...]:
         return self.config.run.plugins if self.config else ()
 
-    def parts(self, *, with_tokens: bool, is_one_batch: bool = False) -> Iterator[list[Rollout]]:
+    def columns(self, choices: Sequence[RuleChoice] = ()) -> dict[str, dict[str, Any]]:
+        """Return {prompt ID: {column: value}} for the data columns that the run or one of the rules needs."""
+        # The run's own vote gets no further columns, so that it stays as it was in training.
+        others = [one.section for one in choices if _reading(one.section) != _reading(self.section)]
+        names = tuple(
+            dict.fromkeys([*self.section.columns, *(name for one in others for name in _needed_columns(one))])
+        )
+        if not (self.is_table and names):
+            return columns_by_prompt(self.config and changed(self.config, {"voting.columns": names}))
+        source = _table_source(self.paths[0])
+        rows = read_rows(source, columns_to_read(source, names) | {ID_COLUMN})
+        return {row_key(row, source): json.loads(encode_columns(row, names) or "{}") for row in rows}
+
+    def parts(
+        self, *, with_tokens: bool, is_one_batch: bool = False, columns: Mapping[str, dict[str, Any]] | None = None
+    ) -> Iterator[list[Rollout]]:
         """Read the stored rollouts and yield them in chunks that fit in memory. A step is never split across chunks.
 
         Args:
             with_tokens: Whether to load token IDs and log-probabilities. If False, those arrays are empty.
             is_one_batch: Whether to yield a user's table as a single chunk, however large it is.
+            columns: The data columns of each prompt. None reads those that the run needs.
 
         Raises:
             DataError: A file or row is invalid. The message names it.
         """
-        own, columns = extractors_by_prompt(self.config), columns_by_prompt(self.config)
+        own, columns = extractors_by_prompt(self.config), self.columns() if columns is None else columns
         part, size = list[Rollout](), 0
         for batch in self._batches(with_tokens, is_one_batch):
             for step, group in batch:
@@ -185,6 +206,18 @@ class StoredRollouts:
                 "the prompt dataset. For a run, that file must also have the same name as the dataset."
             )
         return References(known)
+
+
+def _reading(section: VotingSection) -> tuple[object, ...]:
+    return section.extractor, section.equivalence, section.columns
+
+
+def _needed_columns(section: VotingSection) -> tuple[str, ...]:
+    """Return the data columns that a vote reads. A `--rule` argument can name them without `voting.columns`."""
+    options = extractor_of(section).options
+    tools = options.tools if isinstance(options, ToolCallOptions) and options.parser == "transformers" else None
+    own = make_equivalence(section.equivalence).columns
+    return (*section.columns, *own, *([tools] if isinstance(tools, str) else []))
 
 
 def find_rollouts(paths: Sequence[Path]) -> StoredRollouts:

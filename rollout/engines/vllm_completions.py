@@ -44,49 +44,53 @@ def finished_text(tokenizer: Any, request: GroupRequest, output: Any) -> str:
     part that belongs to the answer, such as "</answer>" (see `rollout.stop_strings`).
     """
     prompt_ids, token_ids, stop = request.prompt.token_ids.tolist(), list(output.token_ids), output.stop_reason
+    kept = request.sampling.kept_tokens
     if output.finish_reason != "stop":
-        return completion_text(tokenizer, prompt_ids, token_ids)
+        return completion_text(tokenizer, prompt_ids, token_ids, kept)
     if not isinstance(stop, str):  # A stop token ended the completion. That token may also be one of the stop strings.
         stop = tokenizer.convert_ids_to_tokens(token_ids[-1])
         if stop not in request.sampling.stop:
-            return completion_text(tokenizer, prompt_ids, token_ids[:-1])
-    text = completion_text(tokenizer, prompt_ids, token_ids)
+            return completion_text(tokenizer, prompt_ids, token_ids[:-1], kept)
+    text = completion_text(tokenizer, prompt_ids, token_ids, kept)
     start = text.find(stop)
     if start < 0:  # The stop string contains special tokens that decoding has removed.
-        for name in _removed_names(tokenizer):
+        for name in _removed_names(tokenizer, kept):
             stop = stop.replace(name, "")
         start = text.rfind(stop)
     return text if start < 0 else text_until_stop(text, start, start + len(stop), request.sampling)
 
 
-def completion_text(tokenizer: Any, prompt_ids: Sequence[int], token_ids: Sequence[int]) -> str:
+def completion_text(
+    tokenizer: Any, prompt_ids: Sequence[int], token_ids: Sequence[int], kept: tuple[str, ...] = ()
+) -> str:
     """Decode a completion as a continuation of its prompt. Special tokens are removed, except tags such as `<think>`.
 
     Args:
         tokenizer: a Hugging Face tokenizer.
         prompt_ids: the prompt's tokens.
         token_ids: the completion's tokens, without the stop token.
+        kept: further special tokens to keep, such as those of a tool call.
 
     Returns:
         The completion's text, without any incomplete character at its end.
     """
     before = list(prompt_ids[-CONTEXT_TOKENS:])
-    prefix = _decode(tokenizer, before)
+    prefix = _decode(tokenizer, before, kept)
     text = ""
     # Some tokenizers also corrupt the characters before an incomplete one, so retry without the last tokens.
     for num_begun in range(min(MAX_BEGUN_TOKENS, len(token_ids)) + 1):
         whole_ids = list(token_ids[: len(token_ids) - num_begun])
-        whole = _decode(tokenizer, [*before, *whole_ids])
-        text = whole[len(prefix) :] if whole.startswith(prefix) else _decode(tokenizer, whole_ids)
+        whole = _decode(tokenizer, [*before, *whole_ids], kept)
+        text = whole[len(prefix) :] if whole.startswith(prefix) else _decode(tokenizer, whole_ids, kept)
         if not text.endswith(INCOMPLETE):
             break
     return text.rstrip(INCOMPLETE)
 
 
-def _decode(tokenizer: Any, token_ids: list[int]) -> str:
+def _decode(tokenizer: Any, token_ids: list[int], kept: tuple[str, ...]) -> str:
     from transformers import PreTrainedTokenizerFast
 
-    left_out = _left_out(tokenizer)
+    left_out = _left_out(tokenizer, kept)
     if left_out is not None:
         token_ids = [token for token in token_ids if token not in left_out]
     # Call the Rust backend directly, because the transformers wrapper takes longer than the decoding itself.
@@ -97,25 +101,26 @@ def _decode(tokenizer: Any, token_ids: list[int]) -> str:
 
 
 @lru_cache(maxsize=8)
-def _left_out(tokenizer: Any) -> frozenset[int] | None:
+def _left_out(tokenizer: Any, kept: tuple[str, ...]) -> frozenset[int] | None:
     """Return the IDs of the special tokens to remove from decoded text, or None to remove all special tokens.
 
-    Paired tags such as `<think>` and `</think>`, and the channel markers of gpt-oss, stay in the text.
+    Paired tags such as `<think>` and `</think>`, the channel markers of gpt-oss and the tokens in `kept` stay.
     """
     added = getattr(tokenizer, "added_tokens_decoder", {})
     special = {str(token): number for number, token in added.items() if token.special}
     named = {name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)} if special else set()
     opening = {name for name in special if len(name) > 1 and f"{name[0]}/{name[1:]}" in special}
     tags = (opening | {f"{name[0]}/{name[1:]}" for name in opening}) - named - BEGIN_AND_END
+    tags |= special.keys() & kept
     if "<|channel|>" in special:
         tags |= CHANNELS & special.keys() - named
     return frozenset(number for name, number in special.items() if name not in tags) if tags else None
 
 
 @lru_cache(maxsize=8)
-def _removed_names(tokenizer: Any) -> tuple[str, ...]:
+def _removed_names(tokenizer: Any, kept: tuple[str, ...]) -> tuple[str, ...]:
     """Return the names of the special tokens that decoding removes, such as `<|im_start|>`."""
-    left_out, added = _left_out(tokenizer), getattr(tokenizer, "added_tokens_decoder", {})
+    left_out, added = _left_out(tokenizer, kept), getattr(tokenizer, "added_tokens_decoder", {})
     return tuple(str(one) for number, one in added.items() if (one.special if left_out is None else number in left_out))
 
 

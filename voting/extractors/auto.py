@@ -86,6 +86,7 @@ _TAG = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 """Matches `<answer>` tags, or a final call in the style of an agent, such as `Answer("B")` or `finish[7]`."""
+_SOLUTION = re.compile(r"<solution>((?:(?!</?solution>).)*+)(?:</solution>|\Z)", re.IGNORECASE | re.DOTALL)
 _TAGGED = ("nswer>", "NSWER>", "nswer(", "inish[")
 _HASHES = re.compile(r"####[ \t]*(\S[^\n]*)(?<!:)(?=\s*(?:\n|\Z))")
 _NO_VALUE = (
@@ -198,12 +199,19 @@ _NO_ANSWERS = frozenset(
 )
 
 
+class AutoOptions(Options):
+    """Options of the `auto` extractor."""
+
+    solution_tags: bool = True
+    """Whether `<solution>` tags mark the answer, as `<answer>` tags do."""
+
+
 def extract_auto(text: str, options: Options | None = None) -> str | None:
     r"""Extract the final answer from a completion in any common format. Return None if the text is ambiguous.
 
     Args:
         text: The text of one completion.
-        options: Unused.
+        options: The options, or None for their defaults.
 
     Returns:
         The answer as written in a box, in tags or after "answer is". If the completion has only plain sentences, the
@@ -230,7 +238,8 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     asks = any(word in said for word in _QUESTION_MARKERS)  # This test is much faster than the regex search.
     starts = (question.start() for question in _NEXT_QUESTION.finditer(said)) if asks else ()
     first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _follows_bullet_list(said, at)), None)
-    return (_try_formats(said[:first]) if first else None) or _try_formats(said)
+    read = _try_formats if isinstance(options, AutoOptions) and not options.solution_tags else _try_solution_tags
+    return (read(said[:first]) if first else None) or read(said)
 
 
 def read_unmarked_record(text: str, options: Options | None = None) -> str | None:
@@ -258,7 +267,7 @@ def read_unmarked_record(text: str, options: Options | None = None) -> str | Non
 
 def _thinking_and_reply(text: str) -> tuple[str, str]:
     """Split a completion into (thinking, reply), without any text after an end-of-text marker."""
-    return _split_thinking(_END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0])
+    return split_thinking(_END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0])
 
 
 def _follows_bullet_list(text: str, place: int) -> bool:
@@ -276,7 +285,7 @@ def _follows_bullet_list(text: str, place: int) -> bool:
     )
 
 
-def _split_thinking(text: str) -> tuple[str, str]:
+def split_thinking(text: str) -> tuple[str, str]:
     """Split a completion into (thinking, reply). If a thinking block is never closed, the reply is empty."""
     if not any(mark in text for mark in _MAY_THINK):
         return "", text
@@ -285,6 +294,22 @@ def _split_thinking(text: str) -> tuple[str, str]:
     if (opened := _OPENED.search(text, closed)) is not None:
         return text[opened.end() :], ""
     return _OPENED.sub("", text[: end[0].start()]) if end else "", text[closed:]
+
+
+def _try_solution_tags(text: str) -> str | None:
+    """Return the answer in the last `<solution>` tags, or else the answer in any other format.
+
+    Some prompts ask for the whole worked solution in these tags. Sentences in them are therefore searched for their
+    result. Answer tags, and an answer that is marked after the solution, take priority.
+    """
+    tags = list(_SOLUTION.finditer(text)) if "olution>" in text or "OLUTION>" in text else []
+    if not tags or not (content := tags[-1][1].strip()) or _read_json_field(text) or _read_tags(text):
+        return _try_formats(text)
+    for part in (text[tags[-1].end() :], content):
+        if any(read(part) is not None for read in (_read_box, _read_gsm8k_line, _read_stated)):
+            return _try_formats(part)
+    is_worked = "\n" in content or (" " in content and content.endswith("."))
+    return (_try_formats(content) if is_worked else None) or _clean_answer(_tag_content(content))
 
 
 def _try_formats(text: str) -> str | None:
@@ -378,9 +403,13 @@ def _read_json_field(text: str) -> str | None:
 def _read_tags(text: str) -> str | None:
     tags = list(_TAG.finditer(text)) if any(sign in text for sign in _TAGGED) else []
     content = next(filter(None, tags[-1].groups()), "").strip() if tags else ""
-    if calculated := _CALCULATED.fullmatch(content):
-        return calculated[1]
-    return (extract_boxed(content) or content) if content else None
+    return _tag_content(content) if content else None
+
+
+def _tag_content(content: str) -> str:
+    """Return the result of a calculation, the content of a box, or else `content` itself."""
+    calculated = _CALCULATED.fullmatch(content)
+    return calculated[1] if calculated else extract_boxed(content) or content
 
 
 def _read_box(text: str) -> str | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from functools import cached_property
 from typing import Any
@@ -43,6 +43,22 @@ class JsonOptions(Options):
 
     json_schema: dict[str, Any] | None = None
     """A JSON Schema. A completion whose record does not satisfy it casts no vote. If unset, any record can vote."""
+    fields: tuple[str, ...] = ()
+    """The fields to vote on, such as `[name, address.city]`. Other fields, such as the model's reasoning, are ignored.
+    In a list, the fields are selected from each item. If empty, all fields count.
+    """
+
+    @field_validator("fields", mode="before")
+    @classmethod
+    def _accept_one_field(cls, value: Any) -> Any:
+        return (value,) if isinstance(value, str) else value
+
+    @field_validator("fields")
+    @classmethod
+    def _check_fields(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+        if wrong := [name for name in names if "" in name.split(".")]:
+            raise ValueError(f"The field name {wrong[0]!r} has an empty part. Write it in the form address.city.")
+        return names
 
     @field_validator("json_schema")
     @classmethod
@@ -114,10 +130,11 @@ def extract_json(text: str, options: JsonOptions | None = None) -> str | None:
         True
     """
     record = read_record(after_thinking(text))
-    if all(is_blank(value) for _, value in leaves(record)):
+    selected = _select(record, options.fields if options else ())
+    if all(is_blank(value) for _, value in leaves(selected)):
         return None
     try:
-        answer = canonical_json(record)
+        answer = canonical_json(selected)
     except ValueError:
         return None
     return answer if _fits_schema(record, options) else None
@@ -133,8 +150,37 @@ def read_empty_record(text: str, options: JsonOptions | None = None) -> str | No
         ['', '', None, None]
     """
     record = read_record(after_thinking(text))
-    is_empty = record not in (None, {}) and all(is_blank(value) for _, value in leaves(record))
+    selected = _select(record, options.fields if options else ())
+    is_empty = selected not in (None, {}) and all(is_blank(value) for _, value in leaves(selected))
     return NOTHING if is_empty and _fits_schema(record, options) else None
+
+
+def json_advice(texts: Sequence[str], options: JsonOptions) -> str | None:
+    """Return a warning if none of a group's records has one of the selected fields, which suggests a wrong name."""
+    for name in options.fields:
+        records = filter(None, (read_record(after_thinking(text)) for text in texts))
+        lacks_field = (all(value == {} for _, value in leaves(_select(record, (name,)))) for record in records)
+        if next(lacks_field, False) and all(lacks_field):
+            return (
+                f"voting.extractor.options.fields selects the field {name!r}, but none of a prompt's records has it. "
+                "Unless the field is optional, correct its name or ask for it in the prompt."
+            )
+    return None
+
+
+def _select(value: Any, fields: Sequence[str]) -> Any:
+    """Return the parts of a JSON value that the dotted names in `fields` select. Without names, return all of it."""
+    if not fields or value is None:
+        return value
+    if isinstance(value, list):
+        return [_select(item, fields) for item in value]
+    selected = {}
+    for key, inner in value.items() if isinstance(value, dict) else ():
+        if key in fields:
+            selected[key] = inner
+        elif below := [name.removeprefix(f"{key}.") for name in fields if name.startswith(f"{key}.")]:
+            selected[key] = _select(inner, below)
+    return selected
 
 
 def read_record(text: str) -> Any:
@@ -151,7 +197,18 @@ def is_blank(value: Any) -> bool:
 
 
 def _fits_schema(record: Any, options: JsonOptions | None) -> bool:
-    return options is None or options.validator is None or bool(options.validator.is_valid(record))
+    if options is None or options.validator is None:
+        return True
+    return all(_lacks_only_ignored_fields(error, options.fields) for error in options.validator.iter_errors(record))
+
+
+def _lacks_only_ignored_fields(error: Any, fields: Sequence[str]) -> bool:
+    """Return whether a schema violation only concerns missing fields that do not vote, which ground truth may omit."""
+    if not fields or error.validator != "required":
+        return False
+    parent = "".join(f"{key}." for key in error.absolute_path if isinstance(key, str))
+    missing = [f"{parent}{key}." for key in error.validator_value if key not in error.instance]
+    return not any(path.startswith(f"{name}.") or name.startswith(path) for path in missing for name in fields)
 
 
 def _last_record(text: str) -> str:

@@ -1,7 +1,8 @@
 """The `tool_call` extractor, which reads all function calls in a completion as one answer.
 
-Markers such as `<|python_tag|>`, `[TOOL_CALLS]` and `[ARGS]` are special tokens, which decoding removes from a
-completion. Calls are therefore recognized by their own syntax, with or without the markers. Nothing is executed.
+The built-in parser recognizes calls by their own syntax, because decoding normally removes markers such as
+`<|python_tag|>` and `[TOOL_CALLS]`. With `parser=transformers`, the formats in `response_templates.py` go to the
+response parser of transformers instead. Nothing is executed.
 """
 
 from __future__ import annotations
@@ -9,15 +10,18 @@ from __future__ import annotations
 import ast
 import json
 import re
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from importlib.util import find_spec
+from typing import Any, Literal
 
+from quorum.errors import ConfigError
 from quorum.registry import Options
 
 from ..ineligible import NOTHING
 from .boxed import after_thinking
 from .json_record import MAX_CHARACTERS, RECORD_START, bracket_end, canonical_json, parse_json
 from .repetition import without_loop
+from .response_templates import FORMATS, find_format, load_templates, parameter_schemas, parse_calls
 from .structure import TOOL_MARKUP
 
 Call = dict[str, Any]
@@ -45,6 +49,10 @@ _ATTEMPTED_CALL = re.compile(
 
 It does not match mathematics in a reply, such as `f(x) = 2x` or a LaTeX fraction.
 """
+_REASONING_CHANNEL = re.compile(
+    r"<\|channel\|>analysis<\|message\|>.*?(?:<\|end\|>|\Z)|<\|channel>thought.*?(?:<channel\|>|\Z)", re.DOTALL
+)
+"""Matches the reasoning of gpt-oss and of Gemma 4."""
 _JSON_CONSTANTS = {"true": True, "false": False, "null": None}
 
 
@@ -53,6 +61,52 @@ class ToolCallOptions(Options):
 
     ordered: bool = False
     """Whether the same calls in a different order count as a different answer."""
+    parser: Literal["builtin", "transformers"] = "builtin"
+    """`builtin` reads calls in JSON, in Python syntax and in parameter tags. `transformers` also reads the formats of
+    GLM-4.5, gpt-oss and Gemma 4, and takes argument types from the tool definitions. It needs the transformers package.
+    """
+    tools: str | list[dict[str, Any]] = "tools"
+    """The tool definitions for `parser=transformers`, or the name of the data column that holds them. List that column
+    in `voting.columns` too.
+    """
+
+    def for_prompt(self, columns: Mapping[str, Any]) -> ToolCallOptions:
+        """Return these options with the tool definitions of one prompt, given that prompt's data columns by name."""
+        if self.parser == "builtin" or not isinstance(self.tools, str):
+            return self
+        schemas = parameter_schemas(columns.get(self.tools))
+        tools = [{"name": name, "parameters": {"properties": one}} for name, one in schemas.items()]
+        return self.model_copy(update={"tools": tools})
+
+
+def tool_call_preload(options: ToolCallOptions) -> tuple[str, ...]:
+    """Return the setup that worker processes need. Raise `ConfigError` if the chosen parser is not installed."""
+    if options.parser == "builtin":
+        return ()
+    if find_spec("transformers") is None:
+        raise ConfigError(
+            "voting.extractor.options.parser=transformers needs the package transformers, which is not installed. "
+            "Run pip install 'transformers>=5.19', or use parser=builtin."
+        )
+    return (f"{load_templates.__module__}:{load_templates.__name__}",)
+
+
+def tool_call_advice(texts: Sequence[str], options: ToolCallOptions) -> str | None:
+    """Return a warning if the completions need the other parser, or need tool definitions that are missing."""
+    name = next(filter(None, map(find_format, texts)), None)
+    if name and options.parser == "builtin":
+        fault = "guesses the types of their arguments" if name == "Qwen3.5" else "cannot read them"
+        return (
+            f"The completions call tools in the format of {name}, and the built-in parser {fault}. Set "
+            "voting.extractor.options.parser=transformers."
+        )
+    if name and FORMATS[name].is_untyped and not parameter_schemas(options.tools):
+        return (
+            f"The tool-call format of {name} writes strings and numbers alike, and a prompt has no tool definitions, "
+            "so the vote guesses the types. Set voting.columns=[tools] to pass that data column. If the column has "
+            "another name, also give the name in voting.extractor.options.tools."
+        )
+    return None
 
 
 def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str | None:
@@ -69,18 +123,14 @@ def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str 
         >>> extract_tool_call("[weather(city='Rome')]")
         '[{"arguments":{"city":"Rome"},"name":"weather"}]'
     """
-    first, *tagged = after_thinking(text).split("<tool_call>")
-    # The first opening tag is missing if the prompt ends with it.
-    blocks = tagged if tagged and "</tool_call>" not in first else [first, *tagged]
     calls: list[str] = []
     size = 0
     try:
-        for block in blocks:
-            for call in _calls_in(block.partition("</tool_call>")[0] if tagged else block):
-                calls.append(canonical_json(call))
-                size += len(calls[-1])
-                if size > MAX_CHARACTERS:
-                    return None
+        for call in _all_calls(_reply(text, options), options):
+            calls.append(canonical_json(call))
+            size += len(calls[-1])
+            if size > MAX_CHARACTERS:
+                return None
     except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):  # Python's parser raises all of these.
         return None
     return f"[{','.join(calls if options and options.ordered else sorted(calls))}]"
@@ -95,9 +145,27 @@ def read_declined_call(text: str, options: ToolCallOptions | None = None) -> str
         >>> [read_declined_call(text) for text in ("No tool can do that.", "[]", "weather(city=", " ")]
         ['', '', None, None]
     """
-    reply = after_thinking(text)
+    reply = _reply(text, options)
     has_content = "[]" in reply or any(map(str.isalnum, reply))
     return NOTHING if has_content and not _ATTEMPTED_CALL.search(reply) and without_loop(reply) is None else None
+
+
+def _reply(text: str, options: ToolCallOptions | None) -> str:
+    """Return a completion without its reasoning."""
+    if options and options.parser == "transformers":
+        text = _REASONING_CHANNEL.sub("", text).rpartition("<channel|>")[2]  # The prompt may have opened the channel.
+    return after_thinking(text)
+
+
+def _all_calls(reply: str, options: ToolCallOptions | None) -> Iterator[Call]:
+    """Yield each tool call in a reply, using the parser that the options select for its format."""
+    if options and options.parser == "transformers" and (name := find_format(reply)):
+        yield from (_call(*call) for call in parse_calls(reply, name, parameter_schemas(options.tools)))
+        return
+    first, *tagged = reply.split("<tool_call>")
+    # The first opening tag is missing if the prompt ends with it.
+    for block in tagged if tagged and "</tool_call>" not in first else [first, *tagged]:
+        yield from _calls_in(block.partition("</tool_call>")[0] if tagged else block)
 
 
 def _calls_in(text: str) -> Iterator[Call]:

@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from quorum.cli.vote import _vote
 from quorum.configs.schema import VotingSection
 from quorum.data.references import References
 from quorum.errors import ConfigError, DataError
@@ -30,6 +31,7 @@ from quorum.types import Role
 from quorum.voting.api import as_groups
 from quorum.voting.rules import VOTE_RULES, VoteRule, pay_members
 from tests.builders import make_completion, make_group
+from tests.sql_databases import create_staff
 from tests.unit.run_builder import close_step, make_run, prompt_id
 from tests.worker_processes import servers
 
@@ -322,3 +324,13 @@ def test_preset_option_loads_settings_from_another_run(tmp_path: Path) -> None:
     same, other = parse_rules([f"soft,preset={path}", f"majority,preset={path}"], BASE)
     assert (same.section.rule.options, other.section.rule.options) == ({"denominator": "all"}, {})
     assert same.section.extractor.name == "auto"
+
+
+def test_table_gives_its_columns_to_the_vote_and_the_grader(tmp_path: Path, capsys) -> None:
+    queries = ["SELECT name FROM staff", "SELECT s.name FROM staff s"]
+    row = {"completions": queries, "db": create_staff(tmp_path / "a.db"), "answer": queries[0] + " ORDER BY age"}
+    (tmp_path / "rows.jsonl").write_text(json.dumps(row))
+    rule = "majority,extractor=sql,equivalence=sql,equivalence.column=db"
+    _vote([tmp_path / "rows.jsonl"], [rule], None, None, None, [])
+    figures = json.loads(capsys.readouterr().out.rpartition("RESULT")[2])["rules"][rule]
+    assert figures["agreement"] == figures["label_accuracy"] == 1
