@@ -72,6 +72,7 @@ _OPERATIONAL = (
 # These settings were added after the first releases. Hashes omit them while they have these default values, so that
 # the hashes of older runs do not change. "SOURCE" stands for any entry of data.train or evaluation.data.
 _ADDED_DEFAULTS: dict[str, Any] = {
+    "voting.keep_stop_string": False,
     "voting.columns": [],
     "voting.rewards": [],
     "voting.verifier": None,

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from . import learner_sections, rollout_sections, sections, voting_sections
 from .learner_sections import LearnerSection
@@ -470,6 +470,11 @@ class RunConfig(Section):
     cluster: ClusterSection = ClusterSection()
     deadlines: DeadlineSection = DeadlineSection()
     report: ReportSection = ReportSection()
+
+    @field_validator("voting")
+    @classmethod
+    def _pass_stop_strings(cls, voting: VotingSection, info: ValidationInfo) -> VotingSection:
+        return voting.hiding_stop(info.data["rollout"].stop) if "rollout" in info.data else voting
 
     @property
     def max_model_len(self) -> int:

@@ -63,6 +63,8 @@ def _find_answer_field(value: Any) -> str | None:
         return next(filter(None, map(_find_answer_field, value)), None)
     if not isinstance(value, Mapping):
         return None
+    if "name" in value and "parameters" in value and ("description" in value or "properties" in str(value)):
+        value = {**value, "parameters": None}  # A tool's definition may declare a parameter named `answer`.
     found = (key if fold(key) in _ANSWER_FIELDS else _find_answer_field(inner) for key, inner in value.items())
     return next(filter(None, found), None)
 

@@ -174,6 +174,8 @@ class Outcome(StrEnum):
     """Generation was aborted because the vote's winner was already certain. Counts as not agreeing with it."""
     INELIGIBLE = "ineligible"
     """The answer is well formed but cannot win, such as an empty list. It can stop another answer from winning."""
+    INVALID = "invalid"
+    """An answer was found but cannot be evaluated, such as an SQL query that fails."""
 
 
 class EndState(StrEnum):
@@ -302,6 +304,8 @@ class SamplingSettings:
 
     They stay in the completion's text even if they are part of a stop string, which is normally removed.
     """
+    kept_tokens: tuple[str, ...] = ()
+    """Special tokens that stay in the completion's text because the answer extractor needs them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -558,6 +562,8 @@ class Tally:
     """
     jury_ineligible: tuple[str, ...] = ()
     """The ineligible answers of the external voters, one per voter that gave such an answer."""
+    advice: str = field(default="", compare=False)
+    """A warning that the extractor's options do not suit these completions, or "". It is not stored with the run."""
 
     @property
     def num_stopped(self) -> int:

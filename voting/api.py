@@ -129,7 +129,7 @@ def _changed(
     if problems:
         raise ConfigError(problems)
     try:
-        made = VotingSection.model_validate(tree)
+        made = VotingSection.model_validate(tree).hiding_stop(base.hidden_stop)
     except ValidationError as error:
         raise ConfigError(describe(error, prefix=("voting",))) from error
     if problems := check(made):

@@ -67,6 +67,8 @@ class Ask:
     """Extra JSON-serializable arguments that are the same for all jobs. They follow each job's own arguments."""
     is_remembered: bool = True
     """Whether to cache the results. Set it to False for jobs that rarely repeat, such as those on whole texts."""
+    is_slow: bool = False
+    """Whether to skip the first attempt in the fast lane, where each job that runs out of time costs a process."""
 
 
 @dataclass(slots=True)
@@ -162,7 +164,7 @@ class Asker:
         keys: list[Hashable] = [
             (ask.function, subject, ask.settings) if ask.is_remembered else object() for subject in ask.subjects
         ]
-        results = [self._known.get((Lane.FAST, key)) for key in keys]
+        results = [JobResult(JobStatus.SLOW) if ask.is_slow else self._known.get((Lane.FAST, key)) for key in keys]
         unknown = [i for i, result in enumerate(results) if result is None]
         if unknown:
             jobs = [(*ask.subjects[i], *ask.settings) for i in unknown]

@@ -11,13 +11,13 @@ from dataclasses import replace
 from typing import TypeVar
 
 from quorum.configs.load import import_plugins
-from quorum.configs.schema import Plugin, VotingSection
+from quorum.configs.schema import VotingSection
 from quorum.errors import ConfigError
 from quorum.types import FinishReason, GroupScores, Resolution, RolloutGroup, ScoredGroup, Tally
 
 from .answers.comparison import is_doubtful
 from .equivalence import make_equivalence
-from .extract import VERBATIM, BoundExtractor, make_extractor
+from .extract import VERBATIM, BoundExtractor, extractor_of
 from .job_runner import Asker, Steps
 from .resolve import check
 from .reward_calls import Function
@@ -69,7 +69,7 @@ class Phases:
             cpu_seconds=section.service.cpu_seconds,
             preload=tuple(dict.fromkeys(preload)),
         )
-        self.pool.need(prepare_measure(self._rule_options))
+        self.pool.need((*prepare_measure(self._rule_options), *self._extractor(None).preload))
         self._asker = Asker(self.pool)
         self.functions = RewardFunctions(section, callables)
 
@@ -171,8 +171,7 @@ class Phases:
         return await self._asker.run(steps, self._section.service.group_seconds)
 
     def _extractor(self, name: str | None) -> BoundExtractor:
-        configured = self._section.extractor
-        return make_extractor(Plugin(name=name) if name and name != configured.name else configured)
+        return extractor_of(self._section, name)
 
 
 def _is_doubtful(group: RolloutGroup, tally: Tally) -> bool:

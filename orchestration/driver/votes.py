@@ -220,6 +220,8 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
             "The completions contain records, function calls or SQL queries, which the extractor auto does not read. "
             f"Set voting.extractor={suggested}" + (" and voting.equivalence=sql." if suggested == "sql" else ".")
         )
+    if is_unread:
+        advice = next((tally.advice for tally in vote.tallies if tally.advice), advice)
     return NothingToLearn(
         f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. "
         f"Examples of completions without a usable answer:{shown}\n"

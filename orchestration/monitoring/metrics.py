@@ -66,6 +66,7 @@ vote/majority_ratio_mean | share | Mean fraction of a group's completions that g
 vote/abstain_share | share | Fraction of completions that finished but cast no vote
 vote/answered_share | share | Fraction of completions whose answer was counted in the vote
 vote/unparsed_share | share | Fraction of completions in which no answer was found
+vote/invalid_share | share | Fraction of completions whose SQL query failed or was refused
 vote/ineligible_share | share | Fraction of completions whose answer can block a label but cannot become one
 vote/truncated_share | share | Fraction of completions that did not vote because they hit the length limit
 vote/timed_out_share | share | Fraction of completions whose answer timed out during extraction or comparison
@@ -447,6 +448,10 @@ ADVICE = {
         "they lead gets no label. Read them with `quorum inspect`. If they are right to give nothing, train on prompts "
         "that have an answer. Otherwise correct the prompts or voting.extractor"
     ),
+    "vote/invalid_share": (
+        "These SQL queries fail, read no table or depend on the clock. Read them with `quorum inspect`, and check that "
+        "the prompts give the table definitions and ask for SQLite"
+    ),
     "vote/truncated_share": _TRUNCATION_ADVICE,
     "vote/timed_out_share": (
         "Check the answers with the outcome timed_out in groups/, or increase voting.service.cpu_seconds"
@@ -456,7 +461,8 @@ ADVICE = {
         'The extractor may be returning only part of the answer. See "Answer extraction" in report.html'
     ),
     "vote/abstain_share": (
-        "See which of vote/unparsed_share, ineligible_share, truncated_share, timed_out_share and error_share is high"
+        "See which of vote/unparsed_share, invalid_share, ineligible_share, truncated_share, timed_out_share and "
+        "error_share is high"
     ),
     "vote/no_label_share": "Check vote/majority_ratio_mean, vote/ineligible_share and the options of voting.rule",
     "vote/unanimous_share": (
@@ -551,7 +557,7 @@ def _alarm_message(name: str, value: float, limit: float) -> str:
 
 def alarm_limits(section: AlarmSection) -> dict[str, float]:
     """Return the configured alarm limits, keyed by metric name."""
-    limits = section.model_dump() | {"ineligible": section.unparsed}
+    limits = section.model_dump() | {"ineligible": section.unparsed, "invalid": section.unparsed}
     return {f"vote/{name}_share": limit for name, limit in limits.items()}
 
 

@@ -37,13 +37,20 @@ class Grader:
             grader.grade("1/2", ["0.5", None, "3"])
     """
 
-    def __init__(self, section: VotingSection, plugins: Sequence[str] = (), run: RunConfig | None = None) -> None:
+    def __init__(
+        self,
+        section: VotingSection,
+        plugins: Sequence[str] = (),
+        run: RunConfig | None = None,
+        columns: Mapping[str, Mapping[str, Any]] | None = None,
+    ) -> None:
         """Create a grader that extracts and compares answers as the voting settings in `section` specify.
 
         Args:
             section: the voting settings.
             plugins: the plug-in modules to import.
             run: the run's configuration. It is needed if data sources set their own extractor or SQL databases.
+            columns: the data columns of each prompt, by prompt ID. None reads them from the run's data.
 
         Raises:
             ConfigError: the extractor or the equivalence is unknown.
@@ -51,6 +58,7 @@ class Grader:
         used = Plugin(name="math_verify") if section.equivalence.name == "raw" else section.equivalence
         reading = VotingSection(extractor=section.extractor, equivalence=used, service=section.service)
         self._section, self._run, self._voting = section, run, Voting(reading, plugins=plugins)
+        self._given_columns = columns
         self._cache: dict[tuple[str, str], bool] = {}
         # Maps (prompt ID, text) to the text's canonical record, class or query result. None means unusable.
         self._forms: dict[tuple[str, str], str | None] = {}
@@ -63,7 +71,8 @@ class Grader:
 
     @cached_property
     def _columns(self) -> Mapping[str, Mapping[str, Any]]:
-        return columns_by_prompt(self._run) if self._section.equivalence.options.get("column") else {}
+        is_needed = self._section.equivalence.options.get("column") or self._section.extractor.options.get("parser")
+        return self._given_columns or (columns_by_prompt(self._run) if is_needed else {})
 
     def _kind(self, prompt_id: str) -> AnswerKind:
         return answer_kind(self._section, self._extractors.get(prompt_id))

@@ -74,6 +74,7 @@ CURVES = (
     ("Entropy of answers", "across prompts", "vote/modal_answer_entropy"),
     ("Label flips", "repeated prompts whose label changed", "vote/label_flip_share"),
     ("Completions that did not vote", "no answer found", "vote/unparsed_share"),
+    ("Completions that did not vote", "invalid query", "vote/invalid_share"),
     ("Completions that did not vote", "ineligible answer", "vote/ineligible_share"),
     ("Completions that did not vote", "truncated", "vote/truncated_share"),
     ("Completions that did not vote", "timed out", "vote/timed_out_share"),

@@ -90,7 +90,9 @@ def test_declined_calls_and_empty_query_results_block_the_label(tmp_path: Path) 
     [old] = vote([empty], variant(VotingSection(), None, sql).ignoring_ineligible())
     [call] = vote([["No tool can do that."] * 7 + ["weather(city='Rome')"]], extractor="tool_call")
     assert blocked.end_state is call.end_state is EndState.NO_LABEL and call.outcomes.count(Outcome.INELIGIBLE) == 7
-    assert failing.rewards.tolist() == old.rewards.tolist() == [0, 0, 1] and failing.outcomes == old.outcomes
+    assert failing.rewards.tolist() == old.rewards.tolist() == [0, 0, 1]
+    assert failing.outcomes == (Outcome.INVALID, Outcome.INVALID, Outcome.ANSWERED)
+    assert old.outcomes == (Outcome.UNPARSED, Outcome.UNPARSED, Outcome.ANSWERED)
 
 
 @pytest.mark.parametrize("text", [LOOP, TOTAL])

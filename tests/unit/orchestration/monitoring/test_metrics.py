@@ -140,6 +140,7 @@ def test_vote_metrics_of_four_groups_match_expected_values() -> None:
         "vote/abstain_share": 5 / 16,
         "vote/answered_share": 11 / 16,
         "vote/unparsed_share": 1 / 16,
+        "vote/invalid_share": 0.0,
         "vote/ineligible_share": 0.0,
         "vote/truncated_share": 4 / 16,
         "vote/timed_out_share": 0.0,
