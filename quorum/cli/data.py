@@ -40,7 +40,7 @@ _Table = Annotated[
 ]
 
 
-@app.command("list")
+@app.command("list", short_help="List the built-in data sets.")
 def list_sets() -> None:
     """List the built-in data sets, their sources and the number of prompts that the papers report.
 
@@ -63,7 +63,7 @@ def list_sets() -> None:
                 print_escaped(f"{'':{width}}                 {origin.hub}: {origin.note}")
 
 
-@app.command("prepare")
+@app.command("prepare", short_help="Download or convert data sets.")
 def prepare(
     names: Annotated[
         list[str],
@@ -153,7 +153,7 @@ def _select_recipes(names: list[str], *, has_local_file: bool) -> list[Recipe]:
     return [find_recipe(name) for name in names]
 
 
-@app.command("report")
+@app.command("report", short_help="Find duplicate prompts and overlap with test sets.")
 def report(
     train: Annotated[Path, typer.Argument(help="A training set from `quorum data prepare`.")],
     against: Annotated[list[Path] | None, typer.Option(help="A prepared test set. Repeat to pass several.")] = None,
@@ -223,7 +223,7 @@ def report(
         print_escaped(f"{drop}: {manifest['num_prompts']:,} prompts, {len(made.dropped):,} left out")
 
 
-@app.command("subset")
+@app.command("subset", short_help="Create a subset, optionally with noisy or partial labels.")
 def subset(
     train: Annotated[Path, typer.Argument(help="A data set from `quorum data prepare`.")],
     out: Annotated[Path, typer.Option(help="Output file, NAME.parquet.")],

@@ -23,70 +23,57 @@ from ..errors import ConfigError, Interrupted, QuorumError
 from ..signals import HANDLED, exit_on_signal
 from ..terminal import print_status
 
-COMMANDS = {
-    "train": ("train:train", "Train a model on unlabeled prompts, or resume a run."),
-    "probe": ("models:probe", "Estimate whether self-training can work on your prompts."),
-    "submit": ("submit:submit", "Submit a run as a Ray job that restarts if its driver dies."),
-    "status": ("submit:status", "Show the status of submitted runs."),
-    "logs": ("submit:logs", "Print or follow the log of a submitted run."),
-    "stop": ("submit:stop", "Save a checkpoint and stop a submitted run."),
-    "resume": ("submit:resume", "Resume a submitted run that has ended."),
-    "scale": ("scale:scale", "Change the number of samplers of a live run."),
-    "top": ("top:top", "Watch a run live: samplers, learner, last metrics, alarms."),
-    "eval": ("models:evaluate", "Evaluate a model: avg@n, maj@n, pass@k with 95% intervals."),
-    "review": ("review:review", "Judge about 50 answers to find out whether training helped."),
-    "data": ("data:app", "Prepare data sets, find overlap with test sets, make subsets."),
-    "label": ("models:label", "Make a table of pseudo-labels with any model."),
-    "vote": ("vote:vote", "Compare vote rules on stored rollouts."),
-    "export": ("runs:export", "Write a checkpoint of a run as a Hugging Face directory."),
-    "replay": ("replay:replay", "Repeat stored steps and check that the results are identical."),
-    "experiment": ("experiment:experiment", "Train and compare several configurations and seeds."),
-    "controls": ("experiment:controls", "Test a run against format-only and random rewards."),
-    "distill": ("distill:distill", "Train offline on stored groups: SFT, DPO or ScPO."),
-    "report": ("runs:report", "Write a run's HTML report and print its summary."),
-    "guard": ("guard:guard", "Run the collapse detectors on saved metrics."),
-    "trust": ("runs:trust", "Approve the code and downloads that someone else's run uses."),
-    "inspect": ("runs:inspect", "Browse a run's rollouts in a local web page."),
-    "plan": ("plan:plan", "Estimate a run's memory, GPU split and cost before it starts."),
-    "bench": ("bench:bench", "Measure the throughput of your run or of one component."),
-    "install": ("install:install", "Install the pinned versions of vLLM, DeepSpeed and Ray."),
-    "doctor": ("doctor:doctor", "Check this machine and show how to fix what is missing."),
+COMMAND_GROUPS = {
+    "Set up": {
+        "install": ("install:install", "Install the pinned versions of vLLM, DeepSpeed and Ray."),
+        "doctor": ("doctor:doctor", "Check this machine and show how to fix what is missing."),
+        "data": ("data:app", "Prepare data sets, find overlap with test sets, make subsets."),
+        "plan": ("plan:plan", "Estimate a run's memory, GPU split and cost before it starts."),
+    },
+    "Train": {
+        "train": ("train:train", "Train a model on unlabeled prompts, or resume a run."),
+        "top": ("top:top", "Watch a run live: samplers, learner, last metrics, alarms."),
+        "scale": ("scale:scale", "Change the number of samplers of a live run."),
+        "export": ("runs:export", "Write a checkpoint of a run as a Hugging Face directory."),
+    },
+    "Run jobs on a cluster": {
+        "submit": ("submit:submit", "Submit a run as a Ray job that restarts if its driver dies."),
+        "status": ("submit:status", "Show the status of submitted runs."),
+        "logs": ("submit:logs", "Print or follow the log of a submitted run."),
+        "stop": ("submit:stop", "Save a checkpoint and stop a submitted run."),
+        "resume": ("submit:resume", "Resume a submitted run. For a local run, use train --resume."),
+    },
+    "Check whether training helps": {
+        "eval": ("models:evaluate", "Evaluate a model: avg@n, maj@n, pass@k with 95% intervals."),
+        "probe": ("models:probe", "Train briefly to predict whether a full run will help."),
+        "report": ("runs:report", "Write a run's HTML report and print its summary."),
+        "inspect": ("runs:inspect", "Browse a run's rollouts in a local web page."),
+        "review": ("review:review", "Judge about 50 answers to find out whether training helped."),
+        "controls": ("experiment:controls", "Train a configuration and two controls, and compare them."),
+    },
+    "Measure": {
+        "bench": ("bench:bench", "Measure the throughput of your run or of one component."),
+        "experiment": ("experiment:experiment", "Train and compare several configurations and seeds."),
+    },
+    "Advanced": {
+        "vote": ("vote:vote", "Compare vote rules on stored rollouts."),
+        "label": ("models:label", "Make a table of pseudo-labels with any model."),
+        "distill": ("distill:distill", "Train offline on stored groups: SFT, DPO or ScPO."),
+        "replay": ("replay:replay", "Repeat stored steps and check that the results are identical."),
+        "guard": ("guard:guard", "Run the collapse detectors on saved metrics."),
+        "trust": ("runs:trust", "Approve the code and downloads that someone else's run uses."),
+    },
 }
+"""The commands under each heading of `quorum --help`."""
+COMMANDS = {name: entry for group in COMMAND_GROUPS.values() for name, entry in group.items()}
 """Maps each command name to its "module:function" in this package and its one-line help."""
 
 _EPILOG = """\b
 Examples:
-  quorum install                             install the training dependencies
-  quorum doctor                              check what this machine can run
-  quorum train demo                          train a tiny model on addition, without labels
-  quorum train my.yaml --dry-run             print the resolved configuration and the plan
-  quorum train my.yaml rollout.num_samplers=4 learner.learning_rate=1e-6
-  quorum plan srt --gpus 8                   estimate memory, GPU split and step time
-  quorum train --resume runs/my-run          resume after a crash, kill or Ctrl-C
+  quorum train guessing                                # the demo, on CPUs
+  quorum train stable --model NAME --data prompts.csv  # your own prompts
+  quorum train --resume runs/my-run                    # after Ctrl-C
   quorum submit my.yaml run.dir=/shared/runs/a --address http://HEAD:8265
-                                             run as a job on a Ray cluster
-  quorum status; quorum logs a --follow; quorum stop a; quorum resume a
-                                             manage submitted runs by name
-  quorum scale runs/my-run --samplers 8      change the number of samplers of a live run
-  quorum top runs/my-run                     watch the samplers and the learner live
-  quorum eval runs/my-run/model test.jsonl   evaluate the trained model
-  quorum review runs/my-run                  judge changed answers to see whether training helped
-  quorum probe MODEL prompts.jsonl           estimate the gain and the risk of collapse
-  quorum data prepare dapo aime24            write prompts and ground truth to separate files
-  quorum label MODEL prompts.jsonl --n 32    write a table of pseudo-labels to train on
-  quorum vote runs/my-run --rule majority --rule soft,min_agreement=0.5
-                                             compare vote rules on the stored rollouts
-  quorum export runs/my-run out --step 100   export a checkpoint as a Hugging Face model
-  quorum replay runs/my-run --steps 50..100  check that these steps are bitwise reproducible
-  quorum distill runs/my-run --method dpo --out runs/dpo
-                                             train offline on the stored rollouts
-  quorum report runs/my-run                  write a self-contained HTML report
-  quorum guard --replay runs/my-run          show when each collapse detector would fire
-  quorum inspect runs/my-run                 browse prompts and completions
-  quorum trust runs/theirs                   approve the code and downloads of someone else's run
-  quorum bench run my.yaml --samplers 1,2,4  measure throughput for each number of samplers
-  quorum controls my.yaml                    test whether a gain comes from the vote
-  quorum experiment my-experiment.yaml       train and compare several configurations and seeds
 
 \b
 Exit codes:
@@ -106,6 +93,15 @@ class LazyGroup(TyperGroup):
     def __init__(self, **kwargs: Any) -> None:
         super().__init__(**kwargs)
         self.commands = {name: TyperCommand(name, help=summary) for name, (_, summary) in COMMANDS.items()}
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Group the commands by task. Headings go in the second column, so scripts find only names in the first."""
+        rows = []
+        for heading, group in COMMAND_GROUPS.items():
+            rows.append(("", f"--- {heading} ".ljust(36, "-")))
+            rows += [(name, summary) for name, (_, summary) in group.items()]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         name, command, rest = super().resolve_command(ctx, args)
@@ -143,7 +139,7 @@ def load_command(name: str) -> Any:
         group = typer.Typer(help=target.info.help, no_args_is_help=True, **plain)
         for command in target.registered_commands:
             assert command.callback is not None
-            group.command(command.name)(one_line_errors(command.callback))
+            group.command(command.name, short_help=command.short_help)(one_line_errors(command.callback))
         return typer.main.get_command(group)
     single = typer.Typer(**plain)
     single.command(name, cls=_Command)(one_line_errors(target))

@@ -11,7 +11,7 @@ import sys
 import pytest
 import typer
 
-from quorum.cli.main import COMMANDS, load_command, one_line_errors, run
+from quorum.cli.main import COMMAND_GROUPS, COMMANDS, load_command, one_line_errors, run
 from quorum.errors import ConfigError, DataError, Interrupted, QuorumError, StageError
 
 
@@ -35,15 +35,32 @@ def test_every_listed_command_can_be_loaded_and_has_help() -> None:
         assert len(load_command(name).help) > 40, name
 
 
-def test_help_lists_every_command_with_examples(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_every_command_under_its_task(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         run(["--help"])
     text = capsys.readouterr().out
     assert caught.value.code == 0
-    assert all(re.search(rf"^  {name} +\w", text, re.MULTILINE) for name in COMMANDS)
-    assert set(re.findall(r"quorum (\w+)", text.partition("Examples:")[2])) == set(COMMANDS)
+    listed = re.findall(r"^  (\w+) |^ +--- (.+) -+$", text.partition("Commands:")[2].partition("\n\n")[0], re.MULTILINE)
+    expected = [word for heading, group in COMMAND_GROUPS.items() for word in (heading, *group)]
+    assert [name or heading for name, heading in listed] == expected
     assert all(summary in text for _, summary in COMMANDS.values()), "a summary is too long and was cut off"
-    assert "quorum train demo" in text and "Exit codes" in text
+    assert "Exit codes" in text
+
+
+def test_the_four_examples_in_the_help_parse(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        run(["--help"])
+    examples = re.findall(r"^ +quorum (\w+) ([^#\n]*)", capsys.readouterr().out, re.MULTILINE)
+    assert len(examples) == 4
+    for name, arguments in examples:
+        load_command(name).make_context(name, arguments.split())
+
+
+def test_data_help_shows_whole_descriptions(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        run(["data", "--help"])
+    lines = capsys.readouterr().out.partition("Commands:\n")[2].splitlines()
+    assert len(lines) == 4 and all(re.search(r"\w\.$", line) for line in lines)
 
 
 @pytest.mark.parametrize(
