@@ -48,7 +48,7 @@ _Publish = Annotated[
     bool,
     typer.Option(
         "--publish",
-        help="Write the results to docs/results after every run, and skip runs that are already published there.",
+        help="Write the metrics to docs/results after every run, and skip runs that are already published there.",
     ),
 ]
 _DryRun = Annotated[

@@ -513,7 +513,7 @@ def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) ->
     return "\n".join([*parts, "</svg>", ""])
 
 
-# ---- Publishing an experiment's report, curves and entry in docs/results/summary.json.
+# ---- Publishing an experiment's curves and its entry in docs/results/summary.json.
 
 RESULTS = Path("docs") / "results"
 SUMMARY = "summary.json"
@@ -528,9 +528,9 @@ def config_hash(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> str:
 
 
 def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Path]:
-    """Write an experiment's report, plots and curves to `folder`, and return the paths of the written files.
+    """Write an experiment's curves and its entry in `summary.json` to `folder`, and return the written paths.
 
-    The function also updates the experiment's entry in that folder's `summary.json`.
+    Earlier releases also published the report. If `folder` has such a report, it is updated to match the curves.
 
     Raises:
         ConfigError: fewer than `num_runs` runs have finished.
@@ -541,7 +541,9 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
             f"Only {there} of {num_runs} runs are done. Run the command again to finish the experiment before "
             "publishing it."
         )
-    written = write(results, folder, with_page=False)
+    folder.mkdir(parents=True, exist_ok=True)
+    has_report = (folder / f"{results.origin.name}.svg").is_file()
+    written = write(results, folder, with_page=False) if has_report else []
     written.append(folder / f"{results.origin.name}.parquet")
     with replacing(written[-1]) as beside:
         pq.write_table(curves_table(results.runs), beside, compression="zstd")

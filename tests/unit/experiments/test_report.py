@@ -113,6 +113,15 @@ def test_published_curves_keep_the_measured_values(tmp_path: Path) -> None:
     assert rows[2]["vote/reward_mean"] == pytest.approx(0.7)
 
 
+def test_publishing_updates_an_existing_report_but_no_handwritten_page(tmp_path: Path) -> None:
+    (tmp_path / "mine.md").write_text("Earlier text")
+    publish(results(), 3, tmp_path)
+    assert (tmp_path / "mine.md").read_text() == "Earlier text"
+    write(results(figures={}), tmp_path, with_page=False)
+    publish(results(), 3, tmp_path)
+    assert (tmp_path / "mine.md").read_text() == markdown(results())
+
+
 def test_publishing_fails_with_missing_runs_or_a_damaged_summary(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="3 of 4 runs are done"):
         publish(results(), 4, tmp_path)

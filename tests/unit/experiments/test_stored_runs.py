@@ -18,6 +18,7 @@ from quorum.orchestration.records.jsonl import append_rows
 from quorum.orchestration.records.run_dir import RunDir
 
 RESULTS = Path("docs/results")
+REPORT = Path("runs/experiments/mine/mine.md")
 FILE = {
     "title": "Two arms",
     "base": "demo",
@@ -71,18 +72,20 @@ def test_experiment_resumes_from_published_curves_with_identical_results(trainer
     experiment("mine.yaml", publish=True)
     whole = {path.name: path.read_bytes() for path in RESULTS.iterdir()}
     assert figures() == {"lead": pytest.approx(0.1 / 0.375), "won": 0.125}
-    assert b"evaluation: 1 hours\n" in whole["mine.md"]
+    report = REPORT.read_text()
+    assert whole.keys() == {"mine.parquet", "summary.json"} and "evaluation: 1 hours\n" in report
     shutil.rmtree("runs")
     shutil.rmtree(RESULTS)
 
     trainer.made, trainer.failures = [], {"soft": Interrupted("Ctrl-C")}
     with pytest.raises(Interrupted):
         experiment("mine.yaml", publish=True)
-    assert figures() == {"lead": None, "won": 0.125} and "1 of 2" in (RESULTS / "mine.md").read_text()
+    assert figures() == {"lead": None, "won": 0.125} and "1 of 2" in REPORT.read_text()
     shutil.rmtree("runs")
     experiment("mine.yaml", publish=True)
     assert trainer.made == ["srt", "soft"]
     assert {path.name: path.read_bytes() for path in RESULTS.iterdir()} == whole
+    assert REPORT.read_text() == report
 
 
 def test_published_runs_are_reused_only_with_publish_and_the_same_settings(trainer):
@@ -102,7 +105,7 @@ def test_newly_added_setting_invalidates_a_stored_run_only_if_it_is_changed():
 def test_arms_publish_separately_and_record_the_command_without_arm_options(trainer, monkeypatch):
     monkeypatch.setattr("sys.argv", ["quorum", "experiment", "--arm=soft", "mine.yaml", "--arm", "soft", "--publish"])
     experiment("mine.yaml", arm=["soft"], publish=True)
-    assert trainer.made == ["soft"] and "`quorum experiment mine.yaml`" in (RESULTS / "mine.md").read_text()
+    assert trainer.made == ["soft"] and "`quorum experiment mine.yaml`" in REPORT.read_text()
     trainer.failures = {"srt": StageError("it died")}
     with pytest.raises(typer.Exit):
         experiment("mine.yaml", out=Path("elsewhere"), arm=["srt"], publish=True)
