@@ -10,7 +10,7 @@ from typing import Any
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
 
-from quorum.cli.main import COMMANDS, load_command  # noqa: E402
+from quorum.cli.main import COMMAND_GROUPS, COMMANDS, load_command  # noqa: E402
 
 PAGE = ROOT / "docs/reference/cli.md"
 HELP_WIDTH = 110
@@ -19,7 +19,8 @@ INTRODUCTION = """# Command line
 This page shows the `--help` text of every `quorum` command. `python scripts/cli_page.py` generates it.
 
 `python -m quorum` is the same as `quorum`. Add `--traceback` to any command to see where an error was raised. Commands
-that take a configuration accept [settings](settings.md) as `section.field=value`, without leading dashes.
+that take a configuration accept a YAML file or a [preset](presets.md), and [settings](settings.md) as
+`section.field=value`, without leading dashes.
 
 ## Exit codes
 
@@ -43,7 +44,10 @@ that take a configuration accept [settings](settings.md) as `section.field=value
 
 def page() -> str:
     """Return the Markdown text of docs/reference/cli.md."""
-    rows = [f"| [`quorum {name}`](#quorum-{name}) | {summary} |\n" for name, (_, summary) in COMMANDS.items()]
+    rows = []
+    for heading, group in COMMAND_GROUPS.items():
+        rows.append(f"| **{heading}** | |\n")
+        rows += [f"| [`quorum {name}`](#quorum-{name}) | {summary} |\n" for name, (_, summary) in group.items()]
     sections = [section for name in COMMANDS for section in _sections(f"quorum {name}", load_command(name))]
     return "".join([INTRODUCTION, *rows, *sections])
 

@@ -247,7 +247,7 @@ def test_srt_stage_fills_the_card_and_needs_the_learner_offloaded(mebibytes: int
 
 
 def test_the_page_lists_every_stage_in_order_with_its_bound() -> None:
-    table = (ROOT / "docs/how-to/use-gpus.md").read_text().partition("| Stage |")[2].partition("\n\n")[0]
+    table = (ROOT / "benchmarks/README.md").read_text().partition("| Stage |")[2].partition("\n\n")[0]
     rows = {line.split("`")[1]: line for line in table.splitlines() if line.startswith("| `")}
     assert list(rows) == list(STAGES)
     for name, stage in STAGES.items():

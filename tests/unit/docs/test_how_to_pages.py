@@ -11,7 +11,7 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.monitoring.metrics import METRICS
 from tests.unit.docs.pages import ROOT, blocks, read_page
 
-NAMES = ("handle-a-collapse", "monitor-a-run", "resume", "troubleshoot", "tune-throughput", "use-lora")
+NAMES = ("handle-a-collapse", "monitor-a-run", "troubleshoot", "tune-throughput", "use-lora")
 TEXT = "".join(read_page(f"how-to/{name}.md") for name in NAMES) + read_page("tutorial.md")
 COMMANDS = re.findall(r"^quorum (?:train|plan|submit) my.yaml.*$", TEXT, re.MULTILINE)
 SOURCES = ("configs", "data", "rollout", "voting", "learner", "orchestration", "quorum")

@@ -70,7 +70,9 @@ def broken_links(page: Path) -> list[str]:
 
 
 def test_markdown_files_are_found_in_all_folders() -> None:
-    assert {ROOT / "README.md", ROOT / "docs/tutorial.md", ROOT / "docs/how-to/resume.md"} <= set(markdown_files())
+    assert {ROOT / "README.md", ROOT / "docs/tutorial.md", ROOT / "docs/how-to/troubleshoot.md"} <= set(
+        markdown_files()
+    )
 
 
 @pytest.mark.parametrize("page", markdown_files(), ids=lambda page: page.relative_to(ROOT).as_posix())

@@ -1,4 +1,4 @@
-"""Tests that the command line, Python API and upgrading pages match the code."""
+"""Tests that the command line, presets, Python API and upgrading pages match the code."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from enum import Enum
 import quorum
 import quorum.voting
 from quorum.configs.aliases import ALIASES
-from scripts import cli_page
+from quorum.configs.load import preset_names
+from scripts import cli_page, presets_page
 from tests.unit.docs.pages import read_page
 
 API_ROWS = re.findall(r"^\| `(quorum\.[\w.]+)` \|([^|]*)\|", read_page("reference/python-api.md"), re.MULTILINE)
@@ -34,6 +35,13 @@ def parameters_of(target) -> list[str]:
 
 def test_cli_page_is_up_to_date() -> None:
     assert read_page("reference/cli.md") == cli_page.page(), "run: python scripts/cli_page.py"
+
+
+def test_presets_page_is_up_to_date_and_describes_every_preset() -> None:
+    page = read_page("reference/presets.md")
+    assert page == presets_page.page(), "run: python scripts/presets_page.py"
+    described = " ".join(re.findall(r"^\| (.*) \| \w.*\. \|$", page, re.MULTILINE))
+    assert sorted(re.findall(r"presets/(\S+)\.yaml", described)) == preset_names()
 
 
 def test_api_page_names_import_and_include_every_export() -> None:

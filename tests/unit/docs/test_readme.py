@@ -1,0 +1,26 @@
+"""Tests that the README shows the published results, and that the manual's index is complete."""
+
+from __future__ import annotations
+
+import pytest
+
+from scripts.accuracy_chart import CHART, CONTROLS, PANELS, accuracies, description
+from tests.unit.docs.pages import ROOT, read_page
+
+
+def test_chart_shows_the_published_results() -> None:
+    assert f">{description()}<" in CHART.read_text("utf-8"), "run: python scripts/accuracy_chart.py"
+
+
+@pytest.mark.parametrize(("task", "experiment", "arm"), next(iter(PANELS.values())))
+def test_accuracy_table_shows_the_published_results(task: str, experiment: str, arm: str) -> None:
+    [row] = [line for line in (ROOT / "README.md").read_text("utf-8").splitlines() if line.startswith(f"| {task} |")]
+    first, last = zip(*accuracies(experiment, arm), strict=True)
+    assert f"| {len(last)} | {first[0]:.1f}% | {min(last):.1f}% to {max(last):.1f}% |" in row
+    controls = [f"{final:.1f}%" for control in CONTROLS for _, final in accuracies(experiment, control)]
+    assert row.endswith(f"| {' and '.join(controls) or 'not run'} |")
+
+
+def test_index_links_to_every_page() -> None:
+    pages = {path.relative_to(ROOT / "docs").as_posix() for path in (ROOT / "docs").rglob("*.md")} - {"README.md"}
+    assert sorted(page for page in pages if f"]({page})" not in read_page("README.md")) == []
