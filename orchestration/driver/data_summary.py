@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.data.columns import ANSWER_COLUMNS, detect_prompt_column, first_column, fold
+from quorum.data.fallback_answers import with_fallback_answers
 from quorum.data.identity import resolved
 from quorum.data.references import load_references
 from quorum.data.rows import columns_of
@@ -20,7 +21,8 @@ def data_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
         ("training", config.data.train, checked.train),
         ("held-out", config.evaluation.data, checked.evaluation),
     ):
-        for source, part in zip(sources, prompts.facts.parts if prompts and prompts.facts else (), strict=False):
+        named = with_fallback_answers(sources, config.voting.columns)
+        for source, part in zip(named, prompts.facts.parts if prompts and prompts.facts else (), strict=False):
             count = part.stop - part.start
             yield f"{count:,} {purpose} prompt{'s' * (count != 1)} from {source.path} ({_columns(resolved(source))})"
 
