@@ -27,7 +27,7 @@ from quorum.orchestration.cluster.scaling import CALL_SECONDS, RunControl, sampl
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.preflight import preflight
-from quorum.orchestration.driver.step_report import count_devices
+from quorum.orchestration.driver.utilization import count_devices
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.planning.estimate import busy_rate
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -79,8 +78,6 @@ class Work:
 
     Each result is a pair of the metadata and the Ray reference to the completions.
     """
-    join: Callable[[Sequence[tuple[RolloutMetadata, Any]]], tuple[Any, Any]] | None = None
-    """Merges the finished parts in place of the pool's own Ray task. See `SamplerPool.submit_rest`."""
     max_parts: int = 1
     """The most parts into which this request may be split, if it is a second wave of adaptive sampling. Otherwise 1."""
     is_given_up: bool = False

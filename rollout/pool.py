@@ -7,7 +7,7 @@ If a sampler crashes, hangs or leaves, another sampler generates its groups from
 A group can itself be the cause of crashes. If several samplers fail while generating the same group, that group is
 retried on a sampler that generates nothing else. If it keeps crashing those samplers too, the group is dropped.
 
-A large group can be split across idle samplers, and a Ray task then joins its parts.
+A large group can be split across idle samplers, and `SamplerPool.join` then merges its parts.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from quorum.configs.rollout_sections import RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.device_failures import is_device_failure
 from quorum.errors import RolloutError, StaleSamplerError, first_line, is_argument_lost, join_names, reason, translate
-from quorum.types import GroupRequest, RolloutGroup, RolloutMetadata
+from quorum.types import GroupRequest, RolloutMetadata
 
 from .engine import NO_VERSION
 from .handle import ALIVE, MEAN_WEIGHT, SamplerHandle, SamplerState, Work, mean_length
@@ -154,6 +154,8 @@ class SamplerPool:
         self._inbox = Inbox()
         self.supervisor = SamplerSupervisor(placements, section, deadlines, namespace, self._inbox, self._requeue_all)
         self._backlog = Backlog(section.dispatch.order)
+        self.join: Callable[[Sequence[tuple[RolloutMetadata, Any]]], tuple[Any, Any]] | None = None
+        """Merges a group's parts, as `WriteAheadLog.join` does. No group is split until this is set."""
         self._joining: set[Work] = set()
         self._num_calls = count()
         self._finished: list[FinishedGroup] = []
@@ -219,19 +221,11 @@ class SamplerPool:
             self._backlog.add(request)
         self._dispatch()
 
-    def submit_rest(
-        self,
-        first: FinishedGroup,
-        join: Callable[[Sequence[tuple[RolloutMetadata, Any]]], tuple[Any, Any]],
-    ) -> None:
-        """Queue the completions that the partial group `first` lacks. They may be split across samplers.
-
-        `poll` later returns the complete group. `join` receives the metadata and the Ray reference of both parts. It
-        must return Ray references to the merged metadata and the merged completions.
-        """
+    def submit_rest(self, first: FinishedGroup) -> None:
+        """Queue the completions that the partial group `first` lacks. `poll` later returns the complete group."""
         assert first.receipt is not None
         whole = self._backlog.new_work(replace(first.request, indices=None))
-        whole.parts, whole.num_parts_left, whole.join = [(first.receipt, first.group_ref)], 1, join
+        whole.parts, whole.num_parts_left = [(first.receipt, first.group_ref)], 1
         rest = tuple(index for index in whole.request.drawn if index not in first.request.drawn)
         part = self._backlog.new_work(replace(first.request, indices=rest))
         part.whole, part.max_parts = whole, len(rest) // len(first.request.drawn)
@@ -471,7 +465,7 @@ class SamplerPool:
 
         A request is never split twice, or after a sampler has failed while running it.
         """
-        if not self._splits_groups or work.request.indices is not None or work.losses:
+        if not (self._splits_groups and self.join) or work.request.indices is not None or work.losses:
             return 1
         num_idle = sum(
             one.is_idle and self._has_room(one, work) for one in self.supervisor.in_state(SamplerState.READY)
@@ -573,7 +567,8 @@ class SamplerPool:
             self._finished.append(FinishedGroup(whole.request, None))
             return
         self._joining.add(whole)
-        receipt_ref, group_ref = (whole.join or join)(whole.parts)
+        assert self.join is not None
+        receipt_ref, group_ref = self.join(whole.parts)
         whole.parts.clear()
 
         def joined(receipt: RolloutMetadata | None, error: BaseException | None) -> None:
@@ -636,38 +631,3 @@ def parts_of(whole: Work, num_parts: int) -> list[Work]:
         own = replace(request, indices=part, vote_only=vote_only)
         works.append(Work(own, (*whole.order, number), tokens, whole=group))
     return works
-
-
-def join(parts: Sequence[tuple[RolloutMetadata, Any]]) -> tuple[Any, Any]:
-    """Start a Ray task that merges the results of a request that was split across samplers.
-
-    Each part is a pair of its metadata and a Ray reference to its completions. Return Ray references to the merged
-    metadata and to the merged completions.
-
-    The task runs on the driver's node, so that its result survives the loss of a sampler's node.
-    """
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    here = NodeAffinitySchedulingStrategy(node_id=ray.get_runtime_context().get_node_id(), soft=False)
-    task = ray.remote(num_cpus=0, num_returns=2, scheduling_strategy=here)(join_parts)
-    receipts, groups = zip(*parts, strict=True)
-    receipt_ref, group_ref = task.remote(receipts, *groups)
-    return receipt_ref, group_ref
-
-
-def join_parts(receipts: Sequence[RolloutMetadata], *parts: RolloutGroup) -> tuple[RolloutMetadata, RolloutGroup]:
-    """Merge one prompt's completions from several samplers, along with their metadata (`receipts`).
-
-    The returned metadata counts the prompt once but sums the prefilled tokens of all parts. It has the duration of the
-    slowest part, and its `sampler_id` lists all samplers involved.
-    """
-    completions = sorted((c for part in parts for c in part.completions), key=lambda completion: completion.index)
-    group = replace(parts[0], completions=tuple(completions), attempts=max(part.attempts for part in parts))
-    receipt = RolloutMetadata.of(
-        group,
-        sampler_id="+".join(sorted({receipt.sampler_id for receipt in receipts})),
-        num_prefilled_tokens=sum(receipt.num_prefilled_tokens for receipt in receipts),
-        seconds=max(receipt.seconds for receipt in receipts),
-    )
-    return receipt, group

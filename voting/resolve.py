@@ -113,6 +113,8 @@ class StepContext:
     """The number of completed training steps. Settings that follow a schedule take their value for this step."""
     pasts: Sequence[PromptPast] = ()
     """The earlier votes on each group's prompt, in group order. An empty sequence means that none are known."""
+    short: Collection[int] = ()
+    """The positions of the groups that adaptive sampling stopped after their first wave. They get no rewards."""
 
     def past(self, position: int) -> PromptPast:
         """Return the earlier votes on the prompt at index `position` in the batch."""

@@ -250,16 +250,8 @@ class VotingService:
     ) -> VoteFuture:
         """Queue a request to extract and cluster a group's answers. Pass the returned future to `fetch` for the result.
 
-        Args:
-            group_ref: A Ray reference to the group.
-            extractor: The name of an extractor to use instead of the configured one.
-            what: A description of the request, for error messages.
-            provenance: The name of the source of any votes from outside the group, such as "teacher".
-            revealed: Given labels, such as ground-truth answers. Each casts one outside vote.
-            jury_refs: Ray references to other groups whose completions also vote, such as a teacher's.
-            scores: The entropy and self-certainty of each completion, if the vote needs them.
-            prompt: The prompt's data columns and chat messages, if the vote needs them.
-            answers_only: Whether to omit vote weights, the verifier and the reward functions.
+        `what` describes the request in error messages. The other arguments are those of `Voter.tally_group`, with Ray
+        references in place of groups.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
         keywords = {name: value for name, value in (("prompt", prompt), ("answers_only", answers_only)) if value}

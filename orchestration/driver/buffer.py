@@ -8,10 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from quorum.types import (
-    GroupKey,
-    Role,
-)
+from quorum.types import GroupKey, Role
 
 from ..records.group_state import Group, Groups, GroupState
 
@@ -19,8 +16,6 @@ from ..records.group_state import Group, Groups, GroupState
 @dataclass
 class Buffer:
     """Limits how far generation runs ahead of training, and assigns the generated prompts to training steps.
-
-    A group is one prompt with its completions.
 
     The buffer has (max_off_policy_steps + 1) * prompts_per_step slots. A group needs a free slot to start generating.
     It holds the slot until it is dropped, or until the learner has trained on it and the samplers have the new weights.
@@ -101,8 +96,7 @@ class Buffer:
         while self.next_group_id in self.ended_ahead:
             self._ended.add(self.next_group_id)
             self.next_group_id += 1
-        group = self.groups.add(GroupKey(branch, Role.TRAIN, self.next_group_id))
-        group.admitted_at = step
+        group = self.groups.add(GroupKey(branch, Role.TRAIN, self.next_group_id), step)
         self.next_group_id += 1
         return group
 
@@ -118,17 +112,15 @@ class Buffer:
             late = [group for group in self.in_flight if group.place is None]
         return [group.key for group in late]
 
-    def take(self, count: int, step: int) -> list[Group]:
+    def take(self, count: int, step: int, version: int = 0) -> list[Group]:
         """Assign up to `count` groups (one prompt's completions each) to `step`, and return them in ID order.
 
-        Call this only when `pending_groups` returns an empty list. A returned group is empty if the samplers repeatedly
-        failed to generate it.
+        Call this only when `pending_groups` returns an empty list. Staleness is measured from the policy `version`.
         """
         assert not (late := self.pending_groups(count, step)), f"Groups {late} have not finished yet."
         taken = self._choose(count, step)[0] if self.num_carried else self.in_flight[:count]
         for group in taken:
-            if group.state is GroupState.FINISHED:
-                group.state = GroupState.TAKEN
+            group.take(version)
         return sorted(taken, key=lambda group: group.key)
 
     def _choose(self, count: int, step: int) -> tuple[list[Group], list[Group]]:
@@ -168,4 +160,5 @@ class Buffer:
     @property
     def in_flight(self) -> list[Group]:
         """The prompts in the buffer that no step has taken yet, whether or not their completions are finished."""
-        return [group for group in self._held.values() if group.state is not GroupState.TAKEN]
+        taken = GroupState.TAKEN
+        return [group for group in self._held.values() if group.state < taken]

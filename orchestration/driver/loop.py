@@ -1,4 +1,4 @@
-"""The training loop. It runs the stages of each step and contains no algorithm-specific code.
+"""The training loop. It runs the stages of each step, and evaluates and saves the policy between steps.
 
 A group is one prompt with the completions sampled for it.
 
@@ -9,43 +9,28 @@ sampler, voting worker or learner rank has a timeout.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 
 from quorum.errors import StageError
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
-from quorum.voting.resolve import StepContext, add_past_votes, resolve, uses_past_votes
 
 from ..monitoring.trace import Tracer
 from ..records.checkpoint import Checkpoints
-from ..records.group_state import Group, Visit
-from ..records.jsonl import Ledger
+from ..records.label_history import Visit
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.run_dir import first_comparable_attempt
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
-from .adaptive import apply_weight, set_loss_weights, set_sampling_weight, update_history
-from .buffer import Buffer
+from .batches import Batches
 from .evaluation import Evaluator
 from .fallbacks import FIRST_STEPS
 from .guard_actions import GuardActions
-from .labels import needs_pairs
-from .prompt_scheduler import PromptScheduler
 from .resume import restore
-from .rollout_manager import RolloutManager
 from .run import Run
-from .step_report import StepClock, StepReporter, write_step
-from .stored_groups import with_stored_groups
-from .votes import (
-    StepVote,
-    explain_empty_step,
-    has_too_few_answers,
-    kept_states,
-    prompt_histories,
-    score_against_labels,
-    unread,
-)
+from .step_metrics import StepClock
+from .step_report import StepReporter
+from .votes import StepVote, explain_empty_step, has_too_few_answers, unread
 from .weight_sync import Weights
 
 
@@ -59,7 +44,6 @@ class TrainingLoop:
         self.run, self.config, self.run_dir, self.actors = run, config, run_dir, actors
         self.log = WriteAheadLog.start(run_dir.path, incarnation, config.deadlines.save_seconds)
         cleanup.callback(self.log.close)
-        self.ledger = Ledger(run_dir.path, incarnation)
         # `history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them.
         self.state, self.history, recovered = restore(config, run_dir, actors, self.log)
         branch, self._first_step = self.state.branch, self.state.step
@@ -67,15 +51,8 @@ class TrainingLoop:
         self.clock = StepClock()
         self.weights = Weights(run)
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
-        self.rollout = RolloutManager(
-            config,
-            actors,
-            self.log,
-            run.signals.check,
-            checked.dispenser,
-            weights=self.weights,
-            tracer=tracer,
-        )
+        self.batches = Batches(run, self.log, self.state, self.history, recovered, self.weights, tracer)
+        self.rollout, self.scheduler = self.batches.rollout, self.batches.scheduler
         prompts = checked.evaluation.prompts if checked.evaluation else ()
         self.evaluator = Evaluator(config, self.rollout, self.log, prompts, branch, incarnation, is_compared=True)
         # Create these after the evaluator. They use its record of the evaluation setup to find comparable results.
@@ -86,20 +63,6 @@ class TrainingLoop:
         self.reporter = StepReporter(run, self.state, self.guard, self.rollout, tracer)
         cleanup.push(self.reporter.close)
         cleanup.callback(self.rollout.flush_finished_groups)
-        buffer = Buffer(
-            config.rollout.prompts_per_step,
-            config.rollout.max_off_policy_steps,
-            config.rollout.carried_groups,
-            self.state.next_group_id,
-            frozenset(self.state.ended_ahead),
-            self.rollout.groups,
-        )
-        available = with_stored_groups(checked.source, recovered, branch)
-        is_shuffled = config.data.shuffle and checked.source is None  # Stored groups keep their order.
-        order = checked.train.order(config.run.seed, is_shuffled, in_pairs=needs_pairs(config))
-        self.scheduler = PromptScheduler(
-            config, self.rollout, order, self.weights, branch, buffer, available, run.teacher, self.history
-        )
         self.can_checkpoint = True
         """Whether a checkpoint can safely be saved now.
 
@@ -152,96 +115,11 @@ class TrainingLoop:
     def step(self) -> dict[str, float]:
         """Run one training step, log its metrics and return them."""
         self.clock.begin()
-        vote = self._generate_and_score()
+        vote = self.batches.generate_and_score(self.state.step, self.clock)
         stats = self._learn(vote)
         synced = self._sync_weights(stats)
         visits = self._commit_step(vote, stats)
         return self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
-
-    def _generate_and_score(self) -> StepVote:
-        """Generate the completions of one training step, vote on them and compute their rewards.
-
-        If filters drop prompts from the batch, new prompts replace them in another round of generation. A step has at
-        most `voting.batch.max_rounds` rounds.
-        """
-        step, pool, vote = self.state.step, self.actors.pool, StepVote()
-        if pool is not None:
-            pool.take_idle_share()  # Reset the counter, so that time between steps is not included.
-        while vote.num_rounds < self.config.voting.batch.max_rounds:
-            missing = self.config.rollout.prompts_per_step - len(vote.counted)
-            if not missing:
-                break
-            vote.num_rounds += 1
-            with self.clock.phase("rollout"):
-                groups = self.scheduler.next_groups(missing, step, partial(self._show_rollout, step, missing))
-            drawn = [group for group in groups if not (group.is_quarantined or group.is_skipped)]
-            with self.clock.phase("vote"):
-                self.run.display.phase("vote", "selecting pseudo-labels and computing rewards")
-                self._select_labels_and_reward(drawn)
-            for group in (group for group in groups if group.is_skipped):
-                set_sampling_weight(self.config, group, self.history, step)
-                vote.skipped.append(group)
-            vote.groups += drawn
-            vote.quarantined += [group for group in groups if group.is_quarantined]
-            vote.teachers += self.scheduler.teacher_groups(groups)
-            self._abort_if_answers_unparsed(vote)
-            self.scheduler.buffer.release([group.key for group in groups if not group.fills_batch])
-        set_loss_weights(self.config, vote, step)
-        return vote
-
-    def _select_labels_and_reward(self, groups: Sequence[Group]) -> None:
-        """Select each prompt's pseudo-label, then compute rewards for the prompts that pass filtering.
-
-        The results are stored in `groups`. All labels are selected together, because filters compare prompts with each
-        other.
-
-        Raises:
-            VotingError: a voting worker failed or timed out.
-            StorageError: the write-ahead log could not be written.
-        """
-        if not groups:
-            return
-        step, section, voting = self.state.step, self.config.voting, self.actors.voting
-        tallies = self.rollout.collect_tallies(groups, step)
-        prompt_ids = [group.prompt.prompt_id for group in groups]
-        pasts = prompt_histories(prompt_ids, section, self.history, self.run.checked.base_agreements)
-        if uses_past_votes(section):
-            tallies = [add_past_votes(tally, past) for tally, past in zip(tallies, pasts, strict=True)]
-        context = StepContext(step, pasts)
-        tallies = score_against_labels(groups, tallies, section, context, voting, self.log)
-        resolutions = resolve(tallies, section, context)
-        kept, decided = [], []
-        for group, tally, resolution in zip(groups, tallies, resolutions, strict=True):
-            group.tally, group.resolution, group.end_state = tally, resolution, resolution.end_state
-            self._set_sampling_weight(group)
-            if group.end_state is None:
-                kept.append(group)
-                decided.append((group.ref, tally, resolution))
-        rewards = [receipt for ticket in voting.reward(decided) for receipt in voting.fetch(ticket)]
-        for group, receipt in zip(kept, rewards, strict=True):
-            group.rewards = receipt
-        self.log.flush()  # Tallies must be on disk before the policy is trained on them.
-
-    def _set_sampling_weight(self, group: Group) -> None:
-        """Give a voted group its weight from adaptive sampling. In `train_only` mode, the stored weight is used."""
-        source = self.run.checked.source
-        if source is None:
-            set_sampling_weight(self.config, group, self.history, self.state.step)
-        else:
-            apply_weight(self.config, group, source.loss_weights[group.key.group_id], self.history, self.state.step)
-
-    def _abort_if_answers_unparsed(self, vote: StepVote) -> None:
-        """Raise `NothingToLearn` if almost no completion of the run's first step has an extractable answer.
-
-        Stopping early avoids wasted generation. The completions are saved first, so that the user can vote on them
-        again with other settings. A resumed run skips this check.
-        """
-        is_first = self.state.step == self.run_dir.info.incarnation == 0
-        may_end = self.config.run.max_empty_steps <= self.config.run.num_steps
-        if is_first and may_end and has_too_few_answers(self.config, vote):
-            self._write_step(vote, has_learner=False)
-            self.log.flush()
-            raise unread(self.config, vote, self.log)
 
     def _learn(self, vote: StepVote) -> UpdateStats:
         """Update the policy on the step's rewarded completions.
@@ -299,7 +177,7 @@ class TrainingLoop:
             For each prompt of the step, how its vote compares with earlier votes on the same prompt.
         """
         step, buffer = self.state.step, self.scheduler.buffer
-        self._write_step(vote, has_learner=self.actors.learner is not None, left_out=stats.left_out)
+        self.batches.write(vote, step, has_learner=self.actors.learner is not None, left_out=stats.left_out)
         buffer.release([group.key for group in vote.counted])
         self._eval_metrics = {}
         self.state = replace(
@@ -311,23 +189,16 @@ class TrainingLoop:
             num_empty_steps=self._num_empty_steps(stats, vote),
             num_updates=self.state.num_updates + stats.num_updates,
         )
-        visits = update_history(self.config, vote, self.history)
+        visits = self.batches.update_history(vote)
         if self.scheduler.is_async:
             self.scheduler.admit(step + 1)
         self.can_checkpoint = True
         return visits
 
-    def _write_step(self, vote: StepVote, *, has_learner: bool, left_out: Sequence[int] = ()) -> None:
-        ends = kept_states(self.config, vote.receipts, has_learner=has_learner, left_out=left_out)
-        write_step(self.log, self.ledger, self.state, vote, ends)
-
     def _num_empty_steps(self, stats: UpdateStats, vote: StepVote) -> int:
         is_full = vote.kept if self.actors.learner is None else stats.num_updates
-        is_saved = vote.counted and not vote.kept  # Adaptive sampling left out the whole batch.
+        is_saved = vote.counted and not vote.kept  # The batch is valid, but none of its prompts needs training.
         return 0 if is_full or is_saved else self.state.num_empty_steps + 1
-
-    def _show_rollout(self, step: int, count: int, num_pending: int) -> None:
-        self.run.display.phase("rollout", f"step {step}: {max(0, count - num_pending)}/{count} groups")
 
     # ---- Work between steps
 

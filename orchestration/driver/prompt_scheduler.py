@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts import PromptOrder
 from quorum.errors import RolloutError, StageError, VotingError
-from quorum.types import (
-    GroupKey,
-    GroupRequest,
-    Role,
-    RolloutMetadata,
-)
-from quorum.voting.adaptive import plan_group
+from quorum.types import GroupKey, GroupRequest, Role
 from quorum.voting.subset import vote_only_indices
 
 from ..cluster.resources import Teacher
-from ..records.group_state import Group, LabelHistory
+from ..records.group_state import Group
 from ..records.log_client import RecoveredGroup
 from .buffer import Buffer
 from .rollout_manager import RolloutManager
@@ -46,8 +40,6 @@ class PromptScheduler:
     They come from before a restart, or from another run in `train_only` mode. None marks a prompt that was dropped.
     """
     teacher: Teacher | None = None
-    history: LabelHistory = field(default_factory=LabelHistory)
-    """The earlier votes on each prompt, from which adaptive sampling predicts unanimous votes."""
     # A voting error that occurred during a learner update. The next `next_groups` call raises it.
     _failure: VotingError | None = None
 
@@ -63,9 +55,6 @@ class PromptScheduler:
         # Log each group under the last step that may take it, because a resume searches from its own step onwards.
         label = step + self.buffer.max_off_policy_steps
         self.rollout.submit(requests, label, self.recovered, self._oldest_versions(requests, ahead))
-        for group in (self.buffer.groups[request.key] for request in requests):
-            if group.receipt is not None:  # The group was recovered. The staler it is, the sooner it is due.
-                group.admitted_at -= self._staleness(group.receipt)
 
     def next_groups(self, count: int, step: int, show_progress: Callable[[int], None]) -> list[Group]:
         """Wait until `count` prompts for `step` have their completions, and return one group of completions per prompt.
@@ -74,7 +63,7 @@ class PromptScheduler:
         `show_progress` is called with the number of prompts that are still pending.
 
         Returns:
-            The groups in ID order. Each is finished, skipped by adaptive sampling, or dropped after repeated failures.
+            The groups in ID order. A group has no completions if it was skipped, or dropped after repeated failures.
 
         Raises:
             RolloutError, StorageError, VotingError: see `RolloutManager.wait`.
@@ -83,12 +72,15 @@ class PromptScheduler:
             raise self._failure
         self.admit(step)
         self.rollout.wait(lambda: self.buffer.pending_groups(count, step), show_progress)
-        groups = self.buffer.take(count, step)
+        groups = self.buffer.take(count, step, self.weights.version)
         for group in groups:
-            if group.receipt is not None:
-                group.age = self._staleness(group.receipt)
-                self._check_staleness(group)
-        self.rollout.prepare_votes([group for group in groups if not (group.is_quarantined or group.is_skipped)])
+            if group.age > self.buffer.max_off_policy_steps and self.config.run.mode != "train_only":
+                raise StageError(
+                    f"Group {group.key.group_id} has tokens that are {group.age} policy versions old, which exceeds "
+                    f"rollout.max_off_policy_steps={self.buffer.max_off_policy_steps}. This is a bug in Quorum. Please "
+                    "report it."
+                )
+        self.rollout.prepare_votes([group for group in groups if group.is_generated])
         return groups
 
     def teacher_groups(self, groups: Iterable[Group]) -> list[Group]:
@@ -135,25 +127,10 @@ class PromptScheduler:
         if self.config.rollout.stop_decided:
             vote_only = vote_only_indices(key.group_id, own.sampling.num_completions, self.config.voting.train)
             own = replace(own, vote_only=vote_only, voter=self.rollout.voter())
-        if (adaptive := self.config.rollout.adaptive) and self.config.run.mode != "train_only":
-            group.plan = plan_group(self.config, key, self.history.past(prompt.prompt_id).streaks)
-            if not group.plan.is_full_size:
-                own = replace(own, indices=tuple(range(adaptive.first_wave)))
+        own = self.rollout.adaptive.plan(group, own)
         requests = [own]
-        if self.teacher is not None and not group.is_skipped and (asked := self.teacher.prompt_for(prompt)) is not None:
+        if self.teacher is not None and own.indices != () and (asked := self.teacher.prompt_for(prompt)) is not None:
             judge = key._replace(role=Role.TEACHER)
             held = self.weights.syncs[1].version if len(self.weights.syncs) > 1 else 0
             requests.append(self.rollout.request(judge, asked, self.teacher.sampling, held))
         return [replace(request, allows_newer=self.is_async) for request in requests]
-
-    def _staleness(self, receipt: RolloutMetadata) -> int:
-        """Return how many weight versions behind the current policy the oldest token of a prompt's completions is."""
-        return max(0, self.weights.version - min(receipt.versions, default=self.weights.version))
-
-    def _check_staleness(self, group: Group) -> None:
-        if group.age > self.buffer.max_off_policy_steps and self.config.run.mode != "train_only":
-            raise StageError(
-                f"Group {group.key.group_id} has tokens that are {group.age} policy versions old, which exceeds "
-                f"rollout.max_off_policy_steps={self.buffer.max_off_policy_steps}. This is a bug in Quorum. Please "
-                "report it."
-            )

@@ -1,17 +1,7 @@
 """Generates completions, saves them to disk and starts counting their votes.
 
-The unit of work is a group: one prompt with its completions.
-
-A group passes through these methods of `RolloutManager`, in order:
-
-1. `submit` sends its request to a sampler pool.
-2. `poll` receives the generated group and passes it to `_queue_for_log`.
-3. `_on_log_write` runs inside a later `poll`, when the log writer replies.
-4. `_finish_and_start_vote` marks it as finished and hands it to the `VoteScheduler`.
-5. `prepare_votes` and `collect_tallies` finish counting its votes once a step or an evaluation has taken the group.
-
-With adaptive sampling, a group can reach step 3 with only its first wave of completions. `_decide_first_waves` then
-either passes it on to step 4, or requests the remaining completions and so returns it to step 2.
+The unit of work is a group: one prompt with its completions. This module takes it from `ADMITTED` to `READY` or
+`EMPTY` in the state diagram of ARCHITECTURE.md.
 """
 
 from __future__ import annotations
@@ -29,23 +19,14 @@ from quorum.data.references import Dispenser
 from quorum.errors import QuorumError, StageError, join_names, storage_error
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import FinishedGroup
-from quorum.types import (
-    GroupKey,
-    GroupRequest,
-    Prompt,
-    Role,
-    SamplingSettings,
-    Tally,
-    group_seed,
-)
-from quorum.voting.adaptive import expected_answer
-from quorum.voting.service import VoteFuture
+from quorum.types import EndState, GroupKey, GroupRequest, Prompt, Role, SamplingSettings, Tally, group_seed
 
 from ..cluster.actors import RunActors
 from ..cluster.fleet import uses_speculative_decoding
 from ..monitoring.trace import Tracer
 from ..records.group_state import Group, Groups, GroupState
 from ..records.log_client import GroupWriteQueue, RecoveredGroup, WriteAheadLog, is_lost
+from .adaptive import AdaptiveSampling
 from .sampling import for_prompt
 from .vote_scheduler import VoteScheduler
 from .weight_sync import Weights
@@ -76,9 +57,9 @@ class RolloutManager:
         log: WriteAheadLog,
         check_signals: Callable[[], None],
         dispenser: Dispenser | None = None,
-        *,
         weights: Weights | None = None,
         tracer: Tracer | None = None,
+        adaptive: AdaptiveSampling | None = None,
     ) -> None:
         """Create a manager for the run's actors and write-ahead log.
 
@@ -87,10 +68,13 @@ class RolloutManager:
             dispenser: provides the ground-truth or table labels that the configuration allows in training.
             weights: polled by `poll`, so that new samplers receive weights and scaling requests are handled.
             tracer: records the arrival of each group from its sampler.
+            adaptive: decides how many completions each training prompt gets.
         """
         self._config, self._actors, self._log = config, actors, log
         self._check_signals, self._weights, self._tracer = check_signals, weights, tracer
-        self.groups = Groups()
+        self.groups, self.adaptive = Groups(), adaptive or AdaptiveSampling(config)
+        for pool in actors.pools:  # The pools outlive the log, which each restart replaces.
+            pool.join = log.join
         self._votes = VoteScheduler(config, actors.voting, dispenser, self.groups)
         self._drafts = DraftCache(is_enabled=uses_speculative_decoding(config, actors.plan))
         self._inbox = Inbox()
@@ -106,8 +90,6 @@ class RolloutManager:
         self._scoring_seconds = 0.0
         # Whether to generate a group again if its node fails before the group is written to the log.
         self._retries_lost_groups = True
-        # The groups whose first wave is on disk but undecided. The value is set once its answers are being counted.
-        self._first_waves: dict[Group, VoteFuture | None] = {}
 
     def request(self, key: GroupKey, prompt: Prompt, sampling: SamplingSettings, version: int) -> GroupRequest:
         """Build the request for one prompt's completions. The sampler must hold policy `version` to serve it.
@@ -134,7 +116,7 @@ class RolloutManager:
     ) -> None:
         """Send generation requests to the samplers without waiting, or load their results if they are already saved.
 
-        Each request is for one group, that is, one prompt's completions.
+        Each request is for one group, that is, one prompt's completions. A request with empty `indices` is skipped.
 
         Args:
             requests: the requests in group order, including those for a teacher.
@@ -148,25 +130,21 @@ class RolloutManager:
             StageError: the run has no samplers and has used all stored groups.
         """
         there: dict[GroupKey, RecoveredGroup] = {}
-        dropped: list[GroupKey] = []
         drawn: dict[Role, list[GroupRequest]] = {}
         if self.num_on_the_way == 0:
             self._last_finished = self._last_stall_log = time.monotonic()
         for request in requests:
-            group = self.groups.add(request.key)
-            group.request, group.log_step = request, step
-            if group.is_skipped:
-                self.groups.finish(request.key)
+            self.groups.add(request.key).submit(request, step)
+            if request.indices == ():
+                self.groups.finish(request.key, EndState.SKIPPED)
             elif recovered is None or request.key not in recovered:
                 drawn.setdefault(request.key.role, []).append(request)
             elif (found := recovered[request.key]) is not None:
                 there[request.key] = found
             else:
-                dropped.append(request.key)
+                self.groups.finish(request.key, EndState.QUARANTINED)
         for role, fresh in drawn.items():
             self._submit_to_pool(role, map(self._drafts.with_past, fresh))
-        for key in dropped:
-            self.groups.finish(key, is_quarantined=True)
         self._restore_recovered(there, oldest or {})
 
     def run(
@@ -178,22 +156,17 @@ class RolloutManager:
     ) -> list[Group]:
         """Generate completions for `requests`, count their votes and wait until both are saved to disk.
 
-        Args:
-            step: the step number under which the results are saved.
-            recovered: completions saved before a restart, which are reused. None marks a prompt that was dropped.
-            show_progress: called with the number of finished prompts.
-
-        Returns:
-            One group of completions per request, except for requests that the samplers repeatedly failed on. The call
-            raises the same errors as `wait`.
+        `submit` explains `step` and `recovered`. `show_progress` is called with the number of finished prompts. Return
+        one group per request, unless the samplers repeatedly failed on it. Raise the same errors as `wait`.
         """
         groups = [self.groups.add(request.key) for request in requests]
         self.submit(requests, step, recovered)
+        ready = GroupState.READY
         self.wait(
-            lambda: [group.key for group in groups if group.state is GroupState.ASKED],
+            lambda: [group.key for group in groups if group.state < ready],
             lambda num_pending: show_progress(len(groups) - num_pending),
         )
-        finished = [group for group in groups if not group.is_quarantined]
+        finished = [group for group in groups if group.is_generated]
         self.prepare_votes(finished)
         self.groups.forget([group.key for group in groups])
         self.collect_tallies(finished, step)
@@ -245,7 +218,7 @@ class RolloutManager:
         busy = [pool for pool in self._actors.pools if pool.num_unfinished]
         is_alone = len(busy) == 1 and not self._log_queue
         share = seconds if is_alone else min(seconds, SHARED_POLL_SECONDS)
-        is_deciding = any(self._first_waves.values())
+        is_deciding = self.adaptive.is_deciding
         if is_deciding or (self._log_queue and self._config.rollout.adaptive):
             seconds = share = min(seconds, WAVE_POLL_SECONDS)
         for pool in self._actors.pools:
@@ -254,14 +227,19 @@ class RolloutManager:
         self._inbox.process_replies(0.0 if busy or not (self._log_queue or is_deciding) else min(seconds, POLL_SECONDS))
         self._log_queue.check()
         self._actors.voting.poll()
-        self._decide_first_waves()
+        for group, is_final in self.adaptive.decide_first_waves(self._votes, self._actors.voting):
+            if is_final:
+                self._finish_and_start_vote(group)
+            elif group.request is not None:
+                self._actors.pool_of(Role.TRAIN).submit_rest(FinishedGroup(group.request, group.receipt, group.ref))
+                group.resubmit()
         if self._weights is not None:
             self._weights.poll_membership()
 
     @property
     def num_on_the_way(self) -> int:
         """The number of prompts whose completions are queued, being generated or being saved to disk."""
-        return len(self._log_queue) + len(self._first_waves) + sum(pool.num_unfinished for pool in self._actors.pools)
+        return len(self._log_queue) + self.adaptive.num_held + sum(pool.num_unfinished for pool in self._actors.pools)
 
     def prepare_votes(self, groups: Sequence[Group]) -> None:
         """Start counting the votes in each prompt's completions, unless counting has already begun.
@@ -280,7 +258,7 @@ class RolloutManager:
             scores = self._actors.learner.score([group.ref for group in unscored])
             self._scoring_seconds += time.monotonic() - began
             for group, one in zip(unscored, scores, strict=True):
-                group.scores = one
+                group.set_scores(one)
         for group in unscored:
             self._votes.add(group)
         self._votes.close(groups)
@@ -298,14 +276,10 @@ class RolloutManager:
         Raises:
             VotingError: a voting worker failed or timed out.
         """
-        fresh = []
-        for group in groups:
-            if group.tally is None:
-                group.tally = self._actors.voting.fetch(group.tally_future)
-                group.tally_future = None
-                fresh.append((group.key, group.tally))
-        if fresh:
-            self._log.append_tallies(fresh, step)
+        if fresh := [group for group in groups if group.tally is None]:
+            for group in fresh:
+                group.finish_tally(self._actors.voting.fetch(group.tally_future))
+            self._log.append_tallies([(group.key, group.collected_tally) for group in fresh], step)
         return [group.collected_tally for group in groups]
 
     def flush_finished_groups(self) -> None:
@@ -337,24 +311,25 @@ class RolloutManager:
         group = self.groups[done.request.key]
         self._last_finished = time.monotonic()
         if done.receipt is None:
-            group.receipt = None  # A first wave may have succeeded before the remaining completions failed.
-            self.groups.finish(group.key, is_quarantined=True)
+            self.groups.finish(group.key, EndState.QUARANTINED)
             return
         if self._tracer is not None:
             self._tracer.note_receipt(group.key, done.receipt)
-        group.request, group.receipt, group.ref = done.request, done.receipt, done.group_ref
+        group.receive(done.request, done.receipt, done.group_ref)
         self._log_queue.add(group)
 
-    def _on_log_write(self, group: Group, error: BaseException | None) -> None:
+    def _on_log_write(self, key: GroupKey, ref: Any, error: BaseException | None) -> None:
         """Handle the result of saving a prompt's completions to disk. `error` is None on success.
 
         After a successful write, the vote starts. If the node that held the completions has failed, they are generated
         again. Any other error is raised as a `StorageError`.
         """
+        group = self.groups[key]
         if error is None:
+            group.store(ref)
             self._on_stored(group)
         elif is_lost(error):
-            group.receipt = None
+            group.resubmit()
             _LOG.info(
                 f"A node failed before the completions of one prompt (group {group.key.group_id}) were saved. "
                 "They will be generated again."
@@ -366,29 +341,8 @@ class RolloutManager:
 
     def _on_stored(self, group: Group) -> None:
         """Start the vote on a prompt's saved completions, unless they are a first wave that needs a decision first."""
-        size = sum(group.receipt.finish_counts.values()) if group.plan and group.receipt else None
-        if size is not None and size < self._config.rollout.completions_per_prompt and group.tally is None:
-            self._first_waves[group] = None
-        else:
+        if not self.adaptive.hold_first_wave(group):
             self._finish_and_start_vote(group)
-
-    def _decide_first_waves(self) -> None:
-        """Finish each counted first wave whose answers agree, and request the remaining completions of the others."""
-        voting = self._actors.voting
-        for group, future in list(self._first_waves.items()):
-            if future is None:
-                self._first_waves[group] = self._votes.count_first_wave(group)
-                continue
-            if not future.answer.done() and time.monotonic() - future.asked_at < self._config.deadlines.vote_seconds:
-                continue
-            assert group.plan is not None and group.request is not None
-            answer = expected_answer(self._config, group.plan, voting.fetch(future))  # `fetch` enforces the timeout.
-            del self._first_waves[group]
-            if answer is None:
-                first = FinishedGroup(group.request, group.receipt, group.ref)
-                self._actors.pool_of(Role.TRAIN).submit_rest(first, self._log.join)
-            else:
-                self._finish_and_start_vote(group)
 
     def _finish_and_start_vote(self, group: Group) -> None:
         """Mark a prompt's saved completions as finished, and schedule the counting of their votes.
@@ -412,7 +366,7 @@ class RolloutManager:
             if group.request is not None and min(receipt.versions, default=0) < oldest.get(key, 0):
                 self._submit_to_pool(key.role, [group.request])
                 continue
-            group.receipt, group.ref, group.tally = receipt, found.group, tally
+            group.restore(receipt, found.group, tally)
             self._on_stored(group)
 
 

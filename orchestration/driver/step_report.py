@@ -1,42 +1,30 @@
-"""Reports each finished step: computes its metrics, raises alarms, shows progress and saves its results."""
+"""Reports each finished step: collects and writes its metrics, raises alarms and shows progress."""
 
 from __future__ import annotations
 
 import logging
 import time
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 
-import numpy as np
-
-from quorum.configs.schema import RunConfig
-from quorum.learner.batching import StepTable, needs_reference
-from quorum.types import EndState, Role, RolloutMetadata, ScoreReceipt, UpdateStats
+from quorum.learner.batching import needs_reference
+from quorum.types import Role, RolloutMetadata, UpdateStats
 from quorum.voting.reward_checks import LabelCheck
 from quorum.voting.split_numbers import SplitNumberWarning
 from quorum.voting.tally import MAX_COMPARED
 
-from ..cluster.actors import RunActors
-from ..cluster.diagnostics import ACCELERATOR
-from ..cluster.resources import ResourcePlan
 from ..cluster.scaling import StepWait
 from ..monitoring.metrics import GAP, MAX_GAP_LIMIT, UPDATE_LIMITS, Alarms, GapLimit, alarm_limits, vote_metrics
 from ..monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
-from ..monitoring.trace import Span, StepSpan, Tracer
+from ..monitoring.trace import StepSpan, Tracer
 from ..monitoring.trackers.fan_out import MetricsWriter
 from ..monitoring.trackers.sink import StepFacts
-from ..planning.shape import count_parameters, known_device
 from ..records.checkpoint import LoopState
-from ..records.group_log import RECOVERED
-from ..records.group_state import Group, Visit
-from ..records.jsonl import Ledger, LedgerRow
-from ..records.log_client import WriteAheadLog
-from .adaptive import with_adaptive_estimates
+from ..records.label_history import Visit
+from . import utilization
 from .guard_actions import GuardActions
 from .rollout_manager import RolloutManager
 from .run import Run
+from .step_metrics import StepClock, count_completions, learn_metrics, rollout_metrics, tokens_per_second
 from .votes import StepVote
 
 _LOG = logging.getLogger(__name__)
@@ -46,49 +34,6 @@ EVAL_SHOWN = (
     *("abstain_share", "completion_tokens_mean"),
 )
 """The `eval/` metrics that appear in the log line of an evaluation."""
-
-
-class StepClock:
-    """Measures the wall time of each phase of a step, and of the work between steps."""
-
-    PHASES = ("rollout", "vote", "learn", "sync")
-
-    def __init__(self) -> None:
-        self._between: dict[str, float] = {}
-        self.begin()
-
-    def begin(self) -> None:
-        """Start timing a new step."""
-        self.began = time.monotonic()
-        self.spans: list[Span] = []
-        """The step's phases, in the order in which they ended."""
-
-    @contextmanager
-    def phase(self, name: str) -> Iterator[None]:
-        """Count the time of the block towards the named phase of the current step."""
-        began = time.monotonic()
-        try:
-            yield
-        finally:
-            self.spans.append(Span(name, began, time.monotonic()))
-
-    @contextmanager
-    def between(self, metric: str) -> Iterator[None]:
-        """Time a block that runs between two steps. The next step reports the duration under the name `metric`."""
-        began = time.monotonic()
-        yield
-        self._between[metric] = self._between.get(metric, 0.0) + time.monotonic() - began
-
-    def metrics(self) -> dict[str, float]:
-        """Return the `time/` metrics in seconds.
-
-        Time outside all phases is reported as `time/wait_seconds`, so that the parts add up to the step time.
-        """
-        values = {f"time/{name}_seconds": 0.0 for name in self.PHASES}
-        for span in self.spans:
-            values[f"time/{span.name}_seconds"] += span.ended - span.began
-        step, between, self._between = time.monotonic() - self.began, self._between, {}
-        return {**values, "time/wait_seconds": step - sum(values.values()), "time/step_seconds": step, **between}
 
 
 class StepReporter:
@@ -114,7 +59,8 @@ class StepReporter:
         self._split_numbers = SplitNumberWarning()
         self._constant_terms = ConstantTermWarning()
         self._label_check = LabelCheck(run.config.voting)
-        self._peak_seconds_per_token = peak_seconds_per_token(run.config, find_rank_accelerators(run.actors))
+        accelerators = utilization.find_rank_accelerators(run.actors)
+        self._peak_seconds_per_token = utilization.peak_seconds_per_token(run.config, accelerators)
         limits = {**alarm_limits(run.config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
         self.alarms = Alarms(limits, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
@@ -151,9 +97,7 @@ class StepReporter:
         times, scoring = clock.metrics(), self._rollout.take_scoring_seconds()
         times["time/rollout_seconds"] -= scoring
         times["time/learn_seconds"] += scoring
-        is_ahead = (
-            self._config.rollout.max_off_policy_steps > 0
-        )  # Asynchronous samplers generate during the whole step.
+        is_ahead = self._config.rollout.max_off_policy_steps > 0  # The samplers then generate during the whole step.
         generating = times["time/step_seconds" if is_ahead else "time/rollout_seconds"]
         drawn = [group.receipt for group in vote.groups if group.receipt is not None]
         values = vote_metrics(
@@ -166,13 +110,12 @@ class StepReporter:
         )
         values = with_reward_terms(values, vote.tallies, vote.receipts)
         values |= rollout_metrics(drawn, generating) | self._sampler_metrics(step, vote, drawn, times)
-        values = with_adaptive_estimates(values, self._config, vote, visits)
+        values = self._rollout.adaptive.with_estimates(values, vote, visits)
         values |= learn_metrics(stats, needs_reference(self._config.learner.kl)) | times
-        needed = self._peak_seconds_per_token and self._peak_seconds_per_token * trained_tokens(
-            self._config, vote.receipts
-        )
-        values |= utilization_metrics(self._run.actors.plan, values, needed) | synced
-        values |= device_throughput(self._run.actors.plan, values, generating)
+        peak = self._peak_seconds_per_token
+        needed = peak and peak * utilization.trained_tokens(self._config, vote.receipts)
+        values |= utilization.utilization_metrics(self._run.actors.plan, values, needed) | synced
+        values |= utilization.device_throughput(self._run.actors.plan, values, generating)
         self.alarms.move_limit(GAP, self.gaps.update(values.get(GAP)))
         sentences = self.alarms.check(values)
         values["vote/num_alarms"] = float(len(sentences))
@@ -250,7 +193,7 @@ class StepReporter:
         if not drawn:
             return values
         ages = [group.age for group in vote.groups]
-        completions, tokens = _num_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
+        completions, tokens = count_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
         self._completions, self._tokens = self._completions + completions, self._tokens + tokens
         return values | {
             "rollout/staleness_mean": sum(ages) / len(ages),
@@ -299,61 +242,6 @@ class StepReporter:
             self._tracer.end_step(name, span, self._rollout.num_on_the_way)
 
 
-def _num_completions(drawn: Iterable[RolloutMetadata]) -> int:
-    return sum(sum(receipt.finish_counts.values()) for receipt in drawn)
-
-
-def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[str, float]:
-    """Compute the `rollout/` metrics of a step.
-
-    `drawn` holds the generation metadata of each prompt, even if a filter dropped it. `seconds` is the generation time.
-    """
-    if not drawn:
-        return {"rollout/num_groups": 0.0, "rollout/num_generated_tokens": 0.0}
-    num_completions, num_tokens = _num_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
-    recovered = [receipt for receipt in drawn if receipt.sampler_id == RECOVERED]
-    fresh = num_tokens - sum(receipt.num_tokens for receipt in recovered)
-    return {
-        "rollout/completion_tokens_mean": num_tokens / num_completions,
-        "rollout/truncated_share": sum(r.finish_counts.get("length", 0) for r in drawn) / num_completions,
-        "rollout/num_groups": float(len(drawn)),
-        "rollout/num_generated_tokens": float(num_tokens),
-        "rollout/num_recovered": float(len(recovered)),
-        "rollout/prefilled_ratio": sum(r.num_prefilled_tokens for r in drawn) / sum(r.num_prompt_tokens for r in drawn),
-        **({"rollout/tokens_per_second": fresh / seconds} if fresh and seconds > 0 else {}),
-    }
-
-
-def tokens_per_second(drawn: Iterable[RolloutMetadata], seconds: float) -> dict[str, float]:
-    """Return each sampler's completion tokens per second, by sampler ID.
-
-    `drawn` holds the generation metadata of each prompt of a step, and `seconds` is the step's generation time.
-    """
-    tokens: Counter[str] = Counter()
-    for receipt in drawn:
-        names = receipt.sampler_id.split("+")  # Samplers that shared a group are credited with equal parts of it.
-        tokens.update(dict.fromkeys(names, receipt.num_tokens // len(names)))
-    return {name: count / seconds for name, count in tokens.items()} if seconds > 0 else {}
-
-
-def learn_metrics(stats: UpdateStats, has_kl: bool) -> dict[str, float]:
-    """Convert the statistics of a policy update to named metrics. The KL divergence is included only if `has_kl`."""
-    if not stats.num_updates:
-        skipped = stats.extra.get("learn/num_skipped_updates", 0.0)
-        return {"learn/num_updates": 0.0, "learn/num_tokens": 0.0, "learn/num_skipped_updates": skipped}
-    return {
-        "learn/loss": stats.loss,
-        "learn/grad_norm": stats.grad_norm,
-        **({"learn/kl_mean": stats.kl} if has_kl else {}),
-        "learn/clip_share": stats.clip_share,
-        "learn/entropy_mean": stats.entropy,
-        "learn/num_updates": float(stats.num_updates),
-        "learn/num_tokens": float(stats.num_tokens),
-        "sync/logprob_gap_mean": stats.logprob_gap,
-        **stats.extra,
-    }
-
-
 def format_evaluation(step: int, values: Mapping[str, float], scores: Mapping[str, float] | None) -> str:
     """Format the log line of an evaluation.
 
@@ -365,155 +253,3 @@ def format_evaluation(step: int, values: Mapping[str, float], scores: Mapping[st
     elif not scores:
         shown.append("not scored against ground truth")
     return f"evaluation after {step} steps: {', '.join(shown)}"
-
-
-# ---- Hardware utilization: idle time, device counts and MFU
-
-PEAK_FLOPS = {"B200": 2250e12, "L40S": 362e12, "L4": 121e12, "A10G": 70e12}
-"""The peak dense bfloat16 FLOP/s of GPU types, by Ray's name for the type, for computing FLOPs utilization.
-
-More types are listed in `planning.shape.DEVICES`.
-"""
-FORWARD_FLOPS = 2
-"""FLOP per parameter and token of a forward pass."""
-NODE_QUERY_SECONDS = 60.0
-"""The seconds to wait for the learner ranks to report which cluster nodes they run on."""
-
-
-def training_flops(config: RunConfig) -> int:
-    """Return the FLOP that a forward and backward pass cost together, per parameter and token.
-
-    The forward pass, the activation gradients and the weight gradients cost 2 FLOP each, for a total of 6. LoRA
-    computes no gradients for the frozen base weights, so its total is 4. The adapters are small and are not counted.
-    """
-    return FORWARD_FLOPS * (2 if config.learner.lora.rank else 3)
-
-
-def find_rank_accelerators(actors: RunActors) -> list[str]:
-    """Return the GPU type of each learner rank, as Ray names it.
-
-    The list is empty on CPUs, or if a rank does not reply in time.
-    """
-    if actors.plan.device != "cuda" or actors.learner is None:
-        return []
-    import ray
-
-    calls = [
-        actor.__ray_call__.remote(lambda _: ray.get_runtime_context().get_node_id()) for actor in actors.learner.actors
-    ]
-    try:
-        node_ids = ray.get(calls, timeout=NODE_QUERY_SECONDS)
-    except ray.exceptions.RayError:  # The next update reports a failed rank and restarts it.
-        return []
-    kinds = {
-        node["NodeID"]: name.removeprefix(ACCELERATOR)
-        for node in ray.nodes()
-        for name in node["Resources"]
-        if name.startswith(ACCELERATOR)
-    }
-    return [kinds.get(node_id, "") for node_id in node_ids]
-
-
-def peak_seconds_per_token(config: RunConfig, accelerators: Sequence[str]) -> float | None:
-    """Return the seconds that training on one token would take at the peak FLOP/s of the learner's GPUs.
-
-    `accelerators` holds the GPU type of each rank. The result is None if a GPU's peak or the model's size is unknown.
-    """
-    peaks = [device.flops if (device := known_device(kind)) else PEAK_FLOPS.get(kind, 0.0) for kind in accelerators]
-    if not peaks or not all(peaks) or (num_parameters := count_parameters(config.model)) is None:
-        return None
-    return training_flops(config) * num_parameters * config.learner.epochs_per_step / sum(peaks)
-
-
-def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
-    """Count the GPUs that a run uses with `num_samplers` samplers. A GPU shared by a sampler and a rank counts once.
-
-    On CPUs, each tensor-parallel worker of a sampler or teacher and each learner rank counts as one device.
-    """
-    samplers = tuple(plan.sampler(index) for index in range(max(1, num_samplers)))
-    num_workers = sum(sampler.tensor_parallel_size for sampler in (*samplers, *plan.teachers))
-    return replace(plan, samplers=samplers).total_gpus or num_workers + plan.num_ranks
-
-
-def device_throughput(plan: ResourcePlan, values: Mapping[str, float], generating_seconds: float) -> dict[str, float]:
-    """Compute the completion tokens per second per device, averaged over the whole step.
-
-    `values` holds the step's metrics, in which `rollout/tokens_per_second` is an average over `generating_seconds`
-    only. This function spreads the same tokens over the full step time. The result is empty if no tokens were
-    generated.
-    """
-    if not plan.samplers or "rollout/tokens_per_second" not in values:
-        return {}
-    num_tokens = values["rollout/tokens_per_second"] * generating_seconds
-    num_devices = count_devices(plan, int(values["rollout/num_samplers"]))
-    return {"time/tokens_per_second_per_device": num_tokens / values["time/step_seconds"] / num_devices}
-
-
-def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed: float | None) -> dict[str, float]:
-    """Compute the idle fractions of the learner and of all devices, and the model FLOPs utilization (MFU).
-
-    A metric that cannot be measured is omitted. `values` holds the step's `time/`, `rollout/` and `learn/` metrics.
-    `needed` is the seconds that the update would take at the peak FLOP/s of the ranks' GPUs, or None if unknown.
-    """
-    if not plan.num_ranks:
-        return {}
-    seconds = values["time/learn_seconds"]
-    idle = max(0.0, 1 - (seconds + values["time/sync_seconds"]) / values["time/step_seconds"])
-    found = {"learn/idle_share": idle}
-    sampler_idle, num_samplers = values.get("rollout/idle_share"), values.get("rollout/num_samplers", 0.0)
-    if sampler_idle is not None and num_samplers and not plan.colocate:
-        all_idle = num_samplers * sampler_idle + plan.num_ranks * idle
-        found["time/bubble_share"] = all_idle / (num_samplers + plan.num_ranks)
-    if needed is not None and values.get("learn/num_updates"):
-        found["learn/mfu_share"] = needed / seconds
-    return found
-
-
-def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float:
-    """Count the tokens of an update, for computing the model FLOPs utilization (MFU).
-
-    The prompt's tokens are counted once per completion. With `learner.skip`, identical completions count once, and
-    completions without a gradient do not count. Otherwise, a completion without a gradient needs only a forward pass,
-    so each of its tokens counts as one third of a token, or one half with LoRA.
-    """
-    table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
-    rows, has_gradient = table.rows(table.trained_groups()), table.has_gradient(config.learner)
-    if config.learner.skip.enabled:
-        rows = table.merge_copies(row for row in rows if has_gradient[row.key])
-    shares = np.where(has_gradient, 1.0, FORWARD_FLOPS / training_flops(config))
-    return float(sum(shares[row.key] * row.num_tokens for row in rows))
-
-
-# ---- The records of a finished step on disk
-
-
-def write_step(log: WriteAheadLog, ledger: Ledger, state: LoopState, vote: StepVote, kept: Iterable[EndState]) -> None:
-    """Save a step's completions and votes, and record in `ledger.jsonl` whether each prompt was trained on or dropped.
-
-    The completions are written in the background. Their files are complete once `log` has been flushed.
-
-    Args:
-        state: The state of the loop before the step.
-        kept: The outcome, such as trained or too long, of each prompt that passed filtering.
-    """
-    log.flush()
-    for group, end in zip(vote.kept, kept, strict=True):
-        group.end_state = end
-    ended = sorted(vote.groups + vote.quarantined + vote.skipped, key=lambda group: group.key.group_id)
-    ledger.append([_ledger_row(state.step, group) for group in ended])
-    log.close_step(state.step, state.branch, Role.TRAIN, vote.groups)
-    if vote.teachers:
-        log.close_step(state.step, state.branch, Role.TEACHER, vote.teachers)
-
-
-def _ledger_row(step: int, group: Group) -> LedgerRow:
-    return LedgerRow(
-        branch=group.key.branch,
-        group_id=group.key.group_id,
-        step=step,
-        end_state=group.end_state or EndState.QUARANTINED,
-        versions=group.receipt.versions if group.receipt else (),
-        tokens_hash=group.receipt.content_hash if group.receipt else "",
-        reward_hash=group.rewards.reward_hash if group.rewards else "",
-        prompt_id=group.prompt.prompt_id,
-    )

@@ -7,16 +7,12 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.data.references import Dispenser
-from quorum.types import (
-    GroupKey,
-    RevealedLabel,
-    Role,
-)
+from quorum.types import GroupKey, Role
 from quorum.voting.resolve import needs_scores
 from quorum.voting.service import VoteFuture, VotingService
 from quorum.voting.sources import make_source
 
-from ..records.group_state import Group, Groups, GroupState
+from ..records.group_state import Group, Groups
 from .votes import prompt_data
 
 
@@ -59,8 +55,7 @@ class VoteScheduler:
             key = group.key._replace(role=Role.TRAIN)
             self._start_with_external_votes(key, key._replace(role=Role.TEACHER))
         elif not group.has_tally_started and not self.lacks_scores(group):
-            label = self._reveal_label(group) if supply == "revealed" else None
-            self._start(group, label.provenance if label else "", revealed=(label,) if label else ())
+            group.start_tally(self._request(group, **(self._given_label(group) if supply == "revealed" else {})))
 
     def count_first_wave(self, group: Group) -> VoteFuture | None:
         """Start counting the answers of a prompt's first wave, together with any teacher's answers or given label.
@@ -68,19 +63,19 @@ class VoteScheduler:
         Return None if the teacher is still generating. The caller must then try again later.
         """
         teacher = self._groups.get(group.key._replace(role=Role.TEACHER))
-        if teacher is not None and teacher.state is GroupState.ASKED:
+        if teacher is not None and teacher.is_pending:
             return None
         if teacher is not None and teacher.is_generated:
             return self._request(group, self._config.voting.labels.name, jury_refs=(teacher.ref,), answers_only=True)
-        label = self._reveal_label(group) if self._source.supply == "revealed" else None
-        provenance, revealed = (label.provenance, (label,)) if label else ("", ())
-        return self._request(group, provenance, revealed=revealed, answers_only=True)
+        given = self._given_label(group) if self._source.supply == "revealed" else {}
+        return self._request(group, answers_only=True, **given)
 
-    def _reveal_label(self, group: Group) -> RevealedLabel | None:
-        """Return the prompt's label from the ground truth or a label file, or None if training may not use one."""
+    def _given_label(self, group: Group) -> dict[str, Any]:
+        """Return the arguments of `_request` for a ground-truth or table label, if training may use one."""
         # Labels can be limited to certain steps. Deriving the step from the ID keeps that independent of timing.
         step = group.key.group_id // self._config.rollout.prompts_per_step
-        return None if self._dispenser is None else self._dispenser.reveal(group.prompt.prompt_id, step)
+        label = None if self._dispenser is None else self._dispenser.reveal(group.prompt.prompt_id, step)
+        return {"provenance": label.provenance, "revealed": (label,)} if label else {}
 
     def close(self, groups: Iterable[Group]) -> None:
         """Start the vote on each of these prompts now, even if answers from a teacher or a paraphrase are missing.
@@ -89,19 +84,16 @@ class VoteScheduler:
         """
         for group in groups:
             if group.key.role is not Role.TEACHER and not group.has_tally_started:
-                self._start(group)
+                group.start_tally(self._request(group))
 
     def _start_with_external_votes(self, key: GroupKey, jury: GroupKey) -> None:
         group, judge = self._groups.get(key), self._groups.get(jury)
         if group is None or judge is None or group.has_tally_started:
             return
         if all(one.is_generated and not self.lacks_scores(one) for one in (group, judge)):
-            self._start(group, self._config.voting.labels.name, jury_refs=(judge.ref,))
+            group.start_tally(self._request(group, self._config.voting.labels.name, jury_refs=(judge.ref,)))
 
-    def _start(self, group: Group, provenance: str = "", **jury: Any) -> None:
-        group.tally_future = self._request(group, provenance, **jury)
-
-    def _request(self, group: Group, provenance: str, **options: Any) -> VoteFuture:
+    def _request(self, group: Group, provenance: str = "", **options: Any) -> VoteFuture:
         """Ask a voting worker to count the equivalent answers among one prompt's completions.
 
         `options` holds any additional votes, such as a teacher model's answers. `provenance` names their source.

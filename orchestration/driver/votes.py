@@ -1,8 +1,4 @@
-"""Helpers for the voting stage of a training step.
-
-The module holds the step's vote results and looks up each prompt's earlier votes. It also writes the error messages for
-steps that have nothing to train on.
-"""
+"""Holds a step's vote results, looks up earlier votes, and explains steps that have nothing to train on."""
 
 from __future__ import annotations
 
@@ -19,12 +15,12 @@ from quorum.learner.batching import StepTable
 from quorum.terminal import escape_control_characters
 from quorum.types import EndState, Outcome, Prompt, PromptData, Resolution, ScoreReceipt, Tally, UpdateStats
 from quorum.voting.extractors.structure import suggest_extractor
-from quorum.voting.resolve import PromptPast, StepContext, labels_to_score, uses_past_votes
+from quorum.voting.resolve import PromptPast, uses_past_votes
 from quorum.voting.rewards import earns_without_label
-from quorum.voting.service import VotingService
 
 from ..monitoring.metrics import ADVICE, OUTCOME_METRICS
-from ..records.group_state import Group, LabelHistory
+from ..records.group_state import Group
+from ..records.label_history import LabelHistory
 from ..records.log_client import WriteAheadLog
 
 
@@ -37,10 +33,7 @@ class StepVote:
     """
 
     groups: list[Group] = field(default_factory=list)
-    """The completions and vote result of every prompt that was voted on.
-
-    Only the prompts that passed filtering have rewards.
-    """
+    """The prompts that were voted on. Only those that passed filtering have rewards."""
     teachers: list[Group] = field(default_factory=list)
     """The teacher model's completions for the step's prompts, if a teacher supplies the labels."""
     quarantined: list[Group] = field(default_factory=list)
@@ -52,7 +45,7 @@ class StepVote:
     @property
     def left_out(self) -> list[Group]:
         """The prompts that adaptive sampling skipped or stopped after their first wave."""
-        return [group for group in (*self.groups, *self.skipped) if group.is_left_out]
+        return [group for group in (*self.groups, *self.skipped) if group.loss_weight == 0]
 
     @property
     def counted(self) -> list[Group]:
@@ -151,32 +144,6 @@ def prompt_data(prompt: Prompt, section: VotingSection) -> PromptData | None:
     """Return the prompt's data columns and chat messages for a voting worker, or None if the vote needs neither."""
     messages = prompt.messages if section.functions else ()
     return PromptData(prompt.columns, messages) if prompt.columns or messages else None
-
-
-def score_against_labels(
-    groups: Sequence[Group],
-    tallies: Sequence[Tally],
-    section: VotingSection,
-    context: StepContext,
-    voting: VotingService,
-    log: WriteAheadLog,
-) -> list[Tally]:
-    """Run the custom reward functions that compare completions with their prompt's pseudo-label.
-
-    `groups` holds each prompt's completions, and `tallies` holds their vote counts. The result is `tallies` with the
-    functions' values added. It is also saved to `log`, so that a resumed run does not call the functions again.
-
-    Raises:
-        VotingError: a reward function or a voting worker failed or timed out.
-    """
-    futures = {
-        index: voting.score(groups[index].ref, tallies[index], label, prompt_data(groups[index].prompt, section))
-        for index, label in labels_to_score(tallies, section, context).items()
-    }
-    scored = {index: voting.fetch(future) for index, future in futures.items()}
-    if scored:
-        log.append_tallies([(groups[index].key, tally) for index, tally in scored.items()], context.step)
-    return [scored.get(index, tally) for index, tally in enumerate(tallies)]
 
 
 # ---- Errors for steps that provide nothing to train on

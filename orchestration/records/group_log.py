@@ -10,7 +10,7 @@ and rewards. The code calls a stream a "running" file and a Parquet file a "clos
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from io import FileIO
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.errors import DataError
-from quorum.rollout.pool import join_parts
 from quorum.storage import append, fsync_dir, replacing, storage_errors
 from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
 
@@ -179,7 +178,15 @@ class GroupLogWriter:
 
         This actor reads the tokens anyway. A Ray task for the merge would have to start a worker process.
         """
-        return join_parts(receipts, *parts)
+        completions = sorted((c for part in parts for c in part.completions), key=lambda completion: completion.index)
+        group = replace(parts[0], completions=tuple(completions), attempts=max(part.attempts for part in parts))
+        receipt = RolloutMetadata.of(
+            group,
+            sampler_id="+".join(sorted({receipt.sampler_id for receipt in receipts})),
+            num_prefilled_tokens=sum(receipt.num_prefilled_tokens for receipt in receipts),
+            seconds=max(receipt.seconds for receipt in receipts),
+        )
+        return receipt, group
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
         """Write the vote counts of several prompts to the log, so that a resumed run need not count the votes again.
@@ -219,15 +226,21 @@ class GroupLogWriter:
         return file
 
     def close_step(
-        self, step: int, branch: int, role: Role, records: Sequence[StepRecord], *groups: RolloutGroup
+        self,
+        step: int,
+        branch: int,
+        role: Role,
+        records: Sequence[StepRecord],
+        *groups: RolloutGroup,
+        dropped: Sequence[GroupKey] = (),
     ) -> str:
         """Write a finished step's completions, votes and rewards to one Parquet file, atomically.
 
         `groups` holds each prompt's completions, and `records` holds their votes and rewards in the same order.
-        `branch` is the number of rollbacks so far.
+        `branch` is the number of rollbacks so far. For an evaluation, `step` counts the training steps before it.
 
-        A write-ahead log stream is deleted once all of its groups are in Parquet files. For an evaluation, `step` is
-        the number of training steps completed before it.
+        A write-ahead log stream is deleted once each of its groups is in a Parquet file, precedes a rollback or was
+        `dropped` without completions. The log can hold the first wave of a dropped group.
 
         Returns:
             The path of the Parquet file.
@@ -248,12 +261,11 @@ class GroupLogWriter:
         ):
             for part in record_slices(groups, ROWS_PER_ROW_GROUP):
                 writer.write_batch(to_batch(step, self._incarnation, groups[part], records[part]))
-        closed = {record.key for record in records}
-        for file in [file for file in self._unclosed if file.role is role]:
-            if role in REPEATED and file.step != step:
-                continue  # Evaluations reuse group IDs, so equal IDs from another step are different groups.
-            self._unclosed[file] -= closed
-            if not self._unclosed[file]:
+        closed = {*dropped, *(record.key for record in records)}
+        for file, keys in list(self._unclosed.items()):
+            if role not in REPEATED or file.step == step:  # Evaluations at other steps reuse the same group IDs.
+                keys -= closed
+            if not keys or file.branch < branch:
                 del self._unclosed[file]
                 if file in self._opened:
                     self._opened.pop(file).close()

@@ -7,15 +7,24 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from quorum.errors import StorageError, storage_error
 from quorum.rollout.inbox import Inbox
 from quorum.types import GroupKey, Role, RolloutMetadata, Tally
 
 from .group_log import MAX_GROUPS_PER_RECORD, GroupLogWriter, on_this_node
-from .group_state import Group
 from .group_table import StepRecord
+
+
+class LoggedGroup(Protocol):
+    """The part of the driver's record of a group that the log reads."""
+
+    key: GroupKey
+    log_step: int
+    ref: Any
+
+    def record(self) -> StepRecord: ...
 
 
 class WriteAheadLog:
@@ -62,17 +71,15 @@ class WriteAheadLog:
         receipt_ref, group_ref = self.writer.join.options(num_returns=2).remote(receipts, *groups)
         return receipt_ref, group_ref
 
-    def close_step(self, step: int, branch: int, role: Role, groups: Sequence[Group]) -> None:
+    def close_step(
+        self, step: int, branch: int, role: Role, groups: Sequence[LoggedGroup], dropped: Sequence[GroupKey] = ()
+    ) -> None:
         """Start writing a finished step's completions and votes to Parquet. The file is complete once `flush` returns.
 
-        `branch` is the number of rollbacks so far. `role` is the kind of completions, such as training or evaluation.
+        `GroupLogWriter.close_step` explains the arguments.
         """
-        records = [
-            StepRecord(one.key, one.tally, one.resolution, one.end_state, one.rewards, one.loss_weight)
-            for one in groups
-        ]
-        refs = [group.ref for group in groups]
-        self._in_flight.append(self.writer.close_step.remote(step, branch, role, records, *refs))
+        records, refs = [group.record() for group in groups], [group.ref for group in groups]
+        self._in_flight.append(self.writer.close_step.remote(step, branch, role, records, *refs, dropped=dropped))
 
     def flush(self) -> None:
         """Wait until all pending writes are on disk. Raises StorageError if a write fails or times out."""
@@ -84,13 +91,8 @@ class WriteAheadLog:
     ) -> RecoveredGroups:
         """Return the stored rollout groups (one prompt's completions each) that a restarted run can reuse.
 
-        Args:
-            branch: the number of rollbacks so far. Groups from before the last rollback are ignored.
-            roles: the kinds of group to find, such as training or evaluation.
-            step: the first step to search. For evaluation groups, only this step is searched.
-            since: the number of the first attempt to search. Each restart of the run begins a new attempt.
-            quarantined: groups that were dropped after repeated sampler failures. The result maps them to None, so that
-                they are not generated again.
+        The result maps the `quarantined` groups to None, so that they are not generated again. `GroupLogWriter.recover`
+        explains the other arguments.
 
         Raises:
             StorageError: the log cannot be read.
@@ -136,7 +138,7 @@ class GroupWriteQueue:
         self,
         log: Any,
         inbox: Inbox,
-        written: Callable[[Group, BaseException | None], None],
+        written: Callable[[GroupKey, Any, BaseException | None], None],
         *,
         folder: Path,
         limit_seconds: float,
@@ -147,25 +149,25 @@ class GroupWriteQueue:
         Args:
             log: actor handle of the `GroupLogWriter`.
             inbox: delivers the writer's replies to the caller's thread.
-            written: called with each group and its write error, or None on success.
+            written: called with each group's key, its Ray reference and its write error, which is None on success.
             folder: the log's directory, which is named in error messages.
             limit_seconds: the timeout for writing one batch, which `check` enforces.
-            keeps: whether to replace each group's `ref` with a copy on the writer's node, which survives the loss of
+            keeps: whether `written` receives a reference to a copy on the writer's node, which survives the loss of
                 the sampler's node.
         """
         self._log, self._inbox, self._written = log, inbox, written
         self._folder, self._limit_seconds, self._keeps = folder, limit_seconds, keeps
-        self._waiting: deque[Group] = deque()
+        self._waiting: deque[LoggedGroup] = deque()
         # Groups whose write failed because another group in the same batch may have been lost with its node. They are
         # written again one at a time, so that a lost group cannot make the others fail.
-        self._retries: deque[Group] = deque()
-        self._in_flight: list[Group] = []
+        self._retries: deque[LoggedGroup] = deque()
+        self._in_flight: list[LoggedGroup] = []
         self._sent_at = 0.0
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._retries) + len(self._in_flight)
 
-    def add(self, group: Group) -> None:
+    def add(self, group: LoggedGroup) -> None:
         """Queue a generated group for writing."""
         self._waiting.append(group)
         self._send()
@@ -200,12 +202,11 @@ class GroupWriteQueue:
                 return
             self._send()
             for group, ref in zip(groups, refs, strict=True):
-                group.ref = ref if error is None else None
-                self._written(group, error)
+                self._written(group.key, ref, error)
 
         self._inbox.expect(answer, on_reply)
 
-    def _next_batch(self) -> list[Group]:
+    def _next_batch(self) -> list[LoggedGroup]:
         """Remove and return the next groups to write.
 
         A group that needs a retry is returned alone. Otherwise the batch has up to MAX_GROUPS_PER_RECORD groups with
@@ -213,7 +214,7 @@ class GroupWriteQueue:
         """
         if self._retries:
             return [self._retries.popleft()]
-        groups: list[Group] = []
+        groups: list[LoggedGroup] = []
         while self._waiting and len(groups) < MAX_GROUPS_PER_RECORD:
             if groups and _file_of(self._waiting[0]) != _file_of(groups[0]):
                 break
@@ -229,7 +230,7 @@ def is_lost(error: BaseException) -> bool:
     return isinstance(error, lost) or isinstance(getattr(error, "cause", None), lost)
 
 
-def _file_of(group: Group) -> tuple[int, int, str]:
+def _file_of(group: LoggedGroup) -> tuple[int, int, str]:
     return group.log_step, group.key.branch, group.key.role.value
 
 

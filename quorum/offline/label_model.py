@@ -118,7 +118,7 @@ def _label_batch(
     ]
     groups, rows = rollout.run(requests, step), []
     for group, resolution in zip(groups, resolve([one.collected_tally for one in groups], config.voting), strict=True):
-        group.resolution = resolution
+        group.set_label(resolution)
         rows.append(
             {
                 "prompt_id": group.prompt.prompt_id,

@@ -25,17 +25,10 @@ from quorum.learner.rank_group import LearnerRanks
 from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.fallbacks import budget_note, with_learned_budgets
-from quorum.orchestration.driver.step_report import learn_metrics
+from quorum.orchestration.driver.step_metrics import learn_metrics
 from quorum.orchestration.driver.votes import kept_states, label_history, load_base_agreements, prompt_histories
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
-from quorum.orchestration.records.group_table import (
-    VOTE_FIELDS,
-    closed_files,
-    groups_of,
-    read_file,
-    tally_at,
-    to_batch,
-)
+from quorum.orchestration.records.group_table import VOTE_FIELDS, closed_files, groups_of, read_file, tally_at, to_batch
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
 from quorum.orchestration.records.run_dir import read_config, with_legacy_components
@@ -140,11 +133,8 @@ def vote_on(
             replace(tally, entropies=score.entropies, self_certainties=score.self_certainties)
             for tally, score in zip(tallies, scores, strict=True)
         ]
-    votes = voting.decide(groups, tallies, context=StepContext(stored.step, pasts))
-    return [  # Adaptive sampling gives weight 0 to the groups that it stopped after their first wave.
-        VotedGroup(vote.tally, replace(vote.resolution, end_state=EndState.UNANIMOUS), None) if weight == 0 else vote
-        for vote, weight in zip(votes, stored.rows["loss_weight"].to_pylist(), strict=True)
-    ]
+    short = {index for index, weight in enumerate(stored.rows["loss_weight"].to_pylist()) if weight == 0}
+    return voting.decide(groups, tallies, context=StepContext(stored.step, pasts, short))
 
 
 def batch_of(stored: StoredStep, votes: Sequence[VotedGroup]) -> TrainingBatch:

@@ -10,6 +10,7 @@ import signal
 import threading
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,19 +18,23 @@ from quorum.analysis.report.run_view import RunView
 from quorum.analysis.report.summary import _describe_training
 from quorum.api import train
 from quorum.configs.load import load_config
-from quorum.errors import ConfigError, Interrupted, StageError
+from quorum.errors import ConfigError, Interrupted, RolloutError, StageError
 from quorum.offline.distill import DistillOptions, distill
 from quorum.offline.replay import batch_of, read_step, vote_on
+from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.driver.preflight import setting_notes
+from quorum.orchestration.guard.guard import DETECTORS, Reading
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.checkpoint import latest_checkpoint, read_labels
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.orchestration.records.run_dir import read_config, read_info
+from quorum.registry import Entry
 from quorum.rollout.engines.fake import FakeOptions
+from quorum.rollout.pool import SamplerPool
 from quorum.types import EndState, Role
 from quorum.voting import Voting
-from tests.integration.test_simulated_gpu import NO_GUARD, SMALL, node_of, overrides_for
+from tests.integration.test_simulated_gpu import NO_GUARD, SMALL, AlarmOptions, node_of, overrides_for
 from tests.simulation.gpu_node import SimulatedEngine, SimulatedModels, SimulatedRank, SimulatedSampler
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
@@ -215,6 +220,68 @@ def test_sampler_failure_in_a_second_wave_changes_no_result(tmp_path, simulation
     faulty = simulation.run(tmp_path / "faulty", *settings)
     assert sum(read_metrics(faulty)["rollout/num_requeued"].to_pylist()) > 0
     assert results(faulty) == results(calm)
+
+
+def test_failed_second_wave_leaves_no_log_file(tmp_path, simulation):
+    refused = set()
+
+    async def refuse_second_waves(request):
+        if request.drawn[0] == WAVE:
+            refused.add(request.key.group_id)
+            raise RolloutError("refused")
+
+    simulation.before_generating = refuse_second_waves
+    run = simulation.run(tmp_path / "a", "run.num_steps=2")
+    dropped = {row.group_id: row.tokens_hash for row in read_ledger(run) if row.end_state is EndState.QUARANTINED}
+    assert refused and dropped == dict.fromkeys(refused, "")
+    assert list(run.glob("groups/*.arrow")) == []
+
+
+def test_scaling_between_two_waves_changes_no_result(tmp_path, simulation, monkeypatch):
+    """The pool loses a sampler just before one second wave, and gains a new one before the next."""
+    settings = ("run.num_steps=3", "rollout.num_samplers=2", "cluster.colocate=false")
+    calm, sizes, submit_rest = simulation.run(tmp_path / "calm", *settings), [1, 2], SamplerPool.submit_rest
+
+    def resize_first(pool, first):
+        if sizes:
+            pool.resize(sizes.pop(0))
+        submit_rest(pool, first)
+
+    monkeypatch.setattr(SamplerPool, "submit_rest", resize_first)
+    monkeypatch.setattr(Cluster, "reserve", lambda *_: None)  # The simulated node has no placement groups.
+    scaled = simulation.run(tmp_path / "scaled", *settings)
+    assert not sizes and simulation.node.events.count("engine start") == 3
+    assert results(scaled) == results(calm) and list(scaled.glob("groups/*.arrow")) == []
+
+
+def test_rollback_between_two_waves_changes_no_result_and_leaves_no_log_file(tmp_path, simulation, monkeypatch):
+    """The guard rolls back after step 2. In the second run, a group of step 3 then has only its first wave."""
+    alarms, is_between_waves = [], threading.Event()
+
+    def detect(row, step):
+        is_due = step == 2 and "learn/num_updates" in row and bool(alarms) and alarms.pop()
+        return Reading(float(is_due), "scripted alarm", 2, "vote/reward_mean")
+
+    async def hold_second_waves(request):
+        if request.key.branch == 0 and request.key.group_id >= 3 * NUM_PROMPTS and request.drawn[0] == WAVE:
+            is_between_waves.set()
+            while not any(getattr(actor.instance, "_num_abandonments", 0) for actor in simulation.node.actors):
+                await asyncio.sleep(0.01)
+            raise RolloutError("abandoned")
+        if request.key == (0, Role.TRAIN, last_id):
+            await asyncio.to_thread(is_between_waves.wait, 60)
+
+    monkeypatch.setitem(DETECTORS, "scripted", Entry(lambda options: SimpleNamespace(update=detect), AlarmOptions))
+    settings = (*ASYNC, "run.num_steps=4", "checkpoint.every_steps=1", "rollout.adaptive.skip_after=null")
+    settings += ("guard.detectors=[scripted]", "guard.on_alarm=[rollback]", "checkpoint.keep_best=1")
+    runs, last_id = [], 3 * NUM_PROMPTS - 1
+    for name, hook in (("calm", None), ("held", hold_second_waves)):
+        alarms.append(True)
+        simulation.before_generating = hook
+        held_out = f"evaluation.data=[{{path: {tmp_path / name}/eval.jsonl}}]"
+        runs.append(simulation.run(tmp_path / name, *settings, held_out))
+        assert read_info(runs[-1]).branch == 1 and list(runs[-1].glob("groups/*.arrow")) == []
+    assert is_between_waves.is_set() and results(runs[0]) == results(runs[1])
 
 
 def test_run_whose_prompts_are_all_unanimous_ends(tmp_path, simulation):

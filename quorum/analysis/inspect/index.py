@@ -19,9 +19,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from quorum.configs.validation import describe
 from quorum.data.answer_kinds import AnswerKind, answer_kind
-from quorum.orchestration.records.group_state import LabelHistory
 from quorum.orchestration.records.group_table import GroupFile, closed_files, list_group_files, read_file, row_groups
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
+from quorum.orchestration.records.label_history import LabelHistory
 from quorum.orchestration.records.run_dir import parse_steps, read_config
 from quorum.voting.ineligible import majority_cluster
 from quorum.voting.resolve import winning_answers

@@ -14,9 +14,10 @@ import pytest
 from quorum.configs.rollout_sections import DispatchSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.errors import RolloutError
+from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.rollout import pool as module
 from quorum.rollout.handle import SamplerHandle, SamplerState, Work
-from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, FinishedGroup, SamplerPool, join_parts, quarantine_reason
+from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, FinishedGroup, SamplerPool, quarantine_reason
 from quorum.rollout.supervisor import SamplerSupervisor, stragglers
 from quorum.types import RolloutGroup, RolloutMetadata
 from tests.builders import make_completion, make_group
@@ -181,9 +182,9 @@ def test_unrelated_failures_keep_a_suspect_group_from_being_dropped() -> None:
         assert bool(quarantine_reason(work, num_lost=6 + 2 * alone)) is (alone == MOST_LOSSES_ALONE)
 
 
-def test_large_group_is_split_and_joined_after_its_last_part(monkeypatch) -> None:
+def test_large_group_is_split_and_joined_after_its_last_part() -> None:
     pool, joined = make_pool(2, split_groups="tail"), Future()
-    monkeypatch.setattr(module, "join", lambda parts: (answered(joined), "whole"))
+    pool.join = lambda parts: (answered(joined), "whole")
     pool.submit(make_request(1, k=5, vote_only=(3, 4)))
     parts = [work.request for one in pool.samplers for work in one.calls.values()]
     assert [(part.indices, part.vote_only) for part in parts] == [((0, 1), ()), ((2, 3, 4), (3, 4))]
@@ -197,9 +198,9 @@ def test_large_group_is_split_and_joined_after_its_last_part(monkeypatch) -> Non
 
 
 @pytest.mark.parametrize("is_abandoned", [False, True])
-def test_failed_join_regenerates_the_group_unsplit(monkeypatch, is_abandoned: bool) -> None:
+def test_failed_join_regenerates_the_group_unsplit(is_abandoned: bool) -> None:
     pool, joined = make_pool(2, split_groups="tail"), Future()
-    monkeypatch.setattr(module, "join", lambda parts: (answered(joined), "whole"))
+    pool.join = lambda parts: (answered(joined), "whole")
     pool.submit(make_request(1, k=2))
     for one in pool.samplers:
         finish(one, pool)
@@ -212,6 +213,7 @@ def test_failed_join_regenerates_the_group_unsplit(monkeypatch, is_abandoned: bo
 
 def test_dropped_part_drops_the_group_after_its_running_parts_end() -> None:
     pool = make_pool(3, split_groups="tail")
+    pool.join = lambda parts: pytest.fail("a dropped group must not be merged")
     pool.submit(make_request(1, k=6))
     first, second, third = pool.samplers
     [work] = first.calls.values()
@@ -240,7 +242,8 @@ def test_second_wave_is_split_if_it_would_unbalance_the_samplers(num_samplers, n
     pool, joined, merged = make_pool(num_samplers), Future(), []
     pool.submit(*(make_request(10 + i, k=24) for i in range(num_running)))
     first = FinishedGroup(make_request(1, k=16, indices=(0, 1, 2, 3)), receipt(1, 3), "first wave")
-    pool.submit_rest(first, lambda parts: (merged.extend(parts), (answered(joined), "whole"))[1])
+    pool.join = lambda parts: (merged.extend(parts), (answered(joined), "whole"))[1]
+    pool.submit_rest(first)
     parts = {one: work.request.drawn for one in pool.samplers for work in one.calls.values() if work.group_id == 1}
     assert [len(indices) for indices in parts.values()] == sizes
     assert sorted(index for indices in parts.values() for index in indices) == list(range(4, 16))
@@ -280,11 +283,11 @@ def part_of(group: RolloutGroup, *indices: int) -> tuple[RolloutMetadata, Rollou
     ), part
 
 
-def test_joined_group_is_independent_of_part_order() -> None:
+def test_joined_group_is_independent_of_part_order(tmp_path) -> None:
     group = make_group([make_completion(i, range(i + 1), logprobs=[-0.1 * i] * (i + 1)) for i in range(6)])
     for seed in range(20):
         shuffled = random.Random(seed).sample(range(6), 6)
         receipts, parts = zip(*(part_of(group, *shuffled[a:b]) for a, b in ((0, 2), (2, 3), (3, 6))), strict=True)
-        whole, joined = join_parts(receipts, *parts)
+        whole, joined = GroupLogWriter(tmp_path, 0).join(receipts, *parts)
         assert joined.content_hash() == whole.content_hash == group.content_hash()
         assert (whole.num_prefilled_tokens, whole.seconds, whole.sampler_id.count("+")) == (9, 4.0, 2)

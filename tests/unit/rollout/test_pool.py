@@ -5,7 +5,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 import psutil
@@ -14,6 +14,7 @@ import pytest
 from quorum.configs.rollout_sections import DispatchSection, RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.errors import ResourceError, RolloutError
+from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.rollout import watchdog
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.rollout.pool import FinishedGroup, SamplerPool
@@ -212,9 +213,11 @@ def test_unschedulable_replacement_waits_while_others_work(ray_cluster: Any) -> 
         pool.finish_starting()  # This must not wait for an unschedulable sampler.
 
 
-def test_split_group_uses_all_samplers_and_equals_the_unsplit_group(ray_cluster: Any) -> None:
+def test_split_group_uses_all_samplers_and_equals_the_unsplit_group(ray_cluster: Any, tmp_path) -> None:
     slow = {"seconds_per_group": 0.5}
-    with started(slow, slow, slow, dispatch={"split_groups": "tail"}) as pool:
+    log = WriteAheadLog.start(tmp_path, 0, 60)
+    with closing(log), started(slow, slow, slow, dispatch={"split_groups": "tail"}) as pool:
+        pool.join = log.join
         pool.submit(make_request(1, k=7))
         assert [len(sampler.calls) for sampler in pool.samplers] == [1, 1, 1]
         [done] = drain(pool)

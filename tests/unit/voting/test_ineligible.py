@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.orchestration.guard.probe_set import majority_texts
-from quorum.orchestration.records.group_state import LabelHistory
+from quorum.orchestration.records.label_history import LabelHistory
 from quorum.types import EndState, Outcome, Resolution, RevealedLabel, Tally, TermValues
 from quorum.voting import VOTE_RULES, Jury, as_groups, variant, vote
 from quorum.voting.equivalence import make_equivalence

@@ -16,18 +16,13 @@ import pytest
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
 from quorum.learner.batching import plan_step, token_weights
-from quorum.orchestration.driver.adaptive import (
-    adaptive_problems,
-    set_loss_weights,
-    set_sampling_weight,
-    update_history,
-    with_adaptive_estimates,
-)
+from quorum.orchestration.driver.adaptive import AdaptiveSampling, adaptive_problems
 from quorum.orchestration.driver.votes import StepVote
 from quorum.orchestration.guard.guard import Guard
 from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, label_metrics
 from quorum.orchestration.monitoring.metrics import fraction_standard_error, vote_metrics
-from quorum.orchestration.records.group_state import Group, LabelHistory
+from quorum.orchestration.records.group_state import Group, GroupState
+from quorum.orchestration.records.label_history import LabelHistory
 from quorum.types import GroupKey, Role, RolloutMetadata, TrainingBatch
 from quorum.voting.adaptive import (
     SamplingPlan,
@@ -38,9 +33,10 @@ from quorum.voting.adaptive import (
     updated_streaks,
 )
 from quorum.voting.api import group_of_texts
+from quorum.voting.decide import decide_step
 from quorum.voting.equivalence import Raw
 from quorum.voting.job_runner import finish
-from quorum.voting.resolve import Streak, resolve
+from quorum.voting.resolve import StepContext, Streak, resolve
 from quorum.voting.rewards import reward, summarize_scores
 from quorum.voting.rules import VOTE_RULES
 from quorum.voting.tally import cluster
@@ -60,31 +56,42 @@ def tally_of(answers, jury=(), group_id=0):
     return finish(cluster(group_id, [*answers, *jury], Raw(), num_own=len(answers), jury_provenance="x" * bool(jury)))
 
 
-def voted(config, answers, plan, jury=(), history=None, name="p") -> Group:
-    """Return the driver's record of a prompt with one-token completions. A `plan` of None means full sampling."""
-    request = SimpleNamespace(prompt=SimpleNamespace(prompt_id=name))
-    group = Group(GroupKey(0, Role.TRAIN, 0), request=request, plan=plan)
-    if not group.is_skipped:
-        if plan and not plan.is_full_size and expected_answer(config, plan, tally_of(answers[:WAVE], jury)):
-            answers = answers[:WAVE]
-        rollout = group_of_texts(0, [""] * len(answers), "p")
-        tokens = (replace(one, token_ids=np.array([one.index], np.int32)) for one in rollout.completions)
-        rollout = replace(rollout, completions=tuple(tokens))
-        group.receipt = RolloutMetadata.of(rollout, sampler_id="", num_prefilled_tokens=0, seconds=0)
-        group.tally = tally_of(answers, jury)
-        [group.resolution] = resolve([group.tally], config.voting)
-        group.end_state = group.resolution.end_state
-    set_sampling_weight(config, group, history or LabelHistory(), 0)
-    if group.end_state is None:
-        group.rewards = summarize_scores(finish(reward(rollout, group.tally, group.resolution, config.voting)))
-    return group
+def voted(config, answers, plan, jury=(), name="p") -> tuple[Group, SamplingPlan | None]:
+    """Return the record of a prompt with one-token completions, and its plan. A `plan` of None means full sampling."""
+    key, request = GroupKey(0, Role.TRAIN, 0), SimpleNamespace(prompt=SimpleNamespace(prompt_id=name))
+    if plan and plan.is_skipped:
+        return Group(key, GroupState.ENDED, request), plan
+    is_short = plan and not plan.is_full_size and expected_answer(config, plan, tally_of(answers[:WAVE], jury))
+    answers = answers[:WAVE] if is_short else answers
+    rollout = group_of_texts(0, [""] * len(answers), "p")
+    tokens = (replace(one, token_ids=np.array([one.index], np.int32)) for one in rollout.completions)
+    rollout = replace(rollout, completions=tuple(tokens))
+    receipt = RolloutMetadata.of(rollout, sampler_id="", num_prefilled_tokens=0, seconds=0)
+
+    def rewards(kept):
+        return [summarize_scores(finish(reward(*one, config.voting))) for one in kept]
+
+    group, context = Group(key, GroupState.TAKEN, request, receipt=receipt), StepContext(short=[0] if is_short else [])
+    group.decide(*decide_step([rollout], [tally_of(answers, jury)], config.voting, context, None, rewards))
+    return group, plan
 
 
-def step_of(config, groups) -> StepVote:
-    groups = list(map(copy, groups))
-    vote = StepVote([one for one in groups if not one.is_skipped], skipped=[one for one in groups if one.is_skipped])
-    set_loss_weights(config, vote, 0)
-    return vote
+def weighed(config, planned, history=None) -> tuple[StepVote, AdaptiveSampling]:
+    """Return a step with loss weights, made from results of `voted`, and the object that weighted it."""
+    plans = {copy(group): plan for group, plan in planned}
+    if not any(plans.values()):
+        config = config.model_copy(update={"rollout": config.rollout.model_copy(update={"adaptive": None})})
+    adaptive = AdaptiveSampling(config, history)
+    adaptive._plans.update(plans)  # The tests enumerate the plans, which a run chooses at random.
+    for group in plans:
+        adaptive.weigh(group, 0)
+    vote = StepVote([one for one in plans if one.tally], skipped=[one for one in plans if not one.tally])
+    adaptive.scale_weights(vote, 0)
+    return vote, adaptive
+
+
+def step_of(config, planned) -> StepVote:
+    return weighed(config, planned)[0]
 
 
 def first_gradient(config, vote: StepVote) -> np.ndarray:
@@ -107,7 +114,7 @@ def outcomes():
         yield answers, math.prod(POLICY[answer] for answer in answers)
 
 
-def others(config, jury, *, is_adaptive: bool) -> list[Group]:
+def others(config, jury, *, is_adaptive: bool) -> list[tuple]:
     """Return the step's other prompts: contested ones, and unanimous ones that adaptive sampling skips."""
     plans = (SamplingPlan(False), SamplingPlan(False, Streak(0, "a", 99, 1.0), True)) if is_adaptive else (None, None)
     return 4 * [voted(config, ("other", "a", "a", None), plans[0], jury), voted(config, "a" * K, plans[1], jury)]
@@ -132,16 +139,17 @@ def test_gradient_has_the_expectation_of_full_sampling(overrides, streak, jury):
         full += probability * first_gradient(config, step_of(config, [voted(config, answers, None, jury), *rest]))
         for is_full_size, chance in ((True, SHARE), (False, 1 - SHARE)):
             group = voted(config, answers, SamplingPlan(is_full_size, streak, bool(streak and streak.length)), jury)
-            adaptive += probability * chance * first_gradient(config, step_of(config, [group, *adaptive_rest]))
-            left_out += probability * chance * group.is_left_out
+            vote = step_of(config, [group, *adaptive_rest])
+            adaptive += probability * chance * first_gradient(config, vote)
+            left_out += probability * chance * (len(vote.left_out) - len(adaptive_rest) // 2)
     assert left_out > 0.05 and np.abs(full).max() > 1e-3
     np.testing.assert_allclose(adaptive, full, rtol=1e-9)
 
 
 def metrics_of(config, groups, history=None) -> dict[str, float]:
     """Return a step's vote metrics as the driver computes them, and add the step to `history`."""
-    vote = step_of(config, groups)
-    visits = update_history(config, vote, history or LabelHistory())
+    vote, adaptive = weighed(config, groups, history)
+    visits = adaptive.update_history(vote)
     flips, supported = [one.has_flipped for one in visits], [one.is_supported for one in visits]
     values = vote_metrics(
         vote.tallies,
@@ -151,7 +159,7 @@ def metrics_of(config, groups, history=None) -> dict[str, float]:
         label_flips=flips,
         supported=supported,
     )
-    return with_adaptive_estimates(values, config, vote, visits)
+    return adaptive.with_estimates(values, vote, visits)
 
 
 @pytest.mark.parametrize("streak", [None, Streak(0, "a", 99, 1.0)], ids=["first waves", "skipped"])
@@ -201,7 +209,7 @@ def test_guard_raises_an_alarm_within_two_steps_if_skipped_prompts_collapse():
         for n in range(16):
             name, key = str(n), GroupKey(0, Role.TRAIN, 16 * (step + 2) + n)
             plan = plan_group(config, key, history.past(name).streaks)
-            groups.append(voted(config, [name if step < 20 else "same"] * K, plan, (), history, name))
+            groups.append(voted(config, [name if step < 20 else "same"] * K, plan, name=name))
         values = metrics_of(config, groups, history)
         alarms.append(guard.update(values, step).is_alarmed)
         num_skipped.append(values["rollout/num_skipped_groups"])
@@ -274,7 +282,7 @@ def test_guard_compares_with_the_first_full_group_and_learns_of_the_added_noise(
     config, history = config_of("rollout.completions_per_prompt=8"), LabelHistory()
 
     def metrics(*groups):
-        return metrics_of(config, [voted(config, answers, plan, (), history) for answers, plan in groups], history)
+        return metrics_of(config, [voted(config, answers, plan) for answers, plan in groups], history)
 
     metrics(("aaaaaaab", SamplingPlan(False)))
     assert not history.past("p").first

@@ -26,7 +26,7 @@ from quorum.errors import (
 )
 from quorum.orchestration.driver.guard_actions import RollbackOrdered
 from quorum.orchestration.driver.loop import TrainingLoop
-from quorum.orchestration.driver.step_report import StepClock
+from quorum.orchestration.driver.step_metrics import StepClock
 from quorum.orchestration.driver.training import RESTARTABLE, Attempts, _attempt
 from quorum.orchestration.driver.votes import StepVote
 from quorum.orchestration.monitoring.display import Display

@@ -17,6 +17,7 @@ from quorum.configs.load import dump_config, load_config
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, RolloutError, StageError, VotingError
 from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.driver.adaptive import AdaptiveSampling
 from quorum.orchestration.driver.buffer import Buffer
 from quorum.orchestration.driver.preflight import preflight
 from quorum.orchestration.driver.prompt_scheduler import PromptScheduler
@@ -28,6 +29,7 @@ from quorum.orchestration.records.group_table import StepRecord, closed_files
 from quorum.orchestration.records.log_client import RecoveredGroups
 from quorum.types import EndState, GroupKey, GroupRequest, Role, RolloutMetadata, prompt_id_of
 from tests.builders import make_completion, make_group, make_prompt
+from tests.group_records import generate
 from tests.integration.learner_processes import make_model
 
 
@@ -37,7 +39,7 @@ def admit(buffer: Buffer, count: int, step: int = 0) -> list[Group]:
 
 def finish(buffer: Buffer, *group_ids: int) -> None:
     for group_id in group_ids:
-        buffer.groups.finish(train_key(0, group_id))
+        generate(buffer.groups, train_key(0, group_id))
 
 
 def ids(slots: list[Group]) -> list[int]:
@@ -137,9 +139,11 @@ class Rollout:
             self.finish(keys[-1])
 
     def finish(self, key: GroupKey) -> None:
-        is_lost = key in self.given_up
-        self.groups[key].receipt = None if is_lost else self._receipt(key)
-        self.groups.finish(key, is_quarantined=is_lost)
+        if key in self.given_up:
+            self.groups[key].submit(None, 0)
+            self.groups.finish(key, EndState.QUARANTINED)
+        else:
+            generate(self.groups, key, receipt=self._receipt(key))
 
     def prepare_votes(self, groups: Any) -> None:
         """Do nothing, because these tests have no voting workers."""
@@ -157,6 +161,7 @@ def make_scheduler(bound: int, steps: int = 9, version: int = 0) -> tuple[Prompt
     words = (f"run.num_steps={steps}", "rollout.prompts_per_step=2", f"rollout.max_off_policy_steps={bound}")
     config = load_run_config("demo", [*words, "learner.importance.mode=truncate"])
     rollout: Any = Rollout()
+    rollout.adaptive = AdaptiveSampling(config)
     order: Any = SimpleNamespace(prompt_at=lambda group_id: make_prompt(group_id))
     sync: Any = SimpleNamespace(version=version, syncs=[None])
     scheduler = PromptScheduler(config, rollout, order, sync, 0, Buffer(2, bound, groups=rollout.groups), {})
@@ -329,5 +334,5 @@ def test_dropped_group_is_returned_without_metadata() -> None:
     scheduler, rollout = make_scheduler(bound=0)
     rollout.given_up = {GroupKey(0, Role.TRAIN, 1)}
     first, second = scheduler.next_groups(2, 0, lambda owed: None)
-    assert (first.receipt is not None, first.is_quarantined) == (True, False)
-    assert (second.receipt, second.is_quarantined) == (None, True)
+    assert (first.receipt is not None, first.end_state) == (True, None)
+    assert (second.receipt, second.end_state) == (None, EndState.QUARANTINED)

@@ -29,6 +29,7 @@ from quorum.voting.resolve import needs_scores, resolve
 from quorum.voting.sources import LABEL_SOURCES
 from quorum.voting.tally import Jury
 from tests.builders import make_group, make_prompt
+from tests.group_records import generate
 from tests.rollouts import make_request
 
 NUM_PROMPTS = 24
@@ -87,14 +88,10 @@ def group_of(number: int, role: Role = Role.TRAIN) -> RolloutGroup:
     return make_group([[1]] * 4, group_id=number, texts=[rf"\boxed{{{answer}}}" for answer in said], role=role)
 
 
-def add_finished(table: Groups, group: RolloutGroup, prompt: Prompt, **known: Any) -> Group:
+def add_finished(table: Groups, group: RolloutGroup, prompt: Prompt, scores: Any = None) -> Group:
     """Add a finished group to the driver's table and return its record."""
-    record = table.add(group.key)
-    record.request = replace(make_request(), key=group.key, prompt=prompt)
-    record.ref = group
-    for name, value in known.items():
-        setattr(record, name, value)
-    table.finish(group.key)
+    record = generate(table, group.key, replace(make_request(), key=group.key, prompt=prompt), ref=group)
+    record.set_scores(scores)
     return record
 
 

@@ -17,7 +17,7 @@ from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.orchestration.records.group_state import Group
 from quorum.orchestration.records.log_client import WriteAheadLog, is_lost
 from quorum.rollout.pool import FinishedGroup
-from quorum.types import GroupKey, Role
+from quorum.types import EndState, GroupKey, Role
 from tests.builders import make_prompt
 from tests.captured_log import CapturedLog
 from tests.rollouts import make_request
@@ -99,7 +99,7 @@ def make_manager(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManage
 
 def test_group_dropped_by_an_earlier_attempt_is_not_regenerated(make_manager) -> None:
     manager = make_manager(pool := Pool(), Future(), {KEY: None})
-    assert manager.groups[KEY].is_quarantined and pool.finished == []
+    assert manager.groups[KEY].end_state is EndState.QUARANTINED and pool.finished == []
 
 
 def test_exhausted_stored_groups_error_names_the_setting(make_manager) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
-from quorum.orchestration.records.group_state import LabelHistory
+from quorum.orchestration.records.label_history import LabelHistory
 from quorum.types import EndState
 from quorum.voting.resolve import PromptPast
 from tests.unit.run_builder import make_tally

@@ -68,9 +68,9 @@ class RecordingWriteQueue:
         for number in ids:
             self.lane.add(Group(GroupKey(0, role, number), log_step=step, ref=number))
 
-    def _note(self, group: Group, error: BaseException | None) -> None:
-        assert group.key.group_id not in self.told, "each group is reported once"
-        self.told[group.key.group_id] = error or group.ref
+    def _note(self, key: GroupKey, ref: Any, error: BaseException | None) -> None:
+        assert key.group_id not in self.told, "each group is reported once"
+        self.told[key.group_id] = error or ref
 
     def answer(self, error: BaseException | None = None) -> None:
         """Complete the writer's most recent call, successfully or with `error`."""

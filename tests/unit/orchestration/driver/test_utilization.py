@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from quorum.orchestration.cluster.resources import make_plan
-from quorum.orchestration.driver.step_report import (
+from quorum.orchestration.driver.step_metrics import tokens_per_second
+from quorum.orchestration.driver.utilization import (
     count_devices,
     device_throughput,
     peak_seconds_per_token,
-    tokens_per_second,
     trained_tokens,
     utilization_metrics,
 )
