@@ -43,11 +43,12 @@ from .revote import make_step_record
 
 # ---- Voting again on a stored step's groups and comparing the results. No ground truth is read.
 
-_LABEL = ("label_cluster", "pseudo_label", "provenance", "agreement", "margin")
+_LABEL = ("label_cluster", "pseudo_label", "provenance")
+_SCORES = ("entropies", "self_certainties", "similarities", "terms", "weights", "agreement", "margin")
 _REWARD = ("rewards", "train_mask", "kl_mask", "is_paid", "num_unjudged", "weight", "penalty")
-_ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_LABEL, *_REWARD, "end_state"))
-# The stored columns that are compared for each part of a vote.
-_PARTS = {"answers": _ANSWERS, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
+_ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_SCORES, *_LABEL, *_REWARD, "end_state"))
+# The stored columns that are compared for each part of a vote. Rounding can change scores without changing answers.
+_PARTS = {"answers": _ANSWERS, "scores": _SCORES, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
 # Older releases did not write these columns. A replay skips any of them that holds only nulls.
 _NEWER_COLUMNS = (
     *("similarities", "ineligible", "jury_ineligible"),
@@ -83,8 +84,8 @@ class VoteComparison:
     differing: Mapping[str, int]
     """Counts the prompts on which the replay differs from the run, for example {"labels": 2, "rewards": 2, ...}.
 
-    The keys are "tokens", "answers", "labels", "rewards" and "end states" (trained on or dropped). Tokens are checked
-    against the hash that the run logged.
+    The keys are "tokens", "answers", "scores" (such as self-certainty or agreement), "labels", "rewards" and "end
+    states" (trained on or dropped). Tokens are checked against the hash that the run logged.
     """
 
     @property

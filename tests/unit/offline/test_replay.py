@@ -27,7 +27,8 @@ from quorum.offline.replay import (
     replay_config,
     vote_on,
 )
-from quorum.orchestration.records.group_table import closed_files
+from quorum.offline.revote import make_step_record
+from quorum.orchestration.records.group_table import closed_files, to_batch
 from quorum.types import EndState, GroupScores, UpdateStats
 from quorum.voting.api import Voting
 from tests.unit.offline.test_distill_pairs import write_run
@@ -94,6 +95,32 @@ def test_recomputed_learner_scores_weight_the_replayed_votes(run: Path) -> None:
         votes = vote_on(stored, voting, {}, scores)
     assert [vote.pseudo_label for vote in votes] == ["3", "3", "3"]
     assert votes[0].tally.self_certainties == certain[0] and votes[0].tally.weights == certain[0]
+
+
+@pytest.mark.parametrize(
+    ("settings", "parts"),
+    [
+        ({"rewards": ["vote", "self_certainty"]}, {"scores", "rewards"}),
+        ({"rule": {"name": "majority", "options": {"weight": "self_certainty"}}}, {"scores"}),
+        ({"rule": {"name": "majority", "options": {"weight": "low_entropy"}}}, {"scores"}),
+    ],
+)
+def test_rounding_of_learner_scores_is_not_reported_as_other_answers_or_labels(run: Path, settings, parts) -> None:
+    stored = read_step(run, 0)
+
+    def vote(error: float):
+        values = [tuple(1 + n / 10 + n * error for n in range(len(texts))) for texts in TEXTS]
+        with Voting(VotingSection.model_validate(settings)) as voting:
+            return vote_on(stored, voting, {}, [GroupScores(entropies=one, self_certainties=one) for one in values])
+
+    records = list(map(make_step_record, stored.groups, vote(0.0), TRAINED))
+    stored = replace(stored, rows=pa.Table.from_batches([to_batch(0, 0, stored.groups, records)]))
+    compared = compare_votes(stored, vote(1e-6), ledger_of(stored), TRAINED)
+    assert {part for part, count in compared.differing.items() if count} == parts
+    assert "All answers and labels match" in _verdict(
+        replace(made(), steps=(replace(made().steps[0], votes=compared),))
+    )
+    assert "All answers and labels match" not in _verdict(made(votes=2))
 
 
 def test_external_labels_reuse_the_stored_tallies(run: Path) -> None:
