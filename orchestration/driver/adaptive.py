@@ -258,7 +258,7 @@ class AdaptiveSampling:
 
         A prompt with only a first wave counts with that wave. A skipped prompt counts with its previous answer and
         length, which alone would hide a collapse. However, a random fraction of the prompts that could be skipped is
-        generated in full. The function measures how much those prompts change each metric, and extrapolates to the rest.
+        generated in full. The function measures how those prompts change each metric, and extrapolates to the rest.
         """
         groups = [*vote.groups, *vote.skipped]
         values = {name: value for name, value in self._measure(groups, full).items() if name in PER_PROMPT_METRICS}

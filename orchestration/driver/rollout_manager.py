@@ -130,6 +130,7 @@ class RolloutManager:
             StageError: the run has no samplers and has used all stored groups.
         """
         there: dict[GroupKey, RecoveredGroup] = {}
+        dropped: list[GroupKey] = []
         drawn: dict[Role, list[GroupRequest]] = {}
         if self.num_on_the_way == 0:
             self._last_finished = self._last_stall_log = time.monotonic()
@@ -142,9 +143,11 @@ class RolloutManager:
             elif (found := recovered[request.key]) is not None:
                 there[request.key] = found
             else:
-                self.groups.finish(request.key, EndState.QUARANTINED)
+                dropped.append(request.key)
         for role, fresh in drawn.items():
             self._submit_to_pool(role, map(self._drafts.with_past, fresh))
+        for key in dropped:  # Finish these only now, so that their step waits for their teacher groups.
+            self.groups.finish(key, EndState.QUARANTINED)
         self._restore_recovered(there, oldest or {})
 
     def run(

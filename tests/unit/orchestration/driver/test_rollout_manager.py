@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -100,6 +101,12 @@ def make_manager(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManage
 def test_group_dropped_by_an_earlier_attempt_is_not_regenerated(make_manager) -> None:
     manager = make_manager(pool := Pool(), Future(), {KEY: None})
     assert manager.groups[KEY].end_state is EndState.QUARANTINED and pool.finished == []
+
+
+def test_dropped_group_waits_for_its_teacher_group(make_manager) -> None:
+    manager, own = make_manager(Pool(), Future()), make_request(1)
+    manager.submit([own, replace(own, key=own.key._replace(role=Role.TEACHER))], 0, {own.key: None})
+    assert (manager.groups[own.key].end_state, manager.groups[own.key].place) == (EndState.QUARANTINED, None)
 
 
 def test_exhausted_stored_groups_error_names_the_setting(make_manager) -> None:
