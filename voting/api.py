@@ -44,9 +44,10 @@ from quorum.types import (
     VersionSpan,
 )
 
+from .decide import decide_step
 from .job_runner import finish
 from .phases import Phases
-from .resolve import NO_CONTEXT, StepContext, check, labels_to_score, resolve
+from .resolve import NO_CONTEXT, StepContext, check
 from .reward_calls import Function, is_extra
 from .reward_checks import LabelCheck
 from .reward_functions import input_warnings, name_callables
@@ -487,25 +488,26 @@ class Voting:
             for group, tally in zip(made, tallies, strict=True)
         ]
         if section.rewards or section.verifier:
-            weighed = self._run_functions(made, weighed, section, context)
-        resolutions = resolve(weighed, section, context)
-        self._label_check.check(weighed, resolutions)
-        kept = [vote for vote in zip(made, weighed, resolutions, strict=True) if vote[2].end_state is None]
-        if rule.judge is None:
-            paid = [finish(reward(*vote, section)) for vote in kept]
-        else:
+            weighed = self._run_functions(made, weighed, section)
+
+        def score(labelled: Sequence[tuple[RolloutGroup, Tally, str]]) -> list[Tally]:
+            return self._each(labelled, lambda one: self._phases.functions.add_values(*one))
+
+        def reward_all(kept: Sequence[tuple[RolloutGroup, Tally, Resolution]]) -> list[ScoredGroup]:
+            if rule.judge is None:
+                return [finish(reward(*vote, section)) for vote in kept]
             self.pool.need(rule.preload)
-            paid = self._each(kept, lambda vote: self._phases.run(reward(*vote, section)))
-        scored = iter(paid)
+            return self._each(kept, lambda vote: self._phases.run(reward(*vote, section)))
+
+        decided = decide_step(made, weighed, section, context, score, reward_all)
+        self._label_check.check([one.tally for one in decided], [one.resolution for one in decided])
         return [
-            VotedGroup(tally, resolution, None if resolution.end_state else next(scored))
-            for tally, resolution in zip(weighed, resolutions, strict=True)
+            VotedGroup(tally, resolution if end is None else replace(resolution, end_state=end), scored)
+            for tally, resolution, end, scored in decided
         ]
 
-    def _run_functions(
-        self, groups: Sequence[RolloutGroup], tallies: Sequence[Tally], section: VotingSection, context: StepContext
-    ) -> list[Tally]:
-        """Score the completions with the user's reward functions and verifier (a function that weights the votes).
+    def _run_functions(self, groups: list[RolloutGroup], tallies: list[Tally], section: VotingSection) -> list[Tally]:
+        """Run the verifier (a function that weights the votes) and the reward functions that need no label.
 
         `tallies` holds the counted answers of each prompt. Return copies that include the scores and the new vote
         weights.
@@ -516,10 +518,7 @@ class Voting:
                 "during training. Remove the term."
             )
         add = self._phases.functions.add_values
-        made = [apply_verifier(one) for one in self._each(range(len(groups)), lambda i: add(groups[i], tallies[i]))]
-        labels = labels_to_score(made, section, context)
-        scored = dict(zip(labels, self._each(list(labels), lambda i: add(groups[i], made[i], labels[i])), strict=True))
-        return [scored.get(index, tally) for index, tally in enumerate(made)]
+        return [apply_verifier(one) for one in self._each(range(len(groups)), lambda i: add(groups[i], tallies[i]))]
 
     def same(self, pairs: Iterable[tuple[str, str]]) -> list[bool]:
         """Return, for each pair of answers, whether the two are equivalent.

@@ -26,9 +26,9 @@ from ..cluster.actors import RunActors
 from ..config_loader import load_run_config, registries
 from ..planning.auto_defaults import with_auto_defaults, with_defaults_of_run
 from ..records.checkpoint import LoopState, latest_checkpoint, read_labels
-from ..records.group_state import LabelHistory
 from ..records.guard_record import GuardRecord
 from ..records.jsonl import quarantined_groups
+from ..records.label_history import LabelHistory
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.remote_copy import fetch_run, is_url
 from ..records.run_dir import RunDir, as_stored, read_config, read_info, resolve_run, with_legacy_components

@@ -143,6 +143,9 @@ def _verdict(made: Replay) -> str:
         silent = [str(step.step) for step in made.steps if not step.before]
         figures = f" (the run logged no metrics for step {', '.join(silent)})" if silent else ""
         return f"{where}: EQUAL: votes, rewards and update metrics match the run{figures}; {weights}"
+    parts = {part for step in made.steps for part, count in step.votes.differing.items() if count}
+    if parts - {"rewards"} == {"scores"}:
+        weights += ". All answers and labels match. Scores such as self_certainty round differently on other hardware"
     return f"{where}: DIFFERENT in {'; '.join(differing)}; {weights}"
 
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.guard.probe_set import answered, probe_metrics
-from quorum.orchestration.records.group_state import LabelHistory
+from quorum.orchestration.records.label_history import LabelHistory
 from quorum.types import Outcome, Tally
 from quorum.voting import sql_execution
 from quorum.voting.api import Voting, vote, with_columns
