@@ -75,16 +75,17 @@ class Evaluator:
         """
         return (*self._passes.sampling, Role.GREEDY)
 
-    def is_due(self, step: int, *, is_suspect: bool = False) -> bool:
+    def is_due(self, step: int, *, is_suspect: bool = False, is_last: bool = False) -> bool:
         """Return whether an evaluation is due once `step` steps are complete.
 
-        `is_suspect` means that the collapse guard has asked for an extra evaluation.
+        `is_suspect` means that the collapse guard has asked for an extra evaluation. `is_last` means that the run
+        ends here, possibly before `run.num_steps`.
         """
         section = self._config.evaluation
         if not self._prompts:
             return False
         is_turn = bool(section.every_steps and step % section.every_steps == 0)
-        return is_turn or step in (0, self._config.run.num_steps) or (is_suspect and section.on_warning)
+        return is_turn or is_last or step in (0, self._config.run.num_steps) or (is_suspect and section.on_warning)
 
     def run(
         self,
@@ -94,6 +95,7 @@ class Evaluator:
         show_progress: Callable[[str], None] = lambda text: None,
         *,
         with_greedy: bool = False,
+        may_stop: bool = False,
     ) -> dict[str, float]:
         """Evaluate the policy, save its completions and return the metrics that need no ground truth.
 
@@ -104,9 +106,10 @@ class Evaluator:
             show_progress: called with a line that says which model is evaluated and how much of the work is done.
             with_greedy: whether to add a greedy pass if `evaluation.greedy` asks for one at this step. An evaluator
                 that compares evaluations (`is_compared`) always does so.
+            may_stop: whether a callback can make this evaluation the last one.
         """
         passes = dict(self._passes.sampling)
-        if (with_greedy or self._book is not None) and needs_greedy_pass(self._config, step, self._branch):
+        if (with_greedy or self._book is not None) and needs_greedy_pass(self._config, step, self._branch, may_stop):
             passes[Role.GREEDY] = greedy_sampling(self._config)
         drawn = self._draw(passes, step, version, recovered, show_progress)
         tallies, health_role = drawn[Role.EVAL], self._passes.health_role

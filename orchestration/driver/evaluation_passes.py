@@ -77,17 +77,18 @@ def greedy_sampling(config: RunConfig) -> SamplingSettings:
     return evaluation_sampling(section, config.evaluation_completion_tokens, config.rollout.stop)
 
 
-def needs_greedy_pass(config: RunConfig, step: int, num_rollbacks: int) -> bool:
+def needs_greedy_pass(config: RunConfig, step: int, num_rollbacks: int, may_stop: bool = False) -> bool:
     """Return whether the evaluation after `step` training steps must generate greedy completions in an extra pass.
 
     `num_rollbacks` counts the rollbacks so far. Once none are left, the next alarm can make this evaluation the last.
+    `may_stop` means that a callback can do so.
     """
     section, guard = config.evaluation, config.guard
     if section.temperature == 0 or section.greedy == "never":
         return False
     actions = (*guard.on_alarm, *guard.on_warning)
     stops_instead = "rollback" in actions and guard.when_spent == "stop" and num_rollbacks >= guard.max_rollbacks
-    may_be_last = step == config.run.num_steps or "stop" in actions or stops_instead
+    may_be_last = step == config.run.num_steps or "stop" in actions or stops_instead or may_stop
     return section.greedy == "always" or step == 0 or may_be_last
 
 

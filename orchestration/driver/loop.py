@@ -85,7 +85,7 @@ class TrainingLoop:
             self._apply_guard_actions()
             if self.state.step and self._eval_metrics:  # A checkpoint saved on a signal lacks this evaluation.
                 self._begin_save()
-            while self.state.step < self.config.run.num_steps:
+            while self.state.step < self.run.last_step:
                 self._wake_samplers_after_save()
                 stepped = self.step()
                 if not self.run.times.is_over:
@@ -93,10 +93,9 @@ class TrainingLoop:
                 if self.state.step == self._first_step + FIRST_STEPS:
                     self.actors.stop_on_device_failure(False)
                 self.checkpoints.poll()
-                self.run.signals.check()
-                self._evaluate_if_due()
+                self._evaluate_and_call_back(stepped)
                 self._apply_guard_actions()
-                is_last = self.state.step == self.config.run.num_steps
+                is_last = self.state.step == self.run.last_step
                 if self.actors.cluster.is_learner_draining():
                     self._begin_save()
                     self.checkpoints.finish_pending()  # The node may vanish during the next step.
@@ -210,11 +209,22 @@ class TrainingLoop:
         self.weights.publish(self.state.version)
         self.run.times.mark(WEIGHTS)
 
+    def _evaluate_and_call_back(self, metrics: Mapping[str, float]) -> None:
+        """Evaluate if that is due, and pass the finished step to the user's callbacks, even if the run is stopping."""
+        try:
+            self.run.signals.check()
+            self._evaluate_if_due()
+        finally:
+            self.run.callbacks.call(self.state.branch, self.state.step, {**metrics, **self._eval_metrics})
+        if self.run.callbacks.stop_step and not self._eval_metrics:
+            self._evaluate_if_due()
+
     def _evaluate_if_due(self) -> None:
         """Evaluate the policy and log the results, if an evaluation is scheduled or the collapse guard asks for one."""
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
-        if is_same_again or not self.evaluator.is_due(step, is_suspect=self.guard.needs_evaluation(step)):
+        is_last, is_suspect = step == self.run.last_step, self.guard.needs_evaluation(step)
+        if is_same_again or not self.evaluator.is_due(step, is_suspect=is_suspect, is_last=is_last):
             if step == self._first_step:
                 self.guard.replay_evaluation(step)
             return
@@ -224,7 +234,8 @@ class TrainingLoop:
 
         self.log.flush()
         with self.clock.between("time/evaluation_seconds"):
-            values = self.evaluator.run(step, self.weights.version, self._recover_evaluation_groups(), show)
+            recovered, may_stop = self._recover_evaluation_groups(), bool(self.run.callbacks.functions)
+            values = self.evaluator.run(step, self.weights.version, recovered, show, may_stop=may_stop)
         self._eval_metrics = self.reporter.report_evaluation(step, values)
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:

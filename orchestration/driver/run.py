@@ -24,6 +24,7 @@ from ..monitoring.audit.audit import AuditProcess
 from ..monitoring.display import Display
 from ..records.run_dir import RunDir
 from ..records.start_times import StartTimes
+from .callbacks import Callbacks
 from .preflight import Preflight
 
 
@@ -46,6 +47,12 @@ class Run:
     """Handles requests to change the number of samplers. It is None if the run has no samplers."""
     times: StartTimes = field(default_factory=StartTimes.over)
     """The startup timings, measured until the first policy update."""
+    callbacks: Callbacks = field(default_factory=Callbacks)
+
+    @property
+    def last_step(self) -> int:
+        """The number of steps after which training ends. A callback can lower it."""
+        return self.callbacks.stop_step or self.config.run.num_steps
 
     @property
     def teacher(self) -> Teacher | None:

@@ -278,6 +278,8 @@ def _answer_settings(config: RunConfig) -> dict[str, Any]:
     sources = [one.model_dump(mode="json", exclude=_GROUND_TRUTH_FIELDS) for one in config.evaluation.data]
     for source in sources:  # A file keeps its prompt IDs when it moves to another directory.
         source["path"] = Path(source["path"]).name
+        if source["part"] == "all":  # Earlier releases stored their answers without this setting.
+            del source["part"]
     return {
         "evaluation": sources,
         "model": config.model.model_dump(mode="json"),
