@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run benchmarks/rehearsal on a machine without a GPU, with a stub CUDA driver and the pinned CUDA packages in
+# Run tests/gpu/rehearsal on a machine without a GPU, with a stub CUDA driver and the pinned CUDA packages in
 # .venv-rehearsal (Python 3.12, 9 GB). It needs gcc and an earlier `make setup`. PYTHON312 selects the interpreter.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -15,6 +15,6 @@ if [[ $(cat $environment/stamp 2>/dev/null) != "$stamp" ]]; then
 fi
 driver=$PWD/$environment/driver
 mkdir -p "$driver"
-gcc -shared -fPIC -o "$driver/libcuda.so.1" benchmarks/rehearsal/fake_driver.c
+gcc -shared -fPIC -o "$driver/libcuda.so.1" tests/gpu/rehearsal/fake_driver.c
 unset PYTHONDONTWRITEBYTECODE # Without cached bytecode, the CUDA packages take minutes to import.
-LD_PRELOAD=$driver/libcuda.so.1 LD_LIBRARY_PATH=$driver PYTHONPATH=$PWD exec $environment/bin/python -m quorum.benchmarks.rehearsal "$@"
+LD_PRELOAD=$driver/libcuda.so.1 LD_LIBRARY_PATH=$driver PYTHONPATH=$PWD exec $environment/bin/python -m tests.gpu.rehearsal "$@"

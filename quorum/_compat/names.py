@@ -108,6 +108,7 @@ COMMANDS = {
     "quorum.benchmarks.log_records": "scripts.benchmarks.log_records",
     "quorum.benchmarks.probe_verdicts": "scripts.benchmarks.probe_verdicts",
     "quorum.benchmarks.prompts": "scripts.benchmarks.prompts",
+    "quorum.benchmarks.rehearsal": "tests.gpu.rehearsal.__main__",
     "quorum.orchestration.driver.copying": "quorum.orchestration.records.copy_process",
     "quorum.orchestration.jobs.farewell": "quorum.orchestration.jobs.prestop",
     "quorum.orchestration.watch.audit.__main__": "quorum.orchestration.monitoring.audit.audit",
@@ -115,5 +116,5 @@ COMMANDS = {
 }
 """The `python -m` commands of earlier releases, as {old module: current module}.
 
-The modules in `scripts` are not installed, so they run only from a checkout of the repository.
+The modules in `scripts` and `tests` are not installed, so they run only from a checkout of the repository.
 """

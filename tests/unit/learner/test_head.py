@@ -9,10 +9,10 @@ pytest.importorskip("transformers")
 
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
-from quorum.benchmarks.rehearsal.update import LogitTraffic  # noqa: E402
 from quorum.learner.head import FusedHead, compile_rowwise, logit_gradient, token_statistics  # noqa: E402
 from quorum.learner.kernels import check_head  # noqa: E402
 from quorum.learner.policy import Policy  # noqa: E402
+from tests.gpu.rehearsal.update import LogitTraffic  # noqa: E402
 from tests.unit.learner.test_policy import BATCH, tiny_model  # noqa: E402
 
 WEIGHTS = torch.tensor([1.0, -2.0, 3.0, 0.5])

@@ -18,8 +18,7 @@ from torch import Tensor
 from quorum.errors import LearnerError
 from quorum.learner import head, kernel_checks, kernels
 from quorum.learner.attention import AttentionShape
-
-from .update import GPU, STATISTICS_READS, fake_gpu, patched_cuda
+from tests.gpu.rehearsal.update import GPU, STATISTICS_READS, fake_gpu, patched_cuda
 
 VOCABULARY = 152_064
 ATTENTION_SHAPE = AttentionShape(heads=28, key_heads=4, head_dim=128, has_window=False)

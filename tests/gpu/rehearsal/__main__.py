@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from quorum.benchmarks.harness import BenchProcess
 from quorum.errors import StageError
-
-from ..harness import BenchProcess
 
 MODELS = {"qwen2.5-7b": 4, "qwen3-14b": 8}
 """The models to simulate, each with the number of learner ranks that train it."""
@@ -40,11 +39,10 @@ def engines() -> dict[str, Any]:
     from vllm.platforms.cuda import NonNvmlCudaPlatform
     from vllm.usage.usage_lib import UsageContext
 
+    from quorum.benchmarks.models import save_shape
     from quorum.rollout.engine import SamplerSettings
     from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
-
-    from ..models import save_shape
-    from .update import patched_cuda
+    from tests.gpu.rehearsal.update import patched_cuda
 
     kinds: dict[str, dict[str, Any]] = {
         "alone": {},
@@ -91,13 +89,12 @@ def update(shape: str, overrides: list[str]) -> dict[str, Any]:
     from quorum.learner.zero import prepare_deepspeed
 
     prepare_deepspeed("cuda")
+    from quorum.benchmarks.models import PROMPT_TOKENS, SHAPES, SyntheticBatch
     from quorum.configs.load import load_config
     from quorum.configs.sections import changed
     from quorum.orchestration.planning.operations import learner_flops_per_token, recomputed_layers
     from quorum.orchestration.planning.shape import make_shape
-
-    from ..models import PROMPT_TOKENS, SHAPES, SyntheticBatch
-    from .update import GPU, rehearse_step
+    from tests.gpu.rehearsal.update import GPU, rehearse_step
 
     config = load_config("srt", overrides=[f"learner.num_ranks={MODELS[shape]}", *overrides])
     counted = rehearse_step(config, shape, SyntheticBatch(MODELS[shape], COMPLETIONS, tokens=TOKENS))
@@ -143,12 +140,12 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
     the fused kernels, or `LIGER` to run Liger's kernels. Each needs a separate process, because it patches libraries.
     """
     if name == KERNELS:
-        from .kernels import compile_kernels
+        from tests.gpu.rehearsal.kernels import compile_kernels
 
         pipe.send(compile_kernels())
     elif name == LIGER:
         os.environ["TRITON_INTERPRET"] = "1"  # Triton reads this when a kernel is defined.
-        from .liger import check_liger
+        from tests.gpu.rehearsal.liger import check_liger
 
         pipe.send(check_liger())
     else:
@@ -156,6 +153,6 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    from . import __main__ as rehearsal  # Child processes look up their function by this module name.
+    from tests.gpu.rehearsal import __main__ as rehearsal  # Child processes look up their function by this module name.
 
     rehearsal.main()
