@@ -1,6 +1,6 @@
 """Lists the learner and sampler lines that run only on a GPU.
 
-    python -m tests.gpu_lines > tests/gpu/only_on_a_gpu.txt
+    python -m tests.gpu_lines
 
 A line is listed if it calls `torch.cuda`, or if its condition tests for a GPU or a GPU transport.
 """

@@ -235,6 +235,15 @@ def _nodes_run_at_import(node: ast.AST) -> Iterator[ast.AST]:
         yield from _nodes_run_at_import(child)
 
 
+def code_lines(text: str) -> int:
+    """Count the lines of a source text, without docstrings, comments and blank lines."""
+    lines = {number for number, line in enumerate(text.split("\n"), 1) if line.strip()[:1] not in ("", "#")}
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            lines -= set(range(node.lineno, node.end_lineno + 1))
+    return len(lines)
+
+
 def long_functions(tree: ast.AST, limit: int) -> list[Finding]:
     """Return the functions with more than `limit` lines, counted from `def` to the last line."""
     return [

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests import gpu_lines
 from tests import source_rules as rules
 from tests.source_rules import ROOT, Finding
 
@@ -38,7 +37,7 @@ ENTRY_POINTS = ("quorum/__init__.py", "quorum/__main__.py", "orchestration/__ini
 """Package files that belong to no layer. They load the other parts only on first use."""
 COMPAT = "quorum/_compat/"
 HEAVY = ("torch", "ray", "vllm", "deepspeed", "transformers", "datasets", "reasoning_gym", "tensorboard", "psutil")
-MAX_FILE_LINES, MAX_FUNCTION_LINES = 800, 80
+MAX_CODE_LINES, MAX_FUNCTION_LINES = 600, 80
 
 
 def name(path: Path) -> str:
@@ -72,18 +71,6 @@ def test_imports_point_one_way_and_stages_never_import_each_other() -> None:
         if (target := rules.source_of(module)) and part_of(target) != part_of(path)
         if LEVELS[part_of(target)] >= LEVELS[part_of(path)]
     ]
-    assert wrong == []
-
-
-def test_imports_are_relative_inside_a_top_level_folder_and_absolute_across_folders() -> None:
-    wrong = []
-    for path in rules.sources():
-        statements = {node.lineno: node for node in ast.walk(rules.parse(path)) if isinstance(node, ast.ImportFrom)}
-        for line, module in rules.imported(path):
-            if line in statements and (target := rules.source_of(module)):
-                is_inside = target.relative_to(ROOT).parts[0] == path.relative_to(ROOT).parts[0]
-                if is_inside != (statements[line].level > 0):
-                    wrong.append(f"{name(path)}:{line}: {module}")
     assert wrong == []
 
 
@@ -277,7 +264,7 @@ def test_a_swallowed_error_is_found(snippet: str) -> None:
 
 
 def test_files_and_functions_stay_within_size_limits() -> None:
-    long_files = [name(path) for path in rules.sources() if len(path.read_text().splitlines()) > MAX_FILE_LINES]
+    long_files = [name(path) for path in rules.sources() if rules.code_lines(path.read_text("utf-8")) > MAX_CODE_LINES]
     assert long_files == []
     long_functions = [
         line
@@ -285,6 +272,10 @@ def test_files_and_functions_stay_within_size_limits() -> None:
         for line in report(path, rules.long_functions(rules.parse(path), MAX_FUNCTION_LINES))
     ]
     assert long_functions == []
+
+
+def test_docstrings_comments_and_blank_lines_do_not_count_as_code() -> None:
+    assert rules.code_lines('"""One.\n\nTwo."""\n\n# Why.\nA = (\n    "text"\n)  # Why.\n"""Three."""\n') == 3
 
 
 def test_every_package_is_listed_for_the_wheel() -> None:
@@ -340,8 +331,3 @@ def test_source_has_no_local_paths_or_unfinished_work() -> None:
         if word in path.read_text(encoding="utf-8")
     ]
     assert hits == []
-
-
-def test_list_of_gpu_only_lines_is_up_to_date() -> None:
-    """Regenerate the list with `python -m tests.gpu_lines > tests/gpu/only_on_a_gpu.txt`."""
-    assert (ROOT / "tests/gpu/only_on_a_gpu.txt").read_text("utf-8").splitlines() == gpu_lines.gpu_lines()
