@@ -20,10 +20,9 @@ from quorum.deadline import run_within
 from quorum.errors import first_line
 from quorum.nccl_group import NcclGroup
 from quorum.types import TensorMeta
-from quorum.wire import TransferAborted
+from quorum.wire import REPLY_SECONDS, TransferAborted, listen, open_store
 
 from .lora import name_of
-from .transfer import REPLY_SECONDS, listen, open_store
 
 # Positions of `ref_counter_handle` and `ref_counter_offset` among the arguments of torch's `rebuild_cuda_tensor`.
 _COUNTER_ARGUMENTS = slice(11, 13)

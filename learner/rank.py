@@ -22,7 +22,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, WeightSyncError
 from quorum.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.types import GroupScores, RolloutGroup, WeightManifest
-from quorum.wire import select_nccl_interface
+from quorum.wire import select_nccl_interface, serve_store
 from quorum.worker_log import Message, WorkerLog
 
 from .batching import RankBatchPlan, StepSums, micro_batch_tokens
@@ -36,7 +36,7 @@ from .checkpoint import (
     weight_write_errors,
 )
 from .devices import DEVICES, allocator, free_bytes, make_deterministic, trim_heap_if_short
-from .transfer import Connection, PolicyWeights, TransferRequest, TransferResult, serve_store
+from .transfer import Connection, PolicyWeights, TransferRequest, TransferResult
 
 if TYPE_CHECKING:
     from .memory import CpuOffloader, Recomputation

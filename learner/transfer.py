@@ -13,7 +13,6 @@ never need vLLM, which takes ten seconds to import.
 from __future__ import annotations
 
 import math
-import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent import futures
@@ -22,19 +21,26 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from quorum.errors import DataError, EngineDied, EngineTimeout, WeightSyncError, is_actor_death, reason
+from quorum.errors import DataError, EngineDied, EngineTimeout, is_actor_death, reason
 from quorum.machine import one_thread
 from quorum.types import TransferInit, WeightBackend, WeightManifest, WeightReceipt, WeightUpdate
-from quorum.wire import TransferAborted, bucket_bytes, checksum, join_gloo, layout, plan_buckets, raw_bytes
+from quorum.wire import (
+    REPLY_SECONDS,
+    TransferAborted,
+    bucket_bytes,
+    checksum,
+    join_gloo,
+    layout,
+    plan_buckets,
+    raw_bytes,
+    serve_store,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.distributed import TCPStore
 
     from .zero import ZeroEngine
-
-REPLY_SECONDS = 20.0
-"""Extra time that the learner waits beyond a sampler's own timeout, so that the sampler's reply can still arrive."""
 POLL_SECONDS = 0.5
 
 
@@ -523,59 +529,3 @@ class Connection:
         if not self._rank:
             client.init_weight_transfer_engine({"packed": True})
         return ipc
-
-
-def listen(host: str, port: int) -> tuple[socket.socket, int]:
-    """Return a socket that listens on `host`, and its port. If `port` is 0, any free port is used.
-
-    Raises:
-        WeightSyncError: the port is in use.
-    """
-    listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    try:
-        listener.bind((host, port))
-    except OSError as error:
-        listener.close()
-        raise WeightSyncError(
-            f"The learner cannot listen for samplers on {host}:{port}: {error}. Set sync.port=0 to use any free port."
-        ) from error
-    listener.listen(128)
-    return listener, listener.getsockname()[1]
-
-
-def serve_store(host: str, port: int, world_size: int | None, seconds: float) -> tuple[TCPStore, int]:
-    """Start a rendezvous store that listens only on `host`. Return it and its port without waiting for clients.
-
-    Raises:
-        WeightSyncError: the port is in use.
-    """
-    listener, port = listen(host, port)
-    return open_store(listener, host, world_size, seconds, wait=False), port
-
-
-def open_store(listener: socket.socket, host: str, world_size: int | None, seconds: float, *, wait: bool) -> TCPStore:
-    """Start a torch.distributed `TCPStore` server on a socket that is already listening.
-
-    Args:
-        listener: the socket, bound to `host`.
-        host: the address that clients connect to.
-        world_size: number of members including this process, or None if it is not fixed.
-        seconds: timeout of the store's operations.
-        wait: whether to block until all members have connected.
-
-    Raises:
-        RuntimeError: `wait` is set and a member did not connect within `seconds`.
-    """
-    from torch.distributed import TCPStore
-
-    return TCPStore(
-        host,
-        listener.getsockname()[1],
-        world_size,
-        is_master=True,
-        timeout=timedelta(seconds=seconds),
-        wait_for_workers=wait,
-        master_listen_fd=listener.detach(),
-        use_libuv=True,
-    )

@@ -7,9 +7,10 @@ order, concatenated without padding in the order that the `WeightManifest` lists
 from __future__ import annotations
 
 import functools
+import socket
 from collections.abc import Iterator, MutableMapping, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +20,12 @@ from .errors import WeightSyncError
 from .machine import interface_of, own_address
 from .types import TensorMeta
 
+if TYPE_CHECKING:
+    from torch.distributed import TCPStore
+
+
+REPLY_SECONDS = 20.0
+"""Extra time that the learner waits beyond a sampler's own timeout, so that the sampler's reply can still arrive."""
 # `checksum` views a tensor as rows of `_ROW` 8-byte words, and processes `_PART_ROWS` rows (64 MiB) at a time.
 _ROW, _PART_ROWS = 4096, 2048
 # The number of leading 32 KiB rows (1 MiB in all) for which `checksum` sums the columns as well as the rows. The column
@@ -169,3 +176,59 @@ def merge_adapter(
     if dither_key is not None:
         base = dithered(base, dither_key)
     return base.addmm(*((a.T, b.T) if is_transposed else (b, a)), alpha=scale)
+
+
+def listen(host: str, port: int) -> tuple[socket.socket, int]:
+    """Return a socket that listens on `host`, and its port. If `port` is 0, any free port is used.
+
+    Raises:
+        WeightSyncError: the port is in use.
+    """
+    listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        listener.bind((host, port))
+    except OSError as error:
+        listener.close()
+        raise WeightSyncError(
+            f"The learner cannot listen for samplers on {host}:{port}: {error}. Set sync.port=0 to use any free port."
+        ) from error
+    listener.listen(128)
+    return listener, listener.getsockname()[1]
+
+
+def serve_store(host: str, port: int, world_size: int | None, seconds: float) -> tuple[TCPStore, int]:
+    """Start a rendezvous store that listens only on `host`. Return it and its port without waiting for clients.
+
+    Raises:
+        WeightSyncError: the port is in use.
+    """
+    listener, port = listen(host, port)
+    return open_store(listener, host, world_size, seconds, wait=False), port
+
+
+def open_store(listener: socket.socket, host: str, world_size: int | None, seconds: float, *, wait: bool) -> TCPStore:
+    """Start a torch.distributed `TCPStore` server on a socket that is already listening.
+
+    Args:
+        listener: the socket, bound to `host`.
+        host: the address that clients connect to.
+        world_size: number of members including this process, or None if it is not fixed.
+        seconds: timeout of the store's operations.
+        wait: whether to block until all members have connected.
+
+    Raises:
+        RuntimeError: `wait` is set and a member did not connect within `seconds`.
+    """
+    from torch.distributed import TCPStore
+
+    return TCPStore(
+        host,
+        listener.getsockname()[1],
+        world_size,
+        is_master=True,
+        timeout=timedelta(seconds=seconds),
+        wait_for_workers=wait,
+        master_listen_fd=listener.detach(),
+        use_libuv=True,
+    )

@@ -14,10 +14,7 @@ from collections import OrderedDict
 from collections.abc import Generator, Hashable
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
-from typing import TYPE_CHECKING, Any, TypeVar
-
-if TYPE_CHECKING:
-    from .workers import WorkerPool
+from typing import Any, Protocol, TypeVar
 
 
 class JobStatus(StrEnum):
@@ -91,6 +88,12 @@ class Lane(IntEnum):
     SLOW = 10
 
 
+class JobPool(Protocol):
+    """Runs a function on each tuple of arguments in worker processes. `WorkerPool` implements it."""
+
+    async def run(self, function: str, arguments: list[Any], *, lane: Lane, budget: Budget) -> list[JobResult]: ...
+
+
 T = TypeVar("T")
 Steps = Generator[Ask, list[JobResult], T]
 """A voting computation, written as a generator so that it never waits for a worker process itself.
@@ -132,7 +135,7 @@ class Asker:
     slow jobs. Its vote would otherwise depend on which prompts ran before it.
     """
 
-    def __init__(self, pool: WorkerPool) -> None:
+    def __init__(self, pool: JobPool) -> None:
         self._pool = pool
         self._known: OrderedDict[tuple[Lane, Hashable], JobResult] = OrderedDict()
         self._in_flight: dict[Hashable, asyncio.Future[None]] = {}

@@ -22,10 +22,11 @@ from quorum.device_failures import as_device_failure
 from quorum.errors import RankFailure, WeightSyncError, reason
 from quorum.learner.rank import WeightsOf
 from quorum.learner.rank_group import LearnerRanks
-from quorum.learner.transfer import REPLY_SECONDS, Member, TransferRequest, TransferResult
+from quorum.learner.transfer import Member, TransferRequest, TransferResult
 from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.pool import SamplerPool
 from quorum.types import WeightManifest, WeightReceipt, WeightUpdate
+from quorum.wire import REPLY_SECONDS
 
 from .run import Run
 

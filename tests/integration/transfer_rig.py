@@ -263,6 +263,7 @@ class Rig:
         monkeypatch.setattr(torch.distributed, "get_world_size", lambda: NUM_RANKS)
         monkeypatch.setattr("quorum.rollout.transfer.receiver.trim_heap", lambda: None)
         monkeypatch.setattr("quorum.learner.transfer.POLL_SECONDS", 0.05)
+        monkeypatch.setattr("quorum.wire.REPLY_SECONDS", REPLY_SECONDS)
         monkeypatch.setattr("quorum.learner.transfer.REPLY_SECONDS", REPLY_SECONDS)
         monkeypatch.setattr("quorum.rollout.engines.vllm._REPLY_SECONDS", 0.75 * REPLY_SECONDS)
         config: Any = SimpleNamespace(
