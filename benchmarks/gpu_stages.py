@@ -23,12 +23,18 @@ from quorum.learner.batching import Row
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.shape import ModelShape, make_shape
+from quorum.rollout.engine import SamplerSettings
+from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
+from quorum.rollout.sampler import Sampler
 
 from .gpu_faults import train_through_faults
 from .gpu_kernels import compare_kernels
 from .harness import BenchProcess, folder, learner_config
+from .learn import matmul_rate, open_rank, time_steps
 from .models import PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_model
+from .pipeline_trl import REAL_ON_GPU, TINY, measure
 from .results import Figures
+from .sync import measure_transfer
 
 ROOT = Path(__file__).resolve().parents[1]
 LIMIT_SECONDS = 480.0
@@ -146,8 +152,6 @@ def gpu_tests(root: Path, device: str, is_tiny: bool, *, file: str) -> Figures:
 
 def transfer(root: Path, device: str, is_tiny: bool, *, backend: str) -> Figures:
     """Time a weight sync from the learner to a sampler, and compare it with a plain copy of the same bytes."""
-    from .sync import measure_transfer
-
     shape = SHAPES["tiny" if is_tiny else "qwen2.5-1.5b"]
     model = save_model(root / "model", shape, dtype="bfloat16", device=device)
     return measure_transfer(model, "gloo" if device == "cpu" else backend, 3 if is_tiny else 7)  # type: ignore[arg-type]
@@ -155,8 +159,6 @@ def transfer(root: Path, device: str, is_tiny: bool, *, backend: str) -> Figures
 
 def beside_trl(root: Path, device: str, is_tiny: bool) -> Figures:
     """Time complete training steps in Quorum and in TRL, one after the other."""
-    from .pipeline_trl import REAL_ON_GPU, TINY, measure
-
     return measure(TINY if is_tiny else REAL_ON_GPU, root, device, 1 if is_tiny else 3, seed=0)
 
 
@@ -208,8 +210,6 @@ def share_of_peak(
     """
     import torch
 
-    from .learn import matmul_rate, open_rank, time_steps
-
     name, length = ("tiny", 64) if is_tiny else (name, 2048)
     shape = make_shape(name, SHAPES[name])
     work = SyntheticBatch(1 if is_tiny else sequences // 4, 4, tokens=length - PROMPT_TOKENS)
@@ -250,8 +250,6 @@ def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figur
     With `beside="vllm"`, the baseline is vLLM's own throughput benchmark. With `beside="invariant"`, it is Quorum's
     sampler in batch-invariant mode.
     """
-    from quorum.rollout.engine import SamplerSettings
-
     prompts, k, prompt_tokens, tokens = (4, 2, 16, 16) if is_tiny else (64, 16, 256, 512)
     requests = [make_request(number, k, 0, tokens, prompt_tokens) for number in range(prompts)]
     on_gpu = {"gpu_memory_utilization": 0.85, "max_num_batched_tokens": 8192} if device == "cuda" else {}
@@ -276,8 +274,6 @@ def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figur
 
 
 def _rate(settings: Any, function: Callable[..., None], requests: Sequence[Any]) -> float:
-    from quorum.rollout.engines.vllm_options import set_environment
-
     environment: dict[str, str] = {}
     set_environment(settings, environment)
     with BenchProcess(function.__name__.removeprefix("serve_"), function, settings, requests, env=environment) as side:
@@ -286,7 +282,6 @@ def _rate(settings: Any, function: Callable[..., None], requests: Sequence[Any])
 
 def serve_sampler(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None:
     """Measure the output tokens per second of Quorum's sampler after a warm-up, and send the result through `pipe`."""
-    from quorum.rollout.sampler import Sampler
 
     async def rate() -> float:
         sampler = Sampler(settings)
@@ -309,8 +304,6 @@ def serve_vllm(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None
     from vllm.benchmarks.datasets import SampleRequest
     from vllm.benchmarks.throughput import run_vllm
     from vllm.engine.arg_utils import EngineArgs
-
-    from quorum.rollout.engines.vllm_options import engine_arguments
 
     arguments = engine_arguments(settings)
     for ours_alone in ("weight_transfer_config", "worker_extension_cls", "logprobs_mode"):

@@ -82,8 +82,7 @@ def with_learned_budgets(config: RunConfig, run_path: Path) -> RunConfig:
     learned = _learned(run_path).get(config.learner.max_tokens_per_micro_batch)
     if learned is None:
         return config
-    learner = config.learner.model_copy(update={"max_tokens_per_micro_batch": learned})
-    return config.model_copy(update={"learner": learner})
+    return changed(config, {"learner.max_tokens_per_micro_batch": learned})
 
 
 def budget_note(config: RunConfig, run_path: Path) -> list[str]:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from quorum.configs.schema import GuardSection, RunConfig
+from quorum.configs.sections import changed
 from quorum.errors import StoppedByGuard
 from quorum.learner.batching import StepFactors
 from quorum.terminal import shell_quote
@@ -295,7 +296,7 @@ def with_safe_labels(config: RunConfig, run_path: Path) -> RunConfig:
 
 def switched(config: RunConfig) -> RunConfig:
     """Return a copy of `config` with `voting.labels` set to the collapse guard's fallback, `guard.safe_labels`."""
-    return config.model_copy(update={"voting": config.voting.model_copy(update={"labels": config.guard.safe_labels})})
+    return changed(config, {"voting.labels": config.guard.safe_labels})
 
 
 def _nearest(levels: Mapping[str, float]) -> str:

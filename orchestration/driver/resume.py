@@ -78,7 +78,7 @@ def config_of_run(
             f"Start a new run, or {way_out}."
         )
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
-        new = new.model_copy(update={"run": new.run.model_copy(update={"dir": str(path)})})
+        new = changed(new, {"run.dir": str(path)})
     return new, path
 
 

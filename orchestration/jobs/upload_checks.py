@@ -17,7 +17,7 @@ from quorum.configs.identity import is_path_setting
 from quorum.configs.load import find_file, preset_names, read_tree
 from quorum.configs.reward_sections import is_file_source
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import flattened
+from quorum.configs.sections import changed, flattened
 from quorum.data.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, join_names
 
@@ -160,9 +160,8 @@ def _local_prompt_columns(config: RunConfig, working_dir: Path) -> Iterator[Mapp
     """
     sources = (*config.data.train, *config.evaluation.data)
     for source in (one for one in sources if _matching_files(working_dir, one.path)):
-        local = source.model_copy(update={"path": str(working_dir / source.path)})
-        data, evaluation = config.data.model_copy(update={"train": (local,)}), config.evaluation
-        alone = config.model_copy(update={"data": data, "evaluation": evaluation.model_copy(update={"data": ()})})
+        local = changed(source, {"path": str(working_dir / source.path)})
+        alone = changed(config, {"data.train": (local,), "evaluation.data": ()})
         yield from columns_by_prompt(alone).values()
 
 

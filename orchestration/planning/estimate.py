@@ -18,6 +18,8 @@ from quorum.configs.sections import Section, changed
 from quorum.configs.validation import describe
 from quorum.errors import ConfigError
 
+from ..monitoring.metrics import read_metrics
+from ..records.run_dir import read_config, resolve_run
 from .auto_defaults import num_gpus, teacher_gpus
 from .fit_suggestions import (
     ENGINE_OPTIONS,
@@ -140,8 +142,6 @@ def read_rates(source: str) -> Rates:
     """
     path = Path(source)
     if not path.is_file():
-        from ..records.run_dir import resolve_run
-
         return rates_of_run(resolve_run(source))
     try:
         return changed(Rates.model_validate_json(path.read_bytes()), {"source": str(path)})
@@ -158,8 +158,6 @@ def rates_of_run(path: Path) -> Rates:
     Raises:
         ConfigError: the run has too few steps.
     """
-    from ..monitoring.metrics import read_metrics
-    from ..records.run_dir import read_config
 
     rows: list[dict[str, Any]] = read_metrics(path).to_pylist()
     rows = [row for row in rows[1:] if row.get("rollout/tokens_per_second") and row.get("learn/tokens_per_second")]

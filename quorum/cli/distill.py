@@ -7,9 +7,11 @@ from typing import Annotated, Any
 
 import typer
 
-from quorum.orchestration.records.run_dir import parse_steps
+from quorum.orchestration.records.run_dir import parse_steps, resolve_run
 
 from ..errors import ConfigError
+from ..offline.distill import METHODS, DistillOptions, describe_skip_reason
+from ..offline.distill import distill as run_distill
 from ..result_line import print_result_line
 from ..terminal import print_escaped, print_status
 from .common import Run
@@ -113,10 +115,6 @@ def distill(
 
 
 def _distill(run: str, out: Path, **given: Any) -> None:
-    from quorum.orchestration.records.run_dir import resolve_run
-
-    from ..offline.distill import METHODS, DistillOptions, describe_skip_reason
-    from ..offline.distill import distill as run_distill
 
     if given["method"] not in METHODS:
         raise ConfigError(f"Unknown --method {given['method']}. Choose one of: {', '.join(METHODS)}.")

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.orchestration.records.run_dir import END, parse_steps
+from quorum.orchestration.records.run_dir import END, parse_steps, resolve_run
 
 from ..errors import ConfigError
 from ..result_line import print_result_line
+from ..signals import StopSignals
 from ..terminal import format_table, print_escaped, print_status
 from .common import Run
 
@@ -70,11 +71,8 @@ def replay(
     """
     chosen = parse_steps(steps)
     words = [*([_algorithm(algorithm)] if algorithm else []), *(settings or []), *(overrides or [])]
-    from quorum.orchestration.records.run_dir import resolve_run
-
     from ..offline.replay import find_span, replay_config
     from ..offline.replay import replay as run_replay
-    from ..signals import StopSignals
 
     path = resolve_run(run)
     config, changed = replay_config(path, words)

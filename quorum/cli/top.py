@@ -14,7 +14,7 @@ from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, alarm_limits, alarms, format_value
 from quorum.orchestration.monitoring.reward_metrics import reward_labels
 from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, supersession
-from quorum.orchestration.records.run_dir import is_locked, read_config, read_info
+from quorum.orchestration.records.run_dir import is_locked, read_config, read_info, resolve_run
 from quorum.orchestration.records.run_reader import METRICS_FILE
 
 from ..errors import QuorumError
@@ -45,7 +45,6 @@ def top(
     from rich.live import Live
 
     from quorum.orchestration.jobs.client import submitted_run
-    from quorum.orchestration.records.run_dir import resolve_run
 
     found = submitted_run(run, address)
     path, console = resolve_run(run if found is None else found[1].run), Console()

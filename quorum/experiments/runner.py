@@ -424,10 +424,7 @@ def _cells(arm: str, seed: int, temperature: float, row: Any) -> list[Cell]:
 
 def config_for(config: RunConfig, model: Path, path: Path) -> RunConfig:
     """Return a copy of `config` that uses the model at `model` and the run directory `path`, for an evaluation."""
-    own = config.model if str(model) == config.model.path else config.model.model_copy(update={"path": str(model)})
-    return config.model_copy(
-        update={"model": own, "run": config.run.model_copy(update={"dir": str(path), "mode": "train"})}
-    )
+    return changed(config, {"model.path": str(model), "run.dir": str(path), "run.mode": "train"})
 
 
 # ---- Offline arms: the frozen base model generates the groups, `distill` trains on them, and the result is evaluated.

@@ -13,11 +13,14 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from quorum.configs.schema import ModelSection
+from quorum.data.model_files import check_model_dir
+from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
+from quorum.rollout.engine import SamplerSettings, group_of
+from quorum.rollout.sampler import Sampler
 
 from ..types import GroupKey, GroupRequest, Prompt, Role, RolloutGroup, SamplingSettings, group_seed
 
 if TYPE_CHECKING:
-    from quorum.rollout.engine import SamplerSettings
     from quorum.rollout.sampler import Sampler
 
 NUM_PROMPTS = 12
@@ -107,8 +110,6 @@ def compare(alone: Sequence[RolloutGroup], passes: dict[str, Sequence[RolloutGro
 
 
 async def _check(model: str, dtype: str, say: Callable[[str], None]) -> Verdict:
-    from quorum.rollout.sampler import Sampler
-
     settings, requests = _plan(model, dtype)
     sampler = Sampler(settings)
     try:
@@ -125,8 +126,6 @@ async def _check(model: str, dtype: str, say: Callable[[str], None]) -> Verdict:
 
 async def _one_completion_at_a_time(sampler: Sampler, requests: Sequence[GroupRequest]) -> list[RolloutGroup]:
     """Generate every completion alone, because some processors use a different matrix kernel for a batch of one."""
-    from quorum.rollout.engine import group_of
-
     groups = []
     for request in requests:
         parts = await _in_batches(sampler, [replace(request, indices=(index,)) for index in request.drawn], 1)
@@ -144,8 +143,6 @@ async def _in_batches(sampler: Sampler, requests: Sequence[GroupRequest], size: 
 
 def _plan(model: str, dtype: str) -> tuple[SamplerSettings, list[GroupRequest]]:
     """Return sampler settings for this machine, and test requests that fit the model's context and vocabulary."""
-    from quorum.data.model_files import check_model_dir
-    from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
     from quorum.rollout.engine import SamplerSettings
 
     facts = check_model_dir(ModelSection(path=model))
