@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
 
 from pydantic_core import to_json
 
 from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
-from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, RECORDED_OVERRIDES_VERSION, SINGLE_FORMAT_VERSION
-from quorum.configs.load import load_config
+from quorum.configs.legacy import (
+    DISTINCT_SOURCES_VERSION,
+    SINGLE_FORMAT_VERSION,
+)
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import Plugin, Section, changed
+from quorum.configs.sections import changed
 from quorum.data.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.learner.checkpoint import read_manifest
-from quorum.ray_job import is_ray_job
 from quorum.terminal import shell_quote
 from quorum.types import GroupKey, Role
 
@@ -31,7 +31,8 @@ from ..records.jsonl import quarantined_groups
 from ..records.label_history import LabelHistory
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.remote_copy import fetch_run, is_url
-from ..records.run_dir import RunDir, as_stored, read_config, read_info, resolve_run, with_legacy_components
+from ..records.run_config import setting_changes, stored_config
+from ..records.run_dir import RunDir, read_info, resolve_run
 from .guard_actions import complete_rollback
 from .preflight import Preflight
 from .votes import label_history
@@ -59,16 +60,10 @@ def config_of_run(
     if is_url(str(resume)):
         resume, overrides = fetch_run(str(resume), overrides)
     path = resolve_run(str(resume))
-    old = read_config(path)
-    if config is None:
-        given = load_run_config(path / "config.yaml", overrides)
-    else:  # The original command was repeated. Overrides from earlier commands still apply.
-        info = read_info(path)
-        given = load_config(config, overrides, registries(), stored=(path, info.overrides))
-        if info.readers < RECORDED_OVERRIDES_VERSION:
-            given = _with_saved_settings(path, as_stored(path, old), given)
+    old = stored_config(path)
+    given = stored_config(path, overrides, registries(), source=config)
     _refuse_another_place(path, given, overrides)
-    new = with_defaults_of_run(with_legacy_components(path, given), old)
+    new = with_defaults_of_run(given, old)
     different = identity_differences(old, new)
     if different:
         source = "the configuration" if isinstance(config, RunConfig) else config
@@ -80,43 +75,6 @@ def config_of_run(
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = changed(new, {"run.dir": str(path)})
     return new, path
-
-
-class _Change(NamedTuple):
-    """A setting that differs between a run's saved configuration and the configuration of a resume."""
-
-    name: str
-    old: Any
-    new: Any
-    is_explicit: bool
-    """True if the user set the new value in a file or an override. False if it is just the setting's default."""
-
-
-def _changes(old: Section, new: Section, prefix: str = "") -> Iterator[_Change]:
-    """Yield the settings that differ between two sections. A list or a plug-in counts as one setting."""
-    for name, before in old:
-        after = getattr(new, name)
-        if isinstance(before, Section) and isinstance(after, Section) and not isinstance(before, Plugin):
-            yield from _changes(before, after, f"{prefix}{name}.")
-        elif before != after:
-            yield _Change(prefix + name, before, after, name in new.model_fields_set)
-
-
-def _with_saved_settings(path: Path, saved: RunConfig, given: RunConfig) -> RunConfig:
-    """Return the configuration for a resume: `given`, with every setting that it omits taken from `saved`.
-
-    This is needed for runs from early releases. They did not record their command-line overrides, so those values exist
-    only in the saved configuration.
-
-    Raises:
-        ConfigError: the saved configuration names code that the user has not approved, or an unavailable plug-in.
-    """
-    kept = {change.name: change.old for change in _changes(saved, given) if not change.is_explicit}
-    if is_ray_job():  # The job's cluster replaces the saved one.
-        kept.pop("cluster.address", None)
-    if kept:
-        load_run_config(path / "config.yaml")  # Saved settings need the same approval as in a resume without a file.
-    return changed(given, kept)
 
 
 def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]) -> None:
@@ -154,7 +112,7 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
     sets = new.evaluation.data
     if read_info(path).readers < DISTINCT_SOURCES_VERSION and with_distinct_names(sets) != list(sets):
         notes.append("This run keeps scoring evaluation sets with the same name as one set, as its first release did.")
-    old = read_config(path)
+    old = stored_config(path)
     if different := bit_differences(old, new):
         notes.append(f"Changing {', '.join(different)} ends bitwise reproducibility with the original run.")
     if found is not None and new.run.mode != "rollout_only":
@@ -167,7 +125,7 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
             )
     return notes + [
         f"This resume changes {change.name} from {to_json(change.old).decode()} to {to_json(change.new).decode()}."
-        for change in _changes(old, new)
+        for change in setting_changes(old, new)
         if change.name != "run.dir"
     ]
 

@@ -15,17 +15,18 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs import trust
-from quorum.configs.load import ONE_VIEW, load_config, source_like
+from quorum.configs.load import ONE_VIEW, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.columns import detect_prompt_column, prompt_columns, read_question, require
 from quorum.data.identity import resolved, row_ids, source_identities
 from quorum.data.rows import columns_of, content_fingerprint, read_rows, source_format
 from quorum.learner.checkpoint import MANIFEST
-from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.config_loader import registries
 from quorum.orchestration.records.checkpoint import STATE_FILE, checkpoint_of_step, checkpoint_steps
 from quorum.orchestration.records.group_table import closed_files
-from quorum.orchestration.records.run_dir import attempts_with_other_sampling, resolve_run, with_legacy_components
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import attempts_with_other_sampling, resolve_run
 from quorum.orchestration.records.run_reader import RunReader
 
 from .. import __version__
@@ -120,7 +121,7 @@ class _AnswerSource:
         stored, file = self.reader.config, path / "config.yaml"
         data = [f"evaluation.data=[{source_like(file, prompts, is_evaluated=True)}]", ONE_VIEW] if prompts else []
         self._overrides = [*data, *overrides]
-        self.config = with_legacy_components(path, load_config(file, self._overrides), overrides)
+        self.config = stored_config(path, self._overrides, votes_again=True)
         if not self.config.evaluation.data:
             raise ConfigError(f"Run {path} has no evaluation set. Give a file of held-out prompts with --prompts FILE.")
         for need in trust.missing(trust.needs(stored, path)):
@@ -218,8 +219,7 @@ class _AnswerSource:
         name = f"step-{step:06}-{hash_id(self._prompts_hash, self._weights_version(step))}.parquet"
         cached = self._path / FOLDER / "answers" / name
         if not cached.is_file():
-            config = load_run_config(self._path / "config.yaml", self._overrides)
-            config = with_legacy_components(self._path, config, self._overrides)
+            config = stored_config(self._path, self._overrides, registries(), votes_again=True)
             self._say(f"Generating the greedy answers of the {f'model at step {step}' if step else 'base model'}.")
             with storage_errors(cached):
                 cached.parent.mkdir(parents=True, exist_ok=True)

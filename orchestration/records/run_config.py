@@ -1,0 +1,92 @@
+"""Rebuilds the configuration of a stored run, and compares it with another configuration."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from quorum.configs.legacy import (
+    RECORDED_OVERRIDES_VERSION,
+    with_legacy_names,
+)
+from quorum.configs.load import load_config
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import Plugin, Section, changed
+from quorum.errors import DataError
+from quorum.ray_job import is_ray_job
+from quorum.registry import Registry
+
+from .run_dir import as_stored, read_info, readers_of
+
+
+def stored_config(
+    path: Path,
+    overrides: Sequence[str] = (),
+    registries: Mapping[str, Registry] | None = None,
+    *,
+    source: str | Path | RunConfig | None = None,
+    votes_again: bool = False,
+) -> RunConfig:
+    """Rebuild a stored run's configuration, with the answer extraction and prompt rendering of the run's release.
+
+    Args:
+        path: the run's directory.
+        overrides: settings in the form `section.field=value`.
+        registries: the plug-in registries, if the caller will run the plug-ins. These then need the user's approval.
+        source: a preset, file or configuration to start from, in place of the run's `config.yaml`. The overrides of
+            the run's earlier commands still apply.
+        votes_again: whether an extractor or equivalence in `overrides` means its current version, not the run's.
+
+    Raises:
+        DataError: the directory has no `config.yaml`.
+        ConfigError: a setting is invalid or needs approval.
+    """
+    file, readers = path / "config.yaml", readers_of(path)
+    if not file.is_file():
+        raise DataError(f"Run directory {path} has no config.yaml. Give a directory that `quorum train` created.")
+    if source is None:
+        config = load_config(file, overrides, registries)
+    else:
+        config = load_config(source, overrides, registries, stored=(path, read_info(path).overrides))
+        if readers < RECORDED_OVERRIDES_VERSION:
+            config = _with_saved_settings(path, config, registries)
+    return with_legacy_names(config, readers, overrides if votes_again else ())
+
+
+class SettingChange(NamedTuple):
+    """A setting that differs between a run's saved configuration and the configuration of a resume."""
+
+    name: str
+    old: Any
+    new: Any
+    is_explicit: bool
+    """True if the user set the new value in a file or an override. False if it is just the setting's default."""
+
+
+def setting_changes(old: Section, new: Section, prefix: str = "") -> Iterator[SettingChange]:
+    """Yield the settings that differ between two sections. A list or a plug-in counts as one setting."""
+    for name, before in old:
+        after = getattr(new, name)
+        if isinstance(before, Section) and isinstance(after, Section) and not isinstance(before, Plugin):
+            yield from setting_changes(before, after, f"{prefix}{name}.")
+        elif before != after:
+            yield SettingChange(prefix + name, before, after, name in new.model_fields_set)
+
+
+def _with_saved_settings(path: Path, given: RunConfig, registries: Mapping[str, Registry] | None) -> RunConfig:
+    """Return the configuration for a resume: `given`, with every setting that it omits taken from the run in `path`.
+
+    This is needed for runs from early releases. They did not record their command-line overrides, so those values exist
+    only in the saved configuration.
+
+    Raises:
+        ConfigError: the saved configuration names code that the user has not approved, or an unavailable plug-in.
+    """
+    saved = as_stored(path, stored_config(path))
+    kept = {change.name: change.old for change in setting_changes(saved, given) if not change.is_explicit}
+    if is_ray_job():  # The job's cluster replaces the saved one.
+        kept.pop("cluster.address", None)
+    if kept:
+        stored_config(path, (), registries)  # Saved settings need the same approval as in a resume without a file.
+    return changed(given, kept)
