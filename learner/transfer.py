@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
     from .zero import ZeroEngine
+
 POLL_SECONDS = 0.5
 
 

@@ -23,7 +23,6 @@ from .types import TensorMeta
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
-
 REPLY_SECONDS = 20.0
 """Extra time that the learner waits beyond a sampler's own timeout, so that the sampler's reply can still arrive."""
 # `checksum` views a tensor as rows of `_ROW` 8-byte words, and processes `_PART_ROWS` rows (64 MiB) at a time.

@@ -158,7 +158,6 @@ def rates_of_run(path: Path) -> Rates:
     Raises:
         ConfigError: the run has too few steps.
     """
-
     rows: list[dict[str, Any]] = read_metrics(path).to_pylist()
     rows = [row for row in rows[1:] if row.get("rollout/tokens_per_second") and row.get("learn/tokens_per_second")]
     if not rows:

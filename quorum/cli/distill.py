@@ -115,7 +115,6 @@ def distill(
 
 
 def _distill(run: str, out: Path, **given: Any) -> None:
-
     if given["method"] not in METHODS:
         raise ConfigError(f"Unknown --method {given['method']}. Choose one of: {', '.join(METHODS)}.")
     options = DistillOptions(**given)

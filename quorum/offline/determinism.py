@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import check_model_dir
@@ -19,9 +18,6 @@ from quorum.rollout.engine import SamplerSettings, group_of
 from quorum.rollout.sampler import Sampler
 
 from ..types import GroupKey, GroupRequest, Prompt, Role, RolloutGroup, SamplingSettings, group_seed
-
-if TYPE_CHECKING:
-    from quorum.rollout.sampler import Sampler
 
 NUM_PROMPTS = 12
 COMPLETIONS_PER_PROMPT = 4
@@ -143,8 +139,6 @@ async def _in_batches(sampler: Sampler, requests: Sequence[GroupRequest], size: 
 
 def _plan(model: str, dtype: str) -> tuple[SamplerSettings, list[GroupRequest]]:
     """Return sampler settings for this machine, and test requests that fit the model's context and vocabulary."""
-    from quorum.rollout.engine import SamplerSettings
-
     facts = check_model_dir(ModelSection(path=model))
     longest = MAX_PROMPT_TOKENS + MAX_COMPLETION_TOKENS
     context = min(facts.max_positions or longest, longest)
