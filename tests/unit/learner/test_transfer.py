@@ -4,10 +4,8 @@ import socket
 
 import pytest
 
-pytest.importorskip("torch")
-
-from quorum.errors import WeightSyncError  # noqa: E402
-from quorum.learner.transfer import listen  # noqa: E402
+from quorum.errors import WeightSyncError
+from quorum.wire import listen
 
 
 def test_error_for_a_busy_port_names_the_port_and_the_setting():
