@@ -30,7 +30,6 @@ from quorum.rollout.sampler import Sampler
 from .gpu_faults import train_through_faults
 from .gpu_kernels import compare_kernels
 from .harness import BenchProcess, folder, learner_config
-from .learn import matmul_rate, open_rank, time_steps
 from .models import PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_model
 from .pipeline_trl import REAL_ON_GPU, TINY, measure
 from .results import Figures
@@ -209,6 +208,8 @@ def share_of_peak(
         learner: Overrides for the settings in the `learner` section.
     """
     import torch
+
+    from .learn import matmul_rate, open_rank, time_steps
 
     name, length = ("tiny", 64) if is_tiny else (name, 2048)
     shape = make_shape(name, SHAPES[name])
