@@ -19,6 +19,7 @@ from quorum.deadline import run_within
 from quorum.errors import DataError, join_names, one_line
 
 from .answer_forms import MARKS, compatible_suffix
+from .prepare.hints import how_to_make
 from .render import EXPORT_MARKER, ChatTemplate, Instructions, Renderer, custom_template, uses_chat_template
 
 WEIGHT_PATTERNS = {"*.safetensors": "model.safetensors", "pytorch_model*.bin": "pytorch_model.bin"}
@@ -205,8 +206,6 @@ def require_model_path(model: ModelSection) -> None:
             f"model.path is the placeholder {PLACEHOLDER!r}. This preset has no model of its own, because it is meant "
             "for `quorum eval` or `quorum bench`. Set model.path to a directory or a Hub name, or use another preset."
         )
-    from .prepare.miniatures import how_to_make
-
     if how := how_to_make(path):
         raise DataError(f"the toy model {model.path} has not been created yet: {how}")
     if path.exists():

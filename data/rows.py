@@ -43,6 +43,8 @@ from .columns import (
 from .conversation import is_conversation
 from .holdout import rows_in_part
 from .json_escapes import escape_latex
+from .prepare.catalog import CATALOG
+from .prepare.hints import how_to_make
 from .reasoning_gym_source import PREFIX, generate_rows
 
 # ---- Detecting compression and file type from the content
@@ -496,9 +498,6 @@ def check_source_exists(source: DataSource) -> None:
 
 
 def _no_such_file(path: str) -> str:
-    from .prepare.catalog import CATALOG
-    from .prepare.miniatures import how_to_make
-
     parent, name = Path(path).parent, Path(path).stem
     if name in CATALOG and path.endswith(".parquet"):
         return f"{path}: no such file; make it with `quorum data prepare {name} --out {parent}`"

@@ -20,15 +20,12 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from pathlib import Path
 
 from quorum.errors import DataError
 
 from .tiny_model import DrawTrace, Stage, add_options, make_model
 from .write import Example, content_keys, write_prepared
 
-MINIATURES = Path("runs/miniatures")
-"""Directory in which the `mini/TASK` presets expect their models and prompts."""
 HELD_OUT_SHARE = 8
 """The inverse of the fraction of prompts that are held out for testing: 8 means one prompt in eight.
 
@@ -307,19 +304,6 @@ def distinct_problems(task: Task, level: int, size: int, seed: int, *, held_out:
             )
         answers[prompt] = task.answer(digits)
     return list(answers.items())
-
-
-def how_to_make(path: Path) -> str | None:
-    """Return a hint that tells the user how to create `path`, a missing toy model or prompt file.
-
-    Return None if `path` is outside the toy models' directory, `runs/miniatures`.
-    """
-    if MINIATURES not in path.parents:
-        return None
-    task = path.relative_to(MINIATURES).parts[0]
-    if task in TASKS and path.stem in ("base", "train", "test"):
-        return f"create it with `python -m quorum.data.prepare.miniatures {task} {MINIATURES / task}`"
-    return "run the commands at the top of the preset or experiment file to create it"
 
 
 def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:

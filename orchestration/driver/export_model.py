@@ -15,9 +15,10 @@ from quorum.signals import StopSignals
 from quorum.storage import fsync_dir, storage_errors
 
 from ..cluster.actors import reserve_learner_only
-from ..config_loader import load_run_config
+from ..config_loader import registries
 from ..records.checkpoint import LoopState, checkpoint_of_step, latest_checkpoint
-from ..records.run_dir import resolve_run, suffix_reader, with_legacy_components
+from ..records.run_config import stored_config
+from ..records.run_dir import resolve_run, suffix_reader
 
 
 def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
@@ -68,7 +69,7 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         LearnerError, StorageError: the checkpoint could not be loaded or the model could not be written.
     """
     path, final = resolve_run(run), Path(out).absolute()
-    config = load_run_config(path / "config.yaml", overrides)
+    config = stored_config(path, overrides, registries())
     if final.exists():
         raise ConfigError(f"{final} already exists. Choose a new output directory.")
     found = latest_checkpoint(path) if step is None else checkpoint_of_step(path, step)
@@ -83,5 +84,5 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         final.parent.mkdir(parents=True, exist_ok=True)
     with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:
         learner.load(str(checkpoint))
-        write_model(learner, final, with_legacy_components(path, config))
+        write_model(learner, final, config)
     return state

@@ -23,7 +23,7 @@ from quorum.data.model_files import check_model_dir
 from quorum.data.voting_columns import columns_by_prompt
 from quorum.learner.rank_group import LearnerRanks
 from quorum.orchestration.cluster.actors import reserve_learner_only
-from quorum.orchestration.config_loader import load_run_config
+from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.fallbacks import budget_note, with_learned_budgets
 from quorum.orchestration.driver.step_metrics import learn_metrics
 from quorum.orchestration.driver.votes import kept_states, label_history, load_base_agreements, prompt_histories
@@ -31,7 +31,8 @@ from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoi
 from quorum.orchestration.records.group_table import VOTE_FIELDS, closed_files, groups_of, read_file, tally_at, to_batch
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
-from quorum.orchestration.records.run_dir import read_config, with_legacy_components
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import read_config
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.voting.api import VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
@@ -384,7 +385,7 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
             f"A replay only votes and trains, so it cannot apply {', '.join(unsupported)}. It can override only these "
             f"settings: {', '.join(SETTABLE)}."
         )
-    new = with_legacy_components(path, load_run_config(path / "config.yaml", overrides), overrides)
+    new = stored_config(path, overrides, registries(), votes_again=True)
     _check_votes(old.voting, new.voting)
     return new, tuple(sorted({*identity_differences(old, new), *bit_differences(old, new)}))
 

@@ -5,6 +5,7 @@ import importlib
 import re
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -72,6 +73,16 @@ def test_imports_point_one_way_and_stages_never_import_each_other() -> None:
         if LEVELS[part_of(target)] >= LEVELS[part_of(path)]
     ]
     assert wrong == []
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    """Imports inside functions and for types count too. Only the lazy exports of `quorum` itself are left out."""
+    graph = {
+        name(path): {name(target) for _, module in rules.imported(path) if (target := rules.source_of(module))}
+        for path in rules.sources()
+    }
+    del graph["quorum/__init__.py"]
+    assert set(TopologicalSorter(graph).static_order()) >= set(graph)  # A CycleError lists the files of a cycle.
 
 
 def test_only_one_module_of_a_training_run_reads_ground_truth() -> None:

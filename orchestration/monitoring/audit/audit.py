@@ -28,18 +28,10 @@ from quorum.types import Role
 from ...records.jsonl import RowTail, supersession
 from ..metrics import METRICS
 from ..source_metrics import split_source
+from .protocol import FILES, FINISH, POLL_SECONDS
 
 SCORE = "python -m quorum.orchestration.monitoring.audit.audit"
 """The shell command that scores a run's completions against ground truth. Append the run directory to it."""
-FILES = {Role.TRAIN: "labels.jsonl", Role.EVAL: "eval.jsonl"}
-"""The names of the files under `audit/` that hold the ground-truth scores of training and of evaluation.
-
-Each file has one row per training step or per evaluation.
-"""
-PROMPTS_FILE = "prompts.jsonl"
-THRESHOLDS_FILE = "thresholds.jsonl"
-FINISH = b"finish\n"
-POLL_SECONDS = 0.2
 _LOG = logging.getLogger(__name__)
 # Starts each line of `audit.log` that the driver shows to the user.
 _WARNING_PREFIX = "ground-truth warning: "

@@ -36,9 +36,9 @@ from ...records.group_table import ClosedFiles, GroupFile, closed_files
 from ...records.jsonl import append_rows, read_rows, stream_rows
 from ...records.run_dir import read_config
 from ...records.run_reader import RunReader
-from .audit import FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
 from .audit_scores import PromptHistory, add_greedy_scores, label_metrics, read_scored, summarize, threshold_row
 from .grader import Grader
+from .protocol import FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
 
 FILE_NAME = "pass_rates.parquet"
 """The file under `audit/` that stores each prompt's pass rate, the fraction of its completions that are correct."""

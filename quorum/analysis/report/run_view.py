@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 
 from quorum.data.prompts import PromptSample
 from quorum.orchestration.guard.guard import health_of_run
-from quorum.orchestration.monitoring.audit.audit import THRESHOLDS_FILE
+from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.transitions import Transitions, transitions
 from quorum.orchestration.monitoring.metrics import by_cluster, majority_of
 from quorum.orchestration.records.group_table import GroupFile, read_file

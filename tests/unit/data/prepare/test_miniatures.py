@@ -8,6 +8,7 @@ import re
 import pytest
 from pyarrow import parquet
 
+from quorum.data.prepare.hints import MINIATURE_TASKS
 from quorum.data.prepare.miniatures import TASKS, distinct_problems, is_held_out, main, trace_drawer
 from quorum.data.prepare.tiny_model import build_tokenizer
 from quorum.data.prepare.write import read_prepared
@@ -137,3 +138,7 @@ def test_the_tokenizer_covers_every_task_and_prompts_of_a_level_are_equally_long
             assert tokenizer.decode(ids, skip_special_tokens=True) == text
         lengths.add(len(tokenizer(task.render(digits))["input_ids"]))
     assert len(lengths) == 1 and max(lengths) <= 24
+
+
+def test_every_task_has_a_hint_for_its_missing_files() -> None:
+    assert set(MINIATURE_TASKS) == set(TASKS)

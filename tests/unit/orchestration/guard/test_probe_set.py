@@ -21,8 +21,8 @@ from quorum.orchestration.guard.probe_set import (
     matching_fraction,
     probe_metrics,
 )
-from quorum.orchestration.monitoring.audit.audit import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.audit_scores import threshold_curve
+from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.types import Tally

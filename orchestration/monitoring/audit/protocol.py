@@ -1,0 +1,15 @@
+"""The files and the message through which the audit process and the driver communicate."""
+
+from __future__ import annotations
+
+from quorum.types import Role
+
+FILES = {Role.TRAIN: "labels.jsonl", Role.EVAL: "eval.jsonl"}
+"""The names of the files under `audit/` that hold the ground-truth scores of training and of evaluation.
+
+Each file has one row per training step or per evaluation.
+"""
+PROMPTS_FILE = "prompts.jsonl"
+THRESHOLDS_FILE = "thresholds.jsonl"
+FINISH = b"finish\n"
+POLL_SECONDS = 0.2
