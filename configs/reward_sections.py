@@ -37,11 +37,12 @@ def suggests_ground_truth(name: str) -> bool:
     return bool(_GROUND_TRUTH.fullmatch(re.sub(r"[ -]+", "_", name.rpartition(".")[2].strip().casefold())))
 
 
-def _filled(template: JsonValue, label: str) -> Any:
+def fill_template(template: JsonValue, label: str) -> Any:
+    """Return the value that a function with the `label_template` `template` receives for the answer `label`."""
     if isinstance(template, dict):
-        return {key: _filled(value, label) for key, value in template.items()}
+        return {key: fill_template(value, label) for key, value in template.items()}
     if isinstance(template, list):
-        return [_filled(value, label) for value in template]
+        return [fill_template(value, label) for value in template]
     if template == _PARSED_LABEL:
         try:
             return label if (value := json.loads(label)) is None else value
@@ -126,10 +127,6 @@ class RewardFunction(Section):
     def display_name(self) -> str:
         """The function's name in messages. Of a path, only the file's name is shown."""
         return Path(self.function.removeprefix(OBJECT_PREFIX)).name
-
-    def label_argument(self, label: str) -> Any:
-        """Return the value that the function receives for the answer `label`, according to `label_template`."""
-        return label and _filled(self.label_template, label)
 
     def with_absolute_path(self) -> Self:
         """Return these settings with the path of the function's file made absolute. A module's name is unchanged."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import mean
 
+from quorum.configs.reward_sections import fill_template
 from quorum.configs.schema import VotingSection
 from quorum.terminal import escape_control_characters
 from quorum.types import Resolution, Tally, TermValues
@@ -75,7 +76,8 @@ class LabelCheck:
                 evidence.num_inverted += is_inverted
                 if is_inverted or not evidence.example:
                     evidence.example = (
-                        f"it received the label {format_label(settings.label_argument(label))}, and gave "
+                        f"it received the label {format_label(fill_template(settings.label_template, label))}, "
+                        "and gave "
                         f"{_format_range(won)} to the completions with that answer and {_format_range(lost)} to others"
                     )
 

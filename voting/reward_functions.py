@@ -18,6 +18,7 @@ from quorum.configs.reward_sections import (
     SELF_CERTAINTY,
     VERIFIER,
     RewardFunction,
+    fill_template,
     suggests_ground_truth,
 )
 from quorum.configs.schema import VotingSection
@@ -258,7 +259,7 @@ class RewardFunctions:
             prompt=function.prompt_for(group),
             texts=[completion.text for completion in completions],
             token_ids=[completion.token_ids.tolist() for completion in completions] if has_tokens else None,
-            labels=[label and settings.label_argument(label) for label in labels.values()],
+            labels=[label and fill_template(settings.label_template, label) for label in labels.values()],
             label_names=function.label_names,
             data_source=group.data_source,
             columns=dict(group.columns),

@@ -82,7 +82,9 @@ def train(
             words = [*_job_overrides(resume, has_config=config is not None), *words]
     if dry_run:
         with exit_on_signal():
-            _print_plan(config, words, resume, typed)
+            from .dry_run import print_dry_run
+
+            print_dry_run(config, words, resume, typed)
         return
     if sys.stderr.isatty():  # The imports and checks delay the run's first output.
         print_status("checking configuration, model and data")
@@ -157,29 +159,3 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
         if was_set or read_config(path).cluster.address != "local":
             return []
     return [] if has_config else ["cluster.address=auto"]
-
-
-def _print_plan(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
-    """Print the dry run's configuration, plan and summary. `typed` holds the overrides that the user wrote."""
-    from quorum.configs.load import dump_config
-    from quorum.configs.sections import changed
-    from quorum.orchestration.driver.data_summary import summary_lines
-    from quorum.orchestration.driver.preflight import plan_lines, preflight
-    from quorum.orchestration.driver.resume import config_of_run, resume_notes
-    from quorum.orchestration.records.remote_copy import check_copy_to
-    from quorum.orchestration.records.run_dir import as_stored
-
-    resolved, path = config_of_run(config, overrides, resume)
-    checked = preflight(resolved, new_run=path is None)
-    resolved = changed(resolved, checked.overrides)
-    check_copy_to(resolved, new_run=path is None)
-    notes = resume_notes(path, resolved, checked) if path is not None else []
-    print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))
-    print_escaped("# resource plan")
-    for line in plan_lines(resolved, checked):
-        print_escaped(f"#   {line}")
-    for note in notes:
-        print_escaped(f"#   note             {note}")
-    print_escaped("# summary")
-    for line in summary_lines(resolved, checked, typed):
-        print_escaped(f"#   {line}")

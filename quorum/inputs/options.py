@@ -42,7 +42,7 @@ def _holdout(config: str | None, overrides: Sequence[str]) -> list[str]:
     """Return the overrides that hold out a part of the first training source, if there is no other evaluation data."""
     match given_value(config, overrides, "evaluation.data"):
         case None:
-            own = {}
+            own = dict[str, object]()
         case [dict() as own] if "path" not in own:  # The user set only an option, such as evaluation.data.0.size.
             pass
         case _:

@@ -26,6 +26,7 @@ LAYERS = (
     ("orchestration/driver",),
     ("orchestration/jobs",),
     ("quorum/analysis",),
+    ("quorum/inputs",),
     ("quorum/api.py",),
     ("quorum/offline",),
     ("quorum/experiments",),

@@ -1,0 +1,64 @@
+"""`quorum train --dry-run`: check a run and describe it, without training."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from quorum.configs.load import dump_config
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.data.references import load_references
+from quorum.orchestration.driver.data_summary import data_lines
+from quorum.orchestration.driver.preflight import Preflight, plan_lines, preflight
+from quorum.orchestration.driver.resume import config_of_run, resume_notes
+from quorum.orchestration.records.remote_copy import check_copy_to
+from quorum.orchestration.records.run_dir import as_stored
+
+from ..errors import DataError
+from ..terminal import print_escaped
+
+
+def print_dry_run(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
+    """Print the dry run's configuration, plan and summary. `typed` holds the overrides that the user wrote."""
+    resolved, path = config_of_run(config, overrides, resume)
+    checked = preflight(resolved, new_run=path is None)
+    resolved = changed(resolved, checked.overrides)
+    check_copy_to(resolved, new_run=path is None)
+    notes = resume_notes(path, resolved, checked) if path is not None else []
+    print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))
+    print_escaped("# resource plan")
+    for line in plan_lines(resolved, checked):
+        print_escaped(f"#   {line}")
+    for note in notes:
+        print_escaped(f"#   note             {note}")
+    print_escaped("# summary")
+    for line in _summary_lines(resolved, checked, typed):
+        print_escaped(f"#   {line}")
+
+
+def _summary_lines(config: RunConfig, checked: Preflight, overrides: Sequence[str]) -> Iterator[str]:
+    """Yield the last lines of a dry run. `overrides` holds the settings that the user typed."""
+    rollout, terms = config.rollout, config.voting.rewards
+    yield f"run directory    {config.run.dir}"
+    yield f"model            {config.model.path}, on {checked.plan.device}"
+    yield from (f"data             {line}" for line in data_lines(config, checked))
+    yield f"verdict          {_describe_verdict(config, checked)}"
+    yield f"reward           {' + '.join(f'{term.weight:g} x {term.key}' for term in terms) or 'vote'}"
+    yield (
+        f"training         {config.run.num_steps:,} steps of {rollout.prompts_per_step} prompts x "
+        f"{rollout.completions_per_prompt} completions, at learning rate {config.learner.learning_rate:g}"
+    )
+    if overrides:
+        yield f"your overrides   {' '.join(' '.join(overrides).split())}"
+
+
+def _describe_verdict(config: RunConfig, checked: Preflight) -> str:
+    if checked.evaluation is None:
+        return "None, because no prompts are held out. Set evaluation.data to measure whether training helps."
+    try:
+        references = load_references(config.evaluation.data, config.voting)
+    except DataError as error:
+        return f"The ground truth cannot be read: {error}"
+    count = sum(references.get(one) is not None for one in checked.evaluation.column("prompt_id"))
+    text = f"{count:,} of {len(checked.evaluation.prompts):,} held-out prompts have a ground-truth answer."
+    return text if count else f"{text} Judge the trained model with `quorum review`."
