@@ -29,7 +29,7 @@ from ..records.group_log import RECOVERED, on_this_node
 from ..records.group_table import closed_files, group_at, read_file
 from ..records.jsonl import FILE_NAME, stream_rows
 from ..records.log_client import RecoveredGroup, RecoveredGroups
-from ..records.run_dir import read_config
+from ..records.run_config import stored_config
 from .adaptive import settings_that_need_full_groups
 
 _COLUMNS = ("group_id", "prompt_id", "data_source", "prompt_text", "prompt_token_ids", "loss_weight")
@@ -134,7 +134,7 @@ def _stored_groups(path: Path, extractors: Mapping[str, str]) -> Iterator[tuple[
 
 def _check_origin(config: RunConfig, path: Path, prompt: Prompt, tokenizer: Any) -> None:
     if (path / "config.yaml").is_file():
-        drawn, learned = read_config(path).rollout, config.rollout
+        drawn, learned = stored_config(path).rollout, config.rollout
         for name in ("temperature", "top_p", "top_k", "min_p", "max_completion_tokens"):
             held, wanted = getattr(drawn, name), getattr(learned, name)
             if held != wanted:

@@ -23,7 +23,8 @@ from quorum.text_files import read_text
 
 from ..monitoring.metrics import METRICS, check_names, fraction_standard_error
 from ..records.jsonl import read_rows
-from ..records.run_dir import incomparable_attempts, read_config
+from ..records.run_config import stored_config
+from ..records.run_dir import incomparable_attempts
 from ..records.run_reader import EVALUATIONS_FILE, METRICS_FILE, RunReader
 from .greedy_runs import without_greedy_health
 from .guard import DETECTORS, Guard, Rows, in_order, rows_of_run
@@ -254,7 +255,7 @@ def replay_run(path: Path) -> Replay:
 
     Raise DataError if `path` is not a run directory.
     """
-    section = read_config(path).guard
+    section = stored_config(path).guard
     return replay(_read_run_rows(path), section.detectors, section.alarm_at, counts_from_0=True)
 
 

@@ -20,7 +20,8 @@ from ..config_loader import load_run_config
 from ..records.checkpoint import checkpoint_steps
 from ..records.copy_process import PENDING_FILE
 from ..records.remote_copy import fetch_run, holds_run
-from ..records.run_dir import read_config, read_info
+from ..records.run_config import stored_config
+from ..records.run_dir import read_info
 
 _LOG = logging.getLogger(__name__)
 
@@ -51,7 +52,7 @@ def _mark_if_finished(run: Path) -> None:
     """
     if read_info(run).state != "done":
         return
-    settings = read_config(run).run
+    settings = stored_config(run).run
     has_last_checkpoint = settings.num_steps in checkpoint_steps(run)
     # The results of a rollout-only run are its groups, which are uploaded before the checkpoint that follows them.
     has_results = has_last_checkpoint if settings.mode == "rollout_only" else (run / "model/config.json").is_file()

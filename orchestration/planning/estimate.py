@@ -19,7 +19,8 @@ from quorum.configs.validation import describe
 from quorum.errors import ConfigError
 
 from ..monitoring.metrics import read_metrics
-from ..records.run_dir import read_config, resolve_run
+from ..records.run_config import stored_config
+from ..records.run_dir import resolve_run
 from .auto_defaults import num_gpus, teacher_gpus
 from .fit_suggestions import (
     ENGINE_OPTIONS,
@@ -165,7 +166,7 @@ def rates_of_run(path: Path) -> Rates:
             f"--rates {path}: the run has no usable step to take rates from. The first step is ignored, and a step "
             "must include both generation and training. Train the run for at least two steps."
         )
-    config = read_config(path)
+    config = stored_config(path)
     overlaps = config.rollout.max_off_policy_steps > 0
     return Rates(
         sampler_tokens_per_second=median(busy_rate(row, overlaps=overlaps) for row in rows),

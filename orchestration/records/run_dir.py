@@ -20,7 +20,7 @@ from typing import IO, Any
 from quorum import __version__
 from quorum.configs import legacy
 from quorum.configs.legacy import EXTRACTION_VERSION, SINGLE_FORMAT_VERSION
-from quorum.configs.load import dump_config, load_config
+from quorum.configs.load import dump_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.prompts import PromptSet
@@ -277,22 +277,6 @@ def is_locked(path: Path) -> bool:
     except OSError:
         return False
     return False
-
-
-def read_config(path: Path) -> RunConfig:
-    """Load the resolved configuration that is stored in a run directory. Raises DataError if it is missing."""
-    file = path / "config.yaml"
-    if not file.is_file():
-        raise DataError(f"Run directory {path} has no config.yaml. Give a directory that `quorum train` created.")
-    return with_legacy_components(path, load_config(file))
-
-
-def with_legacy_components(path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunConfig:
-    """Adapt `config` so that a run from an older release keeps that release's answer extraction and prompt rendering.
-
-    `path` is the run's directory. Settings named in `overrides` are left unchanged.
-    """
-    return legacy.with_legacy_names(config, readers_of(path), overrides)
 
 
 def as_stored(path: Path, config: RunConfig) -> RunConfig:

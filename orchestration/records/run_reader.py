@@ -18,7 +18,8 @@ from quorum.types import Role
 from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
 from .rollbacks import Rollbacks
-from .run_dir import attempts_with_other_prompts, attempts_with_other_sampling, read_config
+from .run_config import stored_config
+from .run_dir import attempts_with_other_prompts, attempts_with_other_sampling
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)
@@ -41,7 +42,7 @@ class RunReader:
     @cached_property
     def config(self) -> RunConfig:
         """The run's resolved configuration. Raises DataError if the path is not a run directory."""
-        return read_config(self.path)
+        return stored_config(self.path)
 
     @cached_property
     def info(self) -> dict[str, Any]:

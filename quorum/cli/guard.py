@@ -72,7 +72,8 @@ def _replay(source: str, columns: list[str], config: str | None) -> None:
     from quorum.configs.schema import GuardSection
     from quorum.orchestration.config_loader import load_run_config
     from quorum.orchestration.guard.replay import FILES, read_source, replay
-    from quorum.orchestration.records.run_dir import read_config, resolve_run
+    from quorum.orchestration.records.run_config import stored_config
+    from quorum.orchestration.records.run_dir import resolve_run
     from quorum.orchestration.records.run_reader import METRICS_FILE
 
     is_file = Path(source).is_file() or Path(source).suffix.lower() in FILES
@@ -81,7 +82,7 @@ def _replay(source: str, columns: list[str], config: str | None) -> None:
     if config is not None:
         section = load_run_config(config).guard
     elif path.is_dir():
-        section = _load_guard_settings(read_config(path))
+        section = _load_guard_settings(stored_config(path))
     rows = read_source(path, dict(map(_parse_column_option, columns)))
     is_run = path.is_dir() or path.name == METRICS_FILE
     found = replay(rows, section.detectors, section.alarm_at, counts_from_0=is_run)

@@ -102,10 +102,11 @@ def trust(run: Run) -> None:
     later, run the command again.
     """
     from quorum.configs import trust
-    from quorum.orchestration.records.run_dir import read_config, resolve_run
+    from quorum.orchestration.records.run_config import stored_config
+    from quorum.orchestration.records.run_dir import resolve_run
 
     path = resolve_run(run)
-    wanted = trust.missing(trust.needs(read_config(path), path))
+    wanted = trust.missing(trust.needs(stored_config(path), path))
     if not wanted:
         print_escaped(f"{path}: this run needs no approval.")
         return

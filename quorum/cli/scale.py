@@ -52,14 +52,15 @@ def scale(
     """
     from quorum.orchestration.cluster.scaling import connected
     from quorum.orchestration.jobs.client import submitted_run
-    from quorum.orchestration.records.run_dir import read_config, resolve_run
+    from quorum.orchestration.records.run_config import stored_config
+    from quorum.orchestration.records.run_dir import resolve_run
 
     if (found := submitted_run(run, address)) is not None:
         raise typer.Exit(_scale_through_job(*found, samplers, wait, no_wait))
     path = resolve_run(run)
     with connected(path) as control:
         if wait is None and not no_wait:
-            wait = read_config(path).deadlines.start_seconds
+            wait = stored_config(path).deadlines.start_seconds
         seen: list[str] = control.status().get("events", [])
         print_escaped(f"run {path.name}: {control.scale(samplers)}", flush=True)
         if wait is not None and not no_wait:

@@ -14,7 +14,8 @@ from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, alarm_limits, alarms, format_value
 from quorum.orchestration.monitoring.reward_metrics import reward_labels
 from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, supersession
-from quorum.orchestration.records.run_dir import is_locked, read_config, read_info, resolve_run
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import is_locked, read_info, resolve_run
 from quorum.orchestration.records.run_reader import METRICS_FILE
 
 from ..errors import QuorumError
@@ -137,7 +138,7 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     from rich.panel import Panel
     from rich.text import Text
 
-    config, info = read_config(path), read_info(path)
+    config, info = stored_config(path), read_info(path)
     step, values = last_values(path)
     state = "running" if is_live(path) else ("killed" if info.state == "running" else info.state)
     done = 0 if step is None else step + 1

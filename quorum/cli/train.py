@@ -112,7 +112,8 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     from quorum.orchestration.driver.resume import config_of_run
     from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
     from quorum.orchestration.records.remote_copy import check_copy_to, is_url
-    from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run
+    from quorum.orchestration.records.run_config import stored_config
+    from quorum.orchestration.records.run_dir import read_info, resolve_run
 
     from ..analysis.report.report import write_report
     from ..api import RunResult
@@ -124,7 +125,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     if not (path / PENDING_FILE).exists() or read_info(path).state != "done":
         return None
     resolved, _ = config_of_run(config, overrides, resume)
-    if not resolved.run.copy_to or resolved.run.num_steps != read_config(path).run.num_steps:
+    if not resolved.run.copy_to or resolved.run.num_steps != stored_config(path).run.num_steps:
         return None
     check_copy_to(resolved, new_run=False)
     with background_copy(
@@ -150,12 +151,13 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
     if not is_ray_job():
         return []
     from quorum.orchestration.records.remote_copy import is_url
-    from quorum.orchestration.records.run_dir import read_config, read_info, resolve_run
+    from quorum.orchestration.records.run_config import stored_config
+    from quorum.orchestration.records.run_dir import read_info, resolve_run
 
     if not is_url(resume):
         path = resolve_run(resume)
         refuse_run_dir_in_upload(path)
         was_set = any(word.partition("=")[0].strip() == "cluster.address" for word in read_info(path).overrides)
-        if was_set or read_config(path).cluster.address != "local":
+        if was_set or stored_config(path).cluster.address != "local":
             return []
     return [] if has_config else ["cluster.address=auto"]

@@ -32,7 +32,8 @@ from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.labels import check_label_table
 from quorum.orchestration.jobs.client import Job, Jobs, OutageTolerantCaller, submission_from_config
 from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
-from quorum.orchestration.records.run_dir import is_locked, read_config, read_info
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 
 from ..api import train
@@ -76,7 +77,7 @@ class ArmRun:
         """
         if not (self.path / "run.json").is_file():
             return "new"
-        held = read_config(self.path)
+        held = stored_config(self.path)
         if different := result_differences(held, with_defaults_of_run(self.config, held)):
             raise ConfigError(
                 f"{self.path} holds a run with a different configuration (changed: {', '.join(different)}). Move or "

@@ -17,7 +17,8 @@ from quorum.configs.dictionaries import Overrides, Setting, Source, as_override,
 from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.records.remote_copy import is_url
-from quorum.orchestration.records.run_dir import read_config, resolve_run
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import resolve_run
 from quorum.voting.reward_functions import name_callables
 
 from ..errors import ConfigError
@@ -123,7 +124,7 @@ class _Run:
         return path.parent / FOLDER / path.name
 
     def _stored(self) -> RunConfig | None:
-        return read_config(self.path) if self.path.exists() else None
+        return stored_config(self.path) if self.path.exists() else None
 
     def saved_dataset(self, argument: str, data: Any) -> str:
         """Save the value of `train_dataset` or `eval_dataset`, and return its path."""

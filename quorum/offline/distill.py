@@ -21,7 +21,8 @@ from typing import Any, Literal, NamedTuple
 
 from quorum.configs.schema import ModelSection, RunConfig
 from quorum.data.model_files import check_model_dir, check_trainable
-from quorum.orchestration.records.run_dir import read_config, steps_text
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import steps_text
 from quorum.orchestration.records.run_reader import RunReader
 
 from ..errors import ConfigError, DataError, ResourceError
@@ -121,7 +122,7 @@ def distill(
     """
     began = time.monotonic()
     _check(out, options)
-    config = read_config(path)
+    config = stored_config(path)
     if config.rollout.adaptive:
         say(
             "Note: the run used adaptive sampling, so it stored fewer completions for prompts whose answers agreed. "

@@ -32,7 +32,6 @@ from quorum.orchestration.records.group_table import VOTE_FIELDS, closed_files, 
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
 from quorum.orchestration.records.run_config import stored_config
-from quorum.orchestration.records.run_dir import read_config
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.voting.api import VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
@@ -372,7 +371,7 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
     Raises:
         ConfigError: an override is invalid or does not apply to a replay, or the run has no learner.
     """
-    old = read_config(path)
+    old = stored_config(path)
     if old.run.mode == "rollout_only":
         raise ConfigError(
             f"Run {path} did not train (run.mode=rollout_only), so it has no updates to replay. Use `quorum vote` "

@@ -39,7 +39,7 @@ from quorum.orchestration.records.group_table import (
     row_groups,
     to_batch,
 )
-from quorum.orchestration.records.run_dir import read_config
+from quorum.orchestration.records.run_config import stored_config
 from quorum.voting.api import READING, VotedGroup, Voting, check_tokens, default_section, group_of_texts, variant
 from quorum.voting.equivalence import make_equivalence
 from quorum.voting.extract import extractor_of
@@ -268,7 +268,7 @@ def _find_run(folder: Path) -> StoredRollouts:
     files = closed_files(folder, Role.TRAIN) or closed_files(folder, Role.LABEL)
     if not files:
         raise DataError(f"Run {folder} has no finished training step yet. Try again after its first step.")
-    return StoredRollouts(tuple(file.path for file in files.values()), False, read_config(folder))
+    return StoredRollouts(tuple(file.path for file in files.values()), False, stored_config(folder))
 
 
 def _missing_path_message(path: Path) -> str:
@@ -291,7 +291,7 @@ def _find_run_config(paths: Sequence[Path]) -> RunConfig | None:
     folders = {path.absolute().parent for path in paths}
     home = folders.pop()
     is_run = not folders and home.name == "groups" and (home.parent / "config.yaml").is_file()
-    return read_config(home.parent) if is_run else None
+    return stored_config(home.parent) if is_run else None
 
 
 def _run_references(

@@ -24,7 +24,7 @@ from quorum.configs.rollout_sections import AdaptiveSection
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.orchestration.records.group_table import read_groups, tally_at
-from quorum.orchestration.records.run_dir import read_config
+from quorum.orchestration.records.run_config import stored_config
 from quorum.types import GroupKey, Role, Tally
 from quorum.voting.adaptive import expected_answer, history_lag, plan_group, sampling_weight, updated_streaks
 from quorum.voting.resolve import Streak, resolve
@@ -68,7 +68,7 @@ def main() -> None:
     parser.add_argument("--completions", type=int, help="Use only the first completions of each group.")
     parser.add_argument("--from-step", type=int, default=0, help="Use earlier steps only as history.")
     arguments = parser.parse_args()
-    config, rows = read_config(arguments.run), read_groups(arguments.run)
+    config, rows = stored_config(arguments.run), read_groups(arguments.run)
     k = arguments.completions or config.rollout.completions_per_prompt
     groups: list[Stored] = []
     for index, row in enumerate(rows.select(["step", "prompt_id", "completions"]).to_pylist()):

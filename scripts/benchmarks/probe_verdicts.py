@@ -20,7 +20,8 @@ from pathlib import Path
 
 from quorum.experiments.figures import gains, rank_correlation, read_run
 from quorum.offline.probe import MIN_GAIN, TrialResult, outlook, run_trial
-from quorum.orchestration.records.run_dir import read_config, read_info
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import read_info
 from quorum.result_line import result_line
 
 SEED = 1000
@@ -46,7 +47,7 @@ def probe(arm: Path, out: Path, num_steps: int) -> TrialResult:
     """
     if not out.exists():
         like = min(arm.glob("seed-*"))
-        config = read_config(like)
+        config = stored_config(like)
         run_trial(
             config.model.path,
             str(config.data.train[0].path),
@@ -57,7 +58,7 @@ def probe(arm: Path, out: Path, num_steps: int) -> TrialResult:
             overrides=[f"run.seed={SEED}"],
             live=False,
         )
-    elif read_info(out).state not in ("done", "stopped") or read_config(out).run.num_steps != num_steps:
+    elif read_info(out).state not in ("done", "stopped") or stored_config(out).run.num_steps != num_steps:
         raise SystemExit(f"{out} holds a different or unfinished probe. Move it, or choose another --out.")
     return dataclasses.replace(outlook(out), accuracy=None, greedy=None)
 

@@ -24,7 +24,7 @@ from quorum.learner.batching import plan_step
 from quorum.learner.rank import Rank, RankSettings
 from quorum.learner.update_size import UpdateKL
 from quorum.orchestration.records.group_table import groups_of, read_groups
-from quorum.orchestration.records.run_dir import read_config
+from quorum.orchestration.records.run_config import stored_config
 from quorum.types import Completion, RolloutGroup, ScoreReceipt, TrainingBatch
 
 Prefix = tuple[int, ...]
@@ -77,7 +77,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=4)
     options = parser.parse_args()
     settings = {"learner.num_ranks": 1, "learner.precision": options.precision, "rollout.dtype": options.precision}
-    config = changed(read_config(options.run), settings)
+    config = changed(stored_config(options.run), settings)
     rank = Rank(RankSettings(config, 0, "cpu"))
     rank.start(*rank.open_rendezvous())
     plain = AutoModelForCausalLM.from_pretrained(config.model.path, dtype=torch.float32)

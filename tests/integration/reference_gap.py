@@ -13,7 +13,7 @@ import numpy as np
 
 from quorum.orchestration.monitoring.metrics import GAP, read_metrics
 from quorum.orchestration.records.group_table import read_groups
-from quorum.orchestration.records.run_dir import read_config
+from quorum.orchestration.records.run_config import stored_config
 
 FLOAT32_BOUND = 1e-3
 """The allowed mismatch in nats per token if both sides compute in float32."""
@@ -29,7 +29,7 @@ def assert_gap_is_only_rounding(run: Path, base: str | Path) -> None:
     import torch
     from transformers import AutoModelForCausalLM
 
-    config, groups = read_config(run), read_groups(run).to_pylist()
+    config, groups = stored_config(run), read_groups(run).to_pylist()
     assert config.rollout.temperature == 1
     model = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
     exact, bound = _logprobs(model, groups), FLOAT32_BOUND

@@ -28,7 +28,8 @@ from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.checkpoint import latest_checkpoint, read_labels
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
-from quorum.orchestration.records.run_dir import read_config, read_info
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import read_info
 from quorum.registry import Entry
 from quorum.rollout.engines.fake import FakeOptions
 from quorum.rollout.pool import SamplerPool
@@ -179,12 +180,12 @@ def test_stored_groups_match_full_sampling_and_train_the_same_again(tmp_path, si
         stored = [one for group in read_groups(one_run)["completions"].to_pylist() for one in group]
         num_tokens = sum(read_metrics(one_run)["rollout/num_generated_tokens"].to_pylist())
         assert num_tokens == sum(len(one["token_ids"]) for one in stored)
-        has_note = any("Adaptive sampling is on" in note for note in setting_notes(read_config(one_run), NUM_PROMPTS))
+        has_note = any("Adaptive sampling is on" in note for note in setting_notes(stored_config(one_run), NUM_PROMPTS))
         assert has_note == (one_run == run)
     assert f"x up to {K} completions per step. It generated {num_generated} " in _describe_training(RunView(run))
 
     assert len({weight for used in weights.values() for weight in used.values()}) > 3
-    with Voting(read_config(run).voting) as voting:
+    with Voting(stored_config(run).voting) as voting:
         for step, used in weights.items():
             stored = read_step(run, step)
             replayed = batch_of(stored, vote_on(stored, voting, {})).receipts

@@ -10,7 +10,7 @@ import pytest
 from quorum.cli.experiment import controls
 from quorum.cli.models import evaluate, probe
 from quorum.configs.load import dump_config, load_config
-from quorum.orchestration.records.run_dir import read_config
+from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.rollout.engines.fake import FakeOptions
 from tests.integration.test_simulated_gpu import SMALL, node_of, overrides_for
@@ -102,6 +102,6 @@ def test_controls_train_without_the_vote_and_are_not_repeated(tmp_path, monkeypa
         for arm, path in runs.items()
     }
     assert ends == {"vote": {"dropped:above_threshold"}, "format-only": {"trained"}, "random": {"trained"}}
-    assert {read_config(path).evaluation.completions_per_prompt for path in runs.values()} == {2}
+    assert {stored_config(path).evaluation.completions_per_prompt for path in runs.values()} == {2}
     controls("my.yaml", ["evaluation.completions_per_prompt=2"], seeds=1)  # No simulated GPU, so nothing can train.
     assert result_of(capsys.readouterr().out) == result

@@ -18,7 +18,8 @@ from quorum.offline.replay import read_step, vote_on
 from quorum.orchestration.driver.preflight import _check_voting
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
-from quorum.orchestration.records.run_dir import read_config, read_info
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import read_info
 from quorum.voting import Voting
 from tests.builders import run_config
 from tests.integration.test_simulated_gpu import NO_GUARD, NUM_STEPS, SMALL, node_of, overrides_for
@@ -75,7 +76,7 @@ def test_impure_rewards_are_not_computed_again_after_a_restart(tmp_path):
     assert first.equals(again)
 
     stored = read_step(tmp_path / "run", 2)  # The server has stopped, so a replay must use the stored values.
-    with Voting(read_config(tmp_path / "run").voting) as voting:
+    with Voting(stored_config(tmp_path / "run").voting) as voting:
         assert [group.rewards.tolist() for group in vote_on(stored, voting, {})] == first.to_pylist()
 
 

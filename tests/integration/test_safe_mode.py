@@ -14,7 +14,8 @@ from quorum.errors import Interrupted, QuorumError, RankFailure, ResourceError, 
 from quorum.learner.transfer import TransferResult
 from quorum.learner.zero import deepspeed_config
 from quorum.orchestration.driver.fallbacks import FIRST_STEPS
-from quorum.orchestration.records.run_dir import read_config, read_info
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import read_info
 from tests.integration.test_simulated_gpu import NO_GUARD, SEVEN_B, SMALL, node_of, overrides_for
 from tests.simulation.gpu_node import GpuNode, SimulatedConnection, SimulatedRank, SimulatedSampler, SimulatedVllm
 
@@ -59,7 +60,7 @@ class Trial:
 
     @property
     def is_safe(self):
-        return read_config(self.path).is_safe
+        return stored_config(self.path).is_safe
 
 
 def cuda_graphs_fail(trial, name, sampler=None, **_):
@@ -229,7 +230,7 @@ def test_checkpointing_is_turned_on_only_if_the_run_needs_it_and_the_user_left_i
     trial.train(preset=preset)
     assert "Quorum has set learner.gradient_checkpointing=true" in (trial.path / "run.log").read_text()
     trial.resume("run.num_steps=3", preset=preset)
-    assert trial.learner.gradient_checkpointing is read_config(trial.path).learner.gradient_checkpointing is True
+    assert trial.learner.gradient_checkpointing is stored_config(trial.path).learner.gradient_checkpointing is True
     roomy = Trial(tmp_path / "roomy", gpus=("h100", 1))
     roomy.train(preset=preset)
     assert roomy.learner.gradient_checkpointing is False

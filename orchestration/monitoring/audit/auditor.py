@@ -34,7 +34,7 @@ from quorum.types import Role
 
 from ...records.group_table import ClosedFiles, GroupFile, closed_files
 from ...records.jsonl import append_rows, read_rows, stream_rows
-from ...records.run_dir import read_config
+from ...records.run_config import stored_config
 from ...records.run_reader import RunReader
 from .audit_scores import PromptHistory, add_greedy_scores, label_metrics, read_scored, summarize, threshold_row
 from .grader import Grader
@@ -157,7 +157,7 @@ def run(run_dir: Path, *, should_follow: bool) -> int:
     traceback.
     """
     try:
-        config = read_config(run_dir)
+        config = stored_config(run_dir)
         auditor = Auditor(run_dir, config)
         try:
             if should_follow:

@@ -22,7 +22,8 @@ from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.records.group_table import GroupFile, closed_files, list_group_files, read_file, row_groups
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
 from quorum.orchestration.records.label_history import LabelHistory
-from quorum.orchestration.records.run_dir import parse_steps, read_config
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import parse_steps
 from quorum.voting.ineligible import majority_cluster
 from quorum.voting.resolve import winning_answers
 
@@ -115,7 +116,7 @@ class RoleIndex:
         The value is True if the run's configuration cannot be read.
         """
         try:
-            config = read_config(self.run)
+            config = stored_config(self.run)
         except QuorumError:
             return True
         sources = (*config.data.train, *config.evaluation.data)

@@ -15,7 +15,7 @@ from quorum.data.model_files import load_tokenizer
 from quorum.data.rows import read_rows
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.records.run_dir import read_config
+from quorum.orchestration.records.run_config import stored_config
 from tests.stored_run import unpack
 
 PLUGIN = "from pathlib import Path\nPath({mark!r}).write_text('executed')\n"
@@ -89,7 +89,7 @@ def test_audit_does_not_execute_modules_inside_an_untrusted_run(theirs, home):
     from quorum.orchestration.monitoring.audit.auditor import Auditor
 
     with pytest.raises(ConfigError, match="quorum trust"):
-        Auditor(theirs, read_config(theirs))
+        Auditor(theirs, stored_config(theirs))
     assert not (home / "MARK").exists()
 
 
@@ -118,7 +118,7 @@ def test_untrusted_run_cannot_trigger_a_hub_download(theirs):
         model={"path": "somebody/model"},
         data={"train": [{"path": "somebody/prompts", "extractor": "boxed"}]},
     )
-    read = read_config(theirs)
+    read = stored_config(theirs)
     with pytest.raises(DataError, match="quorum trust"):
         load_tokenizer(read.model)
     with pytest.raises(DataError, match="quorum trust"):
@@ -142,7 +142,7 @@ def test_remote_model_code_needs_separate_approval(theirs, home):
     with pytest.raises(ConfigError, match="executes code of the model"):
         load_run_config(theirs / "config.yaml")
     with pytest.raises(DataError, match="quorum trust"):
-        load_tokenizer(read_config(theirs).model)
+        load_tokenizer(stored_config(theirs).model)
     assert load_run_config(theirs / "config.yaml", ["model.trust_remote_code=false"])
 
 

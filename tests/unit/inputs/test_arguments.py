@@ -17,7 +17,8 @@ from quorum.data.rows import read_rows
 from quorum.errors import ConfigError, DataError
 from quorum.inputs.arguments import resolve_arguments
 from quorum.orchestration.driver.resume import config_of_run
-from quorum.orchestration.records.run_dir import RunDir, read_config
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import RunDir
 from quorum.voting.reward_functions import load_functions
 
 ROWS = [{"prompt": "x \neq y\times \\neq \U0001f600", "answer": "1"}, {"prompt": "2+2", "answer": "4"}]
@@ -133,7 +134,7 @@ def test_function_of_another_users_run_is_not_unpickled(monkeypatch):
         with pytest.raises(ConfigError, match="quorum trust"):
             quorum.train(source, resume="runs/a")
     with pytest.raises(DataError, match="quorum trust"):
-        load_functions(read_config(Path("runs/a")).voting)
+        load_functions(stored_config(Path("runs/a")).voting)
     assert not Path("executed").exists()
 
 

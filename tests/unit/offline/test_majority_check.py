@@ -16,7 +16,7 @@ from quorum.offline.evaluate_model import EvaluationResult
 from quorum.offline.majority_check import MajorityCheck, WrongMajority, check_majority
 from quorum.offline.probe import TrialResult
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
-from quorum.orchestration.records.run_dir import read_config
+from quorum.orchestration.records.run_config import stored_config
 from quorum.stats import Interval
 from quorum.types import Role
 from tests.builders import make_prompt
@@ -117,7 +117,7 @@ def test_a_few_prompts_with_ground_truth_do_not_decide_the_verdict() -> None:
 
 def test_majority_check_leaves_the_other_keys_of_the_result_line_unchanged(tmp_path: Path, monkeypatch) -> None:
     trial, path = greedy_trial(tmp_path / "run", 17, 17), tmp_path / "run"
-    config = read_config(path)
+    config = stored_config(path)
     (result := EvaluationResult(path, 0)).checks[config.rollout.temperature] = BEHIND
     monkeypatch.setattr(probe, "measure", lambda *_, **__: result)
     monkeypatch.setattr(probe.RunView, "threshold_curves", lambda *_: [trial.thresholds])

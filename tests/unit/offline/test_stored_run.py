@@ -12,7 +12,8 @@ from typer.testing import CliRunner
 from quorum import read_groups, read_ledger, read_metrics
 from quorum.cli.main import app
 from quorum.data.references import load_agreements
-from quorum.orchestration.records.run_dir import read_config, read_info
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import read_info
 from quorum.types import Role
 from tests.stored_run import unpack
 
@@ -41,7 +42,7 @@ def test_old_ledger_metrics_and_groups_are_readable(expected: dict[str, Any]) ->
 
 
 def test_old_configuration_keeps_its_original_settings(expected: dict[str, Any]) -> None:
-    config = read_config(Path(RUN))
+    config = stored_config(Path(RUN))
     assert (config.model.path, config.voting.extractor.name, config.learner.learning_rate) == (
         "base",
         "last_number_1",

@@ -13,7 +13,8 @@ from quorum.configs.load import dump_config
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.driver.resume import config_of_run
 from quorum.orchestration.jobs.upload_checks import check_needed_files
-from quorum.orchestration.records.run_dir import RunDir, read_config
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import RunDir
 from quorum.voting.function_loader import with_absolute_function_paths
 from quorum.voting.reward_functions import load_functions
 from tests.builders import run_config
@@ -83,7 +84,7 @@ def test_file_of_an_untrusted_run_is_not_executed():
     with pytest.raises(ConfigError, match="calls the function run/mine.py:score; it executes"):
         config_of_run(None, [], "run")
     with pytest.raises(DataError, match="untrusted run"):
-        with_absolute_function_paths(read_config(Path("run")))
+        with_absolute_function_paths(stored_config(Path("run")))
     assert not Path("executed").exists()
     trust.agree(trust.needs(config))
     load_functions(config.voting)

@@ -17,7 +17,8 @@ from quorum.offline.revote import find_rollouts, make_step_record, parse_rules
 from quorum.orchestration.driver.preflight import Preflight
 from quorum.orchestration.driver.resume import config_of_run, resume_notes
 from quorum.orchestration.records.group_log import GroupLogWriter
-from quorum.orchestration.records.run_dir import RunDir, read_config
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import RunDir
 from quorum.types import Outcome, Role
 from quorum.voting import Voting, as_groups, vote
 
@@ -59,7 +60,7 @@ def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, re
     file, run = start(tmp_path, readers, *first, "learner.kl.coefficient=0.1")
     for _ in range(2):  # The first resume adds an empty list of overrides to run.json.
         resumed, _ = config_of_run(file, [], run)
-        assert resumed == read_config(run) and resumed.checkpoint.keep_best == 2 and changes(run, file) == []
+        assert resumed == stored_config(run) and resumed.checkpoint.keep_best == 2 and changes(run, file) == []
         RunDir.resume(run, resumed).close()
     assert changes(run, file, "checkpoint.keep_best=1") == ["checkpoint.keep_best from 2 to 1."]
 
@@ -133,7 +134,7 @@ def store_overrides(run: Path, *overrides: str) -> None:
 @pytest.mark.parametrize("override", ["run.copy_to=file://{}/elsewhere", "model.trust_remote_code=true"])
 def test_stored_overrides_need_approval(tmp_path: Path, source: str, override: str) -> None:
     file, run = start(tmp_path, 5)
-    config = {"file": file, "saved file": run / "config.yaml", "object": read_config(run)}[source]
+    config = {"file": file, "saved file": run / "config.yaml", "object": stored_config(run)}[source]
     store_overrides(run, override.format(tmp_path))
     approved = trust.consents()
     with pytest.raises(ConfigError, match="quorum trust"):
