@@ -16,7 +16,8 @@ from pathlib import Path
 
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
-from quorum.data.prompts import PromptOrder, load_prompts
+from quorum.data.order import PromptOrder
+from quorum.data.prompts import load_prompts
 from quorum.errors import StageError
 from quorum.orchestration.cluster.actors import ActorsRequest, RunActors
 from quorum.orchestration.cluster.resources import make_plan

@@ -14,8 +14,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from quorum.analysis.charts import Series, line_chart, number
 from quorum.analysis.report import report_page
-from quorum.analysis.report.report_page import Series, card, line_chart, number, page, section
+from quorum.analysis.report.report_page import card, page, section
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.terminal import format_table

@@ -17,7 +17,8 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.rollout.engine import NO_VERSION
 from quorum.signals import StopSignals
-from quorum.types import TensorMeta, TrainingBatch, UpdateStats, WeightManifest
+from quorum.sync.messages import TensorMeta, WeightManifest
+from quorum.types import TrainingBatch, UpdateStats
 
 from .harness import training_loop
 

@@ -28,7 +28,8 @@ from quorum.machine import trim_heap
 from quorum.registry import Options
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm import VllmEngine
-from quorum.types import WeightBackend, WeightReceipt, WeightUpdate
+from quorum.sync.messages import WeightReceipt, WeightUpdate
+from quorum.types import WeightBackend
 from quorum.wire import bucket_bytes
 
 from .harness import learner_config, local_ray, report_progress, run_alternating

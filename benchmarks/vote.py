@@ -29,8 +29,8 @@ from quorum.errors import VotingError
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.registry import Entry
 from quorum.types import RolloutGroup
+from quorum.utils.coroutines import map_concurrently
 from quorum.voting.answers import mathematics
-from quorum.voting.api import map_concurrently
 from quorum.voting.equivalence import EQUIVALENCES, MathVerify, MathVerifyOptions
 from quorum.voting.phases import Phases
 

@@ -1,4 +1,4 @@
-"""Reads, renders, tokenizes and orders the unlabeled prompts. Answers are handled only by `data.references`."""
+"""Reads, renders and tokenizes the unlabeled prompts. Answers are handled only by `data.references`."""
 
 from __future__ import annotations
 
@@ -6,22 +6,19 @@ import hashlib
 import json
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
-from itertools import islice, pairwise, product, takewhile
+from itertools import islice, product, takewhile
 from pathlib import Path
-from typing import Any, NamedTuple, overload
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
-from pydantic import TypeAdapter
 
-from quorum.configs.schema import DataSection, DataSource, ModelSection
+from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
-from quorum.storage import replacing
-from quorum.types import Message, Prompt
+from quorum.types import Prompt
 
 from .columns import (
     MISSING,
@@ -37,235 +34,13 @@ from .columns import (
 )
 from .conversation import ParsedPrompt
 from .identity import resolved, row_ids, source_identities
-from .json_escapes import repairs_latex
-from .render import Remark, Renderer, custom_template
-from .rows import columns_of, content_fingerprint, read_rows
+from .order import Part, PromptOrder
+from .render import Remark, Renderer
+from .rows import columns_of, read_rows
+from .table import SCHEMA, PromptFacts, PromptTable, cache_path, read_cache, write_cache
 from .tools import read_tools
 from .unused_columns import is_missing_from, question_columns, unused_column_note
 from .voting_columns import columns_to_read, encode_columns
-
-# ---- Prompt order: a pure function of the seed and the position, so resuming needs only an index
-
-TURNS = 1000
-"""Length, in prompts, of the repeating pattern in which several data sets are interleaved.
-
-A length of 1,000 means that each data set's fraction of the prompts is rounded to a multiple of 0.1%.
-"""
-
-
-class Part(NamedTuple):
-    """The position of one data set's prompts within the list of all prompts, as a range of indices."""
-
-    start: int
-    stop: int
-    share: float | None = None
-    """Fraction of the training prompts to take from this data set. None means in proportion to its size."""
-
-
-class PromptOrder:
-    """The order in which a run trains on its prompts, repeating them for any number of epochs.
-
-    For given prompts and a given seed, the prompt at each position is fixed. A resumed run therefore only needs to know
-    its position.
-
-    If any data source sets a `share`, the sources are interleaved according to their shares. Each source then starts
-    its next epoch whenever its own prompts run out.
-    """
-
-    def __init__(
-        self, prompts: Sequence[Prompt], seed: int, shuffle: bool, unit: int = 1, parts: Sequence[Part] = ()
-    ) -> None:
-        """Create the order. `parts` gives the index range and the share of each data source within `prompts`.
-
-        Shuffling keeps each block of `unit` consecutive prompts together. For example, `unit=2` keeps each prompt next
-        to its paraphrase. The number of prompts in each source must be a multiple of `unit`.
-        """
-        if not prompts or len(prompts) % unit:
-            raise ValueError(
-                f"there must be at least one prompt, and the number of prompts must be a multiple of {unit}, the size "
-                f"of the blocks in which they are shuffled. Got {len(prompts)} prompts."
-            )
-        self._prompts, self._seed, self._shuffle, self._unit = prompts, seed, shuffle, unit
-        is_mixed = any(part.share is not None for part in parts)
-        self._parts = [part for part in parts if part.stop > part.start] if is_mixed else [Part(0, len(prompts))]
-        self._mixing_schedule = _mixing_schedule(self._parts) if is_mixed else [0]
-
-    def prompt_at(self, i: int) -> Prompt:
-        """Return the prompt at position `i` (from 0). With shuffling, each epoch uses a new permutation."""
-        if i < 0:
-            raise ValueError(f"prompt position must be >= 0, got {i}")
-        number, inside = divmod(i, self._unit)
-        around, turn = divmod(number, len(self._mixing_schedule))
-        index = self._mixing_schedule[turn]
-        part = self._parts[index]
-        turns_before = around * self._mixing_schedule.count(index) + self._mixing_schedule[:turn].count(index)
-        size = (part.stop - part.start) // self._unit
-        epoch, place = divmod(turns_before, size)
-        if self._shuffle:
-            place = int(_permutation(self._seed, epoch, index, size)[place])
-        return self._prompts[part.start + place * self._unit + inside]
-
-
-@lru_cache(maxsize=64)  # keeps the current epoch of each source
-def _permutation(seed: int, epoch: int, index: int, size: int) -> np.ndarray:
-    entropy = [seed, epoch, index] if index else [seed, epoch]
-    return np.random.Generator(np.random.PCG64(entropy)).permutation(size)
-
-
-def _mixing_schedule(parts: Sequence[Part]) -> list[int]:
-    """Return the order in which to take prompts from the data sets, as a repeating list of indices into `parts`.
-
-    Each data set appears in proportion to its `share` and is spread evenly, so two equal shares give 0, 1, 0, 1 and so
-    on. Data sets without a `share` divide the remainder in proportion to their sizes.
-    """
-    left = max(0.0, 1.0 - sum(part.share or 0.0 for part in parts))
-    others = sum(part.stop - part.start for part in parts if part.share is None)
-    shares = [left * (part.stop - part.start) / others if part.share is None else part.share for part in parts]
-    exact = np.array([share / sum(shares) for share in shares]) * TURNS
-    counts = np.maximum(np.floor(exact), 1).astype(int)
-    for index in np.argsort(counts - exact, kind="stable")[: max(0, TURNS - counts.sum())]:
-        counts[index] += 1
-    due = [((turn + 0.5) / count, index) for index, count in enumerate(counts) for turn in range(count)]
-    return [index for _, index in sorted(due)]
-
-
-# ---- Rendered prompts as an Arrow table, in memory or memory-mapped. `Prompt` objects are created on access.
-#
-# Tables of large data sets are cached next to the run directories, so later runs, resumes and dry runs skip rendering.
-# A cache file is named by a hash of the data, the tokenizer and the rendering settings. The cache folder is safe to
-# delete.
-
-_TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messages", "columns", "question_hash")
-SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.list_(pa.int32()))])
-"""Arrow schema of the `Prompt` fields. `messages` is JSON, [[role, content], ...], or null for plain text.
-
-`columns` is a JSON object, or null if `voting.columns` is empty. `question_hash` is not a `Prompt` field. It identifies
-the question as the data has it, without the configured prompt suffix and system prompt.
-"""
-_FACTS = b"quorum.facts"
-FOLDER = ".prompts"
-"""Name of the folder that caches tokenized prompts. It is created next to the run directory."""
-FORMAT = 4
-"""Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
-MIN_CACHED_BYTES = 1 << 18
-"""Tokenized prompts are cached only for data of at least this size. Less data is tokenized in a second or two."""
-MAX_CACHE_FILES = 8
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PromptFacts:
-    """Statistics and warnings collected while the prompts were rendered."""
-
-    num_distinct: int
-    """Number of distinct prompt texts."""
-    num_dropped_too_long: int
-    remarks: Mapping[str, int]
-    """Maps each kind of warning or automatic correction, such as "answer_left_out", to the number of prompts affected.
-    """
-    end_token_ids: tuple[int, ...]
-    """Token IDs that end a completion, in addition to the tokenizer's EOS token."""
-    notes: tuple[str, ...]
-    """One-line warnings about the chat template and about columns that the model does not see."""
-    parts: tuple[Part, ...]
-    """Index range of each data source."""
-
-
-class PromptTable(Sequence[Prompt]):
-    """A sequence of prompts backed by an Arrow table. Each access creates new `Prompt` objects."""
-
-    def __init__(self, batches: Iterable[pa.RecordBatch], facts: Callable[[], PromptFacts]) -> None:
-        """Build the table from Arrow `batches` of prompts.
-
-        `facts` is a function that returns statistics about the prompts. It is called after the last batch is read,
-        because producing the batches collects the statistics.
-        """
-        self._table = pa.Table.from_batches(batches, SCHEMA)
-        self.facts = facts()
-
-    def __len__(self) -> int:
-        return len(self._table)
-
-    @overload
-    def __getitem__(self, index: int) -> Prompt: ...
-    @overload
-    def __getitem__(self, index: slice) -> tuple[Prompt, ...]: ...
-    def __getitem__(self, index: int | slice) -> Prompt | tuple[Prompt, ...]:
-        place = range(len(self))[index]
-        if isinstance(place, range):
-            return tuple(self[one] for one in place)
-        values = {name: self._table[name][place] for name in SCHEMA.names if name != "question_hash"}
-        token_ids = values.pop("token_ids").values.to_numpy()
-        turns = json.loads(values.pop("messages").as_py() or "[]")
-        return Prompt(
-            token_ids=token_ids,
-            columns=json.loads(values.pop("columns").as_py() or "{}"),
-            messages=tuple(Message(role=role, content=content) for role, content in turns),
-            end_token_ids=self.facts.end_token_ids,
-            **{name: value.as_py() for name, value in values.items()},
-        )
-
-    def column(self, name: str) -> Iterator[Any]:
-        """Yield one field of every prompt without creating `Prompt` objects."""
-        for chunk in self._table[name].chunks:
-            if name == "token_ids":
-                token_ids = chunk.values.to_numpy()
-                yield from (token_ids[start:end] for start, end in pairwise(chunk.offsets.to_pylist()))
-            elif name == "columns":
-                yield from (json.loads(text or "{}") for text in chunk.to_pylist())
-            else:
-                yield from chunk.to_pylist()
-
-
-def _read_cache(path: Path) -> PromptTable:
-    reader = pa.ipc.open_file(pa.memory_map(str(path)))
-    last = reader.num_record_batches - 1
-    stored = bytes(reader.get_batch_with_custom_metadata(last).custom_metadata[_FACTS])
-    return PromptTable(map(reader.get_batch, range(last)), lambda: TypeAdapter(PromptFacts).validate_json(stored))
-
-
-def _write_cache(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[], PromptFacts]) -> PromptTable:
-    """Save tokenized prompts to the cache file `path` atomically, and return them as a memory-mapped table.
-
-    `facts` returns the statistics to save with them. The least recently used cache files are deleted. Raises
-    StorageError if the file cannot be written.
-    """
-    with replacing(path) as beside, pa.ipc.new_file(str(beside), SCHEMA) as file:
-        for batch in batches:
-            file.write_batch(batch)
-        stored = TypeAdapter(PromptFacts).dump_json(facts())
-        file.write_batch(pa.RecordBatch.from_pylist([], SCHEMA), custom_metadata={_FACTS: stored})
-    with suppress(OSError):  # another process may be evicting files too
-        for file in sorted(path.parent.glob("*.arrow"), key=lambda file: -file.stat().st_mtime)[MAX_CACHE_FILES:]:
-            file.unlink(missing_ok=True)
-    return _read_cache(path)
-
-
-def _cache_path(
-    folder: Path, sources: Sequence[DataSource], section: DataSection, tokenizer: Any, *others: Any
-) -> Path | None:
-    """Return the path of the cache file for these prompts, or None if they should not be cached.
-
-    `others` are further JSON values that affect rendering and so belong in the cache key. Prompts are not cached if the
-    data is small, the tokenizer cannot be fingerprinted, or the folder is not writable.
-    """
-    if (backend := getattr(tokenizer, "backend_tokenizer", None)) is None:
-        return None
-    contents = [content_fingerprint(source) for source in sources]
-    if sum(size for size, _ in contents) < MIN_CACHED_BYTES:
-        return None
-    with suppress(OSError):
-        folder.mkdir(parents=True, exist_ok=True)
-    if not os.access(folder, os.W_OK | os.X_OK):
-        return None
-    read_by = [backend.to_str(), type(tokenizer).__name__, tokenizer.chat_template, tokenizer.special_tokens_map]
-    asked = [section.model_dump(mode="json", exclude={"train", "shuffle", "groups"}), custom_template(section), *others]
-    data = [source.model_dump(mode="json", exclude={"path", "references"}) for source in sources]
-    asked.append(repairs_latex())
-    key = json.dumps([FORMAT, read_by, asked, data, [hashes for _, hashes in contents]], sort_keys=True, default=str)
-    return folder / f"{hashlib.blake2b(key.encode(), digest_size=16).hexdigest()}.arrow"
-
-
-# ---- The prompts of a run
 
 ROWS_PER_BATCH = 1024
 """Number of rows tokenized in one batch, which the tokenizer spreads over all cores."""
@@ -391,15 +166,15 @@ def load_prompts(
     path = table = None
     if folder is not None:
         asked = extractor if section.prompt_suffix or any(source.prompt_suffix for source in sources) else None
-        path = _cache_path(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked, columns)
+        path = cache_path(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked, columns)
     if path is not None:
         with suppress(OSError, pa.ArrowException, ValueError, KeyError, TypeError):  # missing or incomplete cache file
-            table = _read_cache(path)
+            table = read_cache(path)
             os.utime(path)  # eviction goes by modification time
     if table is None:
         loader = _Loader(sources, section, tokenizer, stop, max_prompt_tokens, extractor)
         batches = loader.batches(identities, columns)
-        table = PromptTable(batches, loader.facts) if path is None else _write_cache(path, batches, loader.facts)
+        table = PromptTable(batches, loader.facts) if path is None else write_cache(path, batches, loader.facts)
     return PromptSet(table, table.facts.num_dropped_too_long)
 
 
@@ -590,90 +365,3 @@ def _check_text_only(row: Row) -> None:
                 "but only text is supported. Remove such rows. If the text alone is sufficient, remove the column "
                 "instead."
             )
-
-
-# ---- Preview of the first prompt and the stop conditions, for checking before an expensive run
-
-TOKENS_SHOWN = 8
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PromptSample:
-    """A preview of the first prompt exactly as the model receives it, with the conditions that end a completion."""
-
-    text: str
-    """The decoded tokens of the first prompt, including special tokens."""
-    num_tokens: int
-    last_tokens: tuple[tuple[int, str], ...]
-    """The prompt's last tokens, as (ID, text) pairs."""
-    end_tokens: tuple[tuple[int, str], ...]
-    """The tokens that end a completion, as (ID, text) pairs."""
-    stop: tuple[str, ...]
-    """Stop strings that also end a completion."""
-    sources: tuple[tuple[str, int], ...]
-    """One (path, number of prompts) pair per data source."""
-    asks_for: tuple[str, ...] = ()
-    """Names of the answer formats that the prompt requests."""
-    is_read: bool | None = None
-    """Whether the run's answer extractor can read the answer format that the prompt asks for. None means unknown.
-
-    If the prompt asks for no format, this says whether the extractor can find an answer in plain prose.
-    """
-    extractor_setting: str = "voting.extractor"
-    """Name of the setting that selects the prompt's answer extractor."""
-
-
-def preview_first_prompt(
-    prompts: PromptSet, sources: Sequence[DataSource], model: ModelSection, tokenizer: Any, stop: Sequence[str]
-) -> PromptSample:
-    """Build a preview of the first prompt and its stop conditions. `prompts` must have been loaded from `sources`."""
-    first = prompts.prompts[0]
-    ids = first.token_ids.tolist()
-    ends = dict.fromkeys([*_model_eos_ids(model, tokenizer), *first.end_token_ids])
-    parts = prompts.facts.parts if prompts.facts is not None else ()
-    counts = [part.stop - part.start for part in parts] or [len(prompts.prompts)]
-    return PromptSample(
-        text=tokenizer.decode(ids),
-        num_tokens=len(ids),
-        last_tokens=tuple((token, tokenizer.decode([token])) for token in ids[-TOKENS_SHOWN:]),
-        end_tokens=tuple((token, tokenizer.decode([token])) for token in ends),
-        stop=tuple(text for text in stop if text not in map(tokenizer.decode, ends)),
-        sources=tuple((source.path, count) for source, count in zip(sources, counts, strict=False)),
-    )
-
-
-def _model_eos_ids(model: ModelSection, tokenizer: Any) -> list[int]:
-    """Return the EOS token IDs from the model's tokenizer and configuration files, as vLLM determines them."""
-    from transformers import AutoConfig, GenerationConfig
-
-    eos_ids: Any = None  # if the files name no EOS token, only the tokenizer's is used
-    try:
-        eos_ids = GenerationConfig.from_pretrained(model.path, revision=model.revision).eos_token_id
-    except (OSError, ValueError):
-        with suppress(OSError, ValueError, AttributeError):
-            eos_ids = AutoConfig.from_pretrained(
-                model.path, revision=model.revision, trust_remote_code=model.trust_remote_code
-            ).eos_token_id
-    named = [eos_ids] if isinstance(eos_ids, int) else list(eos_ids or ())
-    return [token for token in dict.fromkeys([tokenizer.eos_token_id, *named]) if token is not None]
-
-
-def format_tokens(tokens: Sequence[tuple[int, str]]) -> str:
-    """Format tokens with their IDs on one line."""
-    return ", ".join(f"{text!r} ({token})" for token, text in tokens)
-
-
-def format_stop_conditions(sample: PromptSample) -> str:
-    """Format the stop tokens and stop strings on one line."""
-    return " or ".join([*(format_tokens([one]) for one in sample.end_tokens), *map(repr, sample.stop)])
-
-
-def describe_requested_format(sample: PromptSample) -> str:
-    """Describe the answer format that the prompt requests, and whether the answer extractor supports it."""
-    asked = " and ".join(sample.asks_for) or "no particular answer format"
-    if sample.is_read is None:
-        return asked
-    setting = sample.extractor_setting
-    if sample.is_read:
-        return f"{asked}, and {setting} {'reads it' if sample.asks_for else 'needs none'}"
-    return f"{asked}, but {setting} {'does not read it' if sample.asks_for else 'reads only certain formats'}"

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
-from quorum.types import AdapterMerge, TensorMeta
+from quorum.sync.messages import AdapterMerge, TensorMeta
 from quorum.wire import adapter_names
 
 from .checkpoint import temporary_path, weight_write_errors

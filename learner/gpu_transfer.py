@@ -19,7 +19,7 @@ from vllm.utils.nccl import unpinned_nccl_env
 from quorum.deadline import run_within
 from quorum.errors import first_line
 from quorum.nccl_group import NcclGroup
-from quorum.types import TensorMeta
+from quorum.sync.messages import TensorMeta
 from quorum.wire import REPLY_SECONDS, TransferAborted, listen, open_store
 
 from .lora import name_of

@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, WeightSyncError
 from quorum.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
-from quorum.types import GroupScores, RolloutGroup, WeightManifest
+from quorum.sync.messages import WeightManifest
+from quorum.types import GroupScores, RolloutGroup
 from quorum.wire import select_nccl_interface, serve_store
 from quorum.worker_log import Message, WorkerLog
 

@@ -18,7 +18,8 @@ from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.device_failures import as_device_failure
 from quorum.errors import QuorumError, RankFailure, ResourceError, StorageError
-from quorum.types import GroupScores, TrainingBatch, UpdateStats, WeightManifest
+from quorum.sync.messages import WeightManifest
+from quorum.types import GroupScores, TrainingBatch, UpdateStats
 from quorum.worker_log import relay
 
 from .algorithms import ALGORITHMS

@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorum.errors import DataError, EngineDied, EngineTimeout, is_actor_death, reason
 from quorum.machine import one_thread
-from quorum.types import TransferInit, WeightBackend, WeightManifest, WeightReceipt, WeightUpdate
+from quorum.sync.messages import TransferInit, WeightManifest, WeightReceipt, WeightUpdate
+from quorum.types import WeightBackend
 from quorum.wire import (
     REPLY_SECONDS,
     TransferAborted,

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from .dither import dithered
 from .errors import WeightSyncError
 from .machine import interface_of, own_address
-from .types import TensorMeta
+from .sync.messages import TensorMeta
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore

@@ -11,6 +11,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Literal, Protocol
 
+from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.types import (
     Completion,
     Device,
@@ -18,11 +19,8 @@ from quorum.types import (
     GroupKey,
     GroupRequest,
     RolloutGroup,
-    TransferInit,
     VersionSpan,
     WeightBackend,
-    WeightReceipt,
-    WeightUpdate,
 )
 
 # ---- Sampler settings. The driver builds them, so this module must not import any heavy library.

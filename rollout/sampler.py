@@ -21,17 +21,8 @@ from typing import Any
 from quorum.configs.load import import_plugins
 from quorum.errors import EngineTimeout, ResourceError, RolloutError, StaleSamplerError, WeightSyncError, first_line
 from quorum.machine import gc_paused
-from quorum.types import (
-    Completion,
-    FinishReason,
-    Float32Array,
-    GroupRequest,
-    RolloutGroup,
-    RolloutMetadata,
-    TransferInit,
-    WeightReceipt,
-    WeightUpdate,
-)
+from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
+from quorum.types import Completion, FinishReason, Float32Array, GroupRequest, RolloutGroup, RolloutMetadata
 from quorum.wire import TransferAborted
 from quorum.worker_log import Message, WorkerLog
 

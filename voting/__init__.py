@@ -13,13 +13,15 @@ if TYPE_CHECKING:
     from quorum.configs.schema import Plugin, VotingSection
     from quorum.registry import Entry, Options
 
-    from .api import VotedGroup, Voting, as_groups, variant, vote
+    from .api import VotedGroup, Voting, vote
     from .equivalence import EQUIVALENCES, pairwise
     from .extract import EXTRACTORS
+    from .inputs import as_groups
     from .resolve import StepContext
     from .rules import VOTE_RULES, VoteRule
     from .sources import LABEL_SOURCES, LabelSource
     from .tally import Jury
+    from .variants import variant
 
 __all__ = [
     "EQUIVALENCES",
@@ -47,7 +49,9 @@ _HOMES = {
     "quorum.registry": ("Entry", "Options"),
     "quorum.voting.equivalence": ("EQUIVALENCES", "pairwise"),
     "quorum.voting.extract": ("EXTRACTORS",),
-    "quorum.voting.api": ("VotedGroup", "Voting", "as_groups", "variant", "vote"),
+    "quorum.voting.api": ("VotedGroup", "Voting", "vote"),
+    "quorum.voting.inputs": ("as_groups",),
+    "quorum.voting.variants": ("variant",),
     "quorum.voting.resolve": ("StepContext",),
     "quorum.voting.rules": ("VOTE_RULES", "VoteRule"),
     "quorum.voting.sources": ("LABEL_SOURCES", "LabelSource"),

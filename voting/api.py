@@ -9,240 +9,49 @@ stop after ten idle minutes or when the program exits.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
-import reprlib
-import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from concurrent.futures import Future, wait
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import ValidationError
 
 from quorum.configs.load import import_plugins
-from quorum.configs.reward_sections import LABEL_PARAMETERS
 from quorum.configs.schema import Plugin, VotingSection
-from quorum.configs.validation import describe, unknown_name
 from quorum.configs.voting_sections import VotingServiceSection
-from quorum.errors import ConfigError, VotingError, nearest
+from quorum.errors import ConfigError
 from quorum.types import (
-    Completion,
     EndState,
     Float32Array,
-    Message,
     Outcome,
     Resolution,
-    Role,
     RolloutGroup,
     ScoredGroup,
     Tally,
-    VersionSpan,
 )
+from quorum.utils.coroutines import map_concurrently, run_in_thread
 
 from .decide import decide_step
+from .inputs import Group, as_groups, check_tokens, with_columns, with_prompts
 from .job_runner import finish
 from .phases import Phases
-from .resolve import NO_CONTEXT, StepContext, check
+from .resolve import NO_CONTEXT, StepContext
 from .reward_calls import Function, is_extra
 from .reward_checks import LabelCheck
 from .reward_functions import input_warnings, name_callables
 from .rewards import apply_verifier, reward
-from .rules import SCORED, VOTE_RULES, NoveltyOptions, WeightOptions, make_rule
+from .rules import make_rule
 from .similarity import add_similarities, prepare_measure
 from .split_numbers import SplitNumberWarning
 from .tally import Jury
+from .variants import with_options
 from .workers import START_SECONDS
 
 S = TypeVar("S")
 T = TypeVar("T")
 
-# ---- Overriding voting settings with a rule name and flat options, as used by `vote(...)` and `quorum vote`
-
-SECTIONS = ("elect", "batch", "train")
-"""The parts of the `voting` configuration whose fields `vote` accepts as plain keyword arguments.
-
-For example, `vote(groups, min_agreement=0.5)` sets `voting.elect.min_agreement`.
-"""
-PLUGINS = ("extractor", "equivalence", "labels")
-"""The voting settings that select a plug-in by name, as in `equivalence=math_verify`.
-
-An option of the selected plug-in is set with a dotted name, as in `equivalence.strict=false`.
-"""
-
-
-def variant(section: VotingSection, rule: str | None = None, options: Mapping[str, Any] | None = None) -> VotingSection:
-    """Return a copy of the voting settings with another vote rule or with some values changed.
-
-    A key in `options` can be a dotted path, such as `elect.denominator`, `gate.max_agreement` or
-    `equivalence.float_rounding`. It can also be a plain name, such as `min_agreement`. A plain name refers to the first
-    of the following that has this name:
-
-    - An option of the vote rule.
-    - One of the settings `extractor`, `equivalence`, `labels` and `truncated`.
-    - A field of `voting.elect`, `voting.batch` or `voting.train`.
-
-    Args:
-        section: The settings to start from.
-        rule: The name of the vote rule to switch to. The new rule starts from its default options. None keeps the
-            current rule and options.
-        options: The values to change, by option name.
-
-    Raises:
-        ConfigError: A name is unknown, a value is invalid or settings conflict. The error suggests similar names.
-
-    Example:
-        >>> made = variant(VotingSection(), "soft", {"min_agreement": 0.5, "denominator": "all"})
-        >>> made.rule.options, made.elect.min_agreement, made.elect.denominator
-        ({'denominator': 'all'}, 0.5, 'all')
-    """
-    return _changed(section, section.model_dump(), rule, options)
-
-
-def _changed(
-    base: VotingSection, tree: dict[str, Any], rule: str | None, options: Mapping[str, Any] | None
-) -> VotingSection:
-    """Return validated voting settings, built from the dictionary `tree` with a new vote rule and changed values.
-
-    `rule` is the name of the new rule, or None to keep the current one. `options` maps setting names to new values.
-    `base` is the section that `tree` came from. If it belongs to an older run, the result treats ineligible answers as
-    that run did, unless `options` selects an extractor.
-    """
-    if rule is not None:
-        tree["rule"] = {"name": rule, "options": {}}
-    name = tree["rule"]["name"]
-    if name not in VOTE_RULES:
-        raise ConfigError(unknown_name(name, VOTE_RULES))
-    places = _option_paths(VOTE_RULES[name].options.model_fields)
-    problems = []
-    for key, value in sorted((options or {}).items(), key=lambda item: item[0] not in PLUGINS):
-        plugin, _, option = key.partition(".")
-        if option and plugin in (*PLUGINS, "rule"):
-            tree = _set_path(tree, (plugin, "options", option), value)
-        elif key in places:
-            tree = _set_path(tree, places[key], _plugin(value) if key in PLUGINS else value)
-        else:
-            problems.append(_unknown_option_message(key, name, places))
-    if problems:
-        raise ConfigError(problems)
-    try:
-        made = VotingSection.model_validate(tree).hiding_stop(base.hidden_stop)
-    except ValidationError as error:
-        raise ConfigError(describe(error, prefix=("voting",))) from error
-    if problems := check(made):
-        raise ConfigError(problems)
-    return made if base.counts_ineligible or "extractor" in (options or {}) else made.ignoring_ineligible()
-
-
-def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Map each keyword that `vote` accepts to its path in the voting settings.
-
-    For example, "min_agreement" maps to ("elect", "min_agreement"). `own` lists the names of the vote rule's options.
-    """
-    annotations: dict[str, Any] = {name: VotingSection.model_fields[name].annotation for name in (*SECTIONS, "gate")}
-    fields = [(section, name) for section, annotation in annotations.items() for name in annotation.model_fields]
-    return {
-        **{f"{section}.{name}": (section, name) for section, name in fields},
-        **{name: (section, name) for section, name in fields if section in SECTIONS},
-        **{name: (name,) for name in (*PLUGINS, "truncated")},
-        **{name: ("rule", "options", name) for name in own},
-    }
-
-
-def _set_path(tree: Mapping[str, Any], place: Sequence[str], value: Any) -> dict[str, Any]:
-    """Return a copy of a nested mapping in which the entry at the path `place` is set to `value`."""
-    name, *inner = place
-    return {**tree, name: _set_path(tree[name], inner, value) if inner else value}
-
-
-def _plugin(value: Any) -> dict[str, Any]:
-    if isinstance(value, Plugin):
-        return value.model_dump()
-    return {"options": {}, **value} if isinstance(value, Mapping) else {"name": value, "options": {}}
-
-
-def _unknown_option_message(key: str, rule: str, places: Mapping[str, tuple[str, ...]]) -> str:
-    guess = nearest(key, [name for name in places if ("." in name) == ("." in key)])
-    hint = f"; did you mean {guess}?" if guess else ""
-    own = [name for name, place in places.items() if place[0] == "rule"]
-    others = [name for name in places if name not in own and "." not in name]
-    options = f"Options of rule {rule}: {', '.join(own)}" if own else f"Rule {rule} has no options"
-    return f"Unknown option {key!r}{hint or '.'} {options}. Options for all rules: {', '.join(others)}."
-
-
-# ---- Running coroutines from synchronous code, whether or not the caller already has an event loop
-
-STOP_SECONDS = 5.0
-"""How long `run_in_thread` waits for its coroutine to finish after cancelling it."""
-
-
-def run_in_thread(work: Coroutine[Any, Any, T], patience: float, progress: Callable[[], int] = lambda: 0) -> T:
-    """Run a coroutine on a new event loop in a daemon thread, and return its result.
-
-    The coroutine is cancelled if the caller is interrupted.
-
-    Args:
-        work: The coroutine to run.
-        patience: The interval between progress checks, in seconds.
-        progress: Returns a counter that increases while the work advances.
-
-    Raises:
-        VotingError: The `progress` counter did not change between two checks. A hang is detected within `2 * patience`
-            seconds.
-    """
-    loop, answer = asyncio.new_event_loop(), Future[T]()
-    task = loop.create_task(work)
-
-    def run() -> None:
-        try:
-            answer.set_result(loop.run_until_complete(task))
-        except BaseException as error:  # noqa: BLE001  (re-raised in the calling thread)
-            answer.set_exception(error)
-        finally:
-            loop.close()
-
-    threading.Thread(target=run, name="voting", daemon=True).start()
-    try:
-        seen = progress()
-        while not wait([answer], timeout=patience).done:
-            if progress() == seen:
-                raise VotingError(
-                    f"Voting made no progress in {patience:g} s because code on its event loop is blocking. If you "
-                    "use a custom vote rule, check that it returns."
-                )
-            seen = progress()
-    finally:
-        if not answer.done():
-            with suppress(RuntimeError):  # The loop may have just finished and closed.
-                loop.call_soon_threadsafe(task.cancel)
-            wait([answer], timeout=STOP_SECONDS)
-    return answer.result(timeout=0)
-
-
-async def map_concurrently(items: Sequence[S], work: Callable[[S], Coroutine[Any, Any, T]], at_once: int) -> list[T]:
-    """Run `work` on every item, at most `at_once` at a time, and return the results in order.
-
-    Items start in order. The first error cancels the remaining work and is raised.
-    """
-    turns = asyncio.Semaphore(at_once)
-
-    async def one(item: S) -> T:
-        async with turns:
-            return await work(item)
-
-    try:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(one(item)) for item in items]
-    except BaseExceptionGroup as errors:
-        raise errors.exceptions[0] from None
-    return [await task for task in tasks]
-
-
-# ---- The voting API
 
 READING = ("extractor", "equivalence", "truncated")
 """The voting settings that affect how answers are extracted and compared.
@@ -252,9 +61,6 @@ Every other voting setting can be changed without extracting and clustering the 
 
 # All calls share this object, so that a script that votes in a loop gets the warning only once.
 _SPLIT_NUMBERS = SplitNumberWarning()
-
-Group = RolloutGroup | Sequence[str]
-"""The completions of one prompt, either as a `RolloutGroup` or as a list of texts."""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -636,7 +442,7 @@ def vote(
     changes = {name: value for name, value in given.items() if value is not None} | options
     if isinstance(rewards, (str, Mapping)) or callable(rewards):
         raise ValueError(f"The argument rewards must be a list of terms, got {rewards!r}. Wrap it in a list.")
-    inputs = _with_prompts(with_columns(groups, columns or {}), prompts)
+    inputs = with_prompts(with_columns(groups, columns or {}), prompts)
     terms, callables = name_callables([*(rewards or ()), *([] if verifier is None else [verifier])])
     base = section or default_section()
     tree = base.model_dump()
@@ -645,31 +451,9 @@ def vote(
         tree["verifier"] = terms.pop()
     if rewards is not None:
         tree["rewards"] = terms
-    with Voting(_changed(base, tree, rule, changes), plugins=plugins, is_kept=True, callables=callables) as voting:
+    with Voting(with_options(base, tree, rule, changes), plugins=plugins, is_kept=True, callables=callables) as voting:
         made = voting.vote(inputs, juries)
         voting.leave()
-    return made
-
-
-def _with_prompts(
-    groups: list[RolloutGroup], prompts: Sequence[str | Sequence[Mapping[str, str]]] | None
-) -> list[RolloutGroup]:
-    """Return copies of `groups` in which group i has the prompt `prompts[i]`. If `prompts` is None, return `groups`.
-
-    A prompt is a string or a list of chat messages.
-    """
-    if prompts is None:
-        return groups
-    if isinstance(prompts, str) or len(prompts) != len(groups):
-        raise ValueError(
-            f"The argument prompts must be a list with one prompt for each of the {len(groups)} groups, got "
-            f"{reprlib.repr(prompts)}."
-        )
-    made = []
-    for group, prompt in zip(groups, prompts, strict=True):
-        turns = () if isinstance(prompt, str) else tuple(Message(role=m["role"], content=m["content"]) for m in prompt)
-        text = prompt if isinstance(prompt, str) else "\n".join(turn.content for turn in turns)
-        made.append(replace(group, prompt_text=text, messages=turns))
     return made
 
 
@@ -677,108 +461,3 @@ def default_section() -> VotingSection:
     """Return the default voting settings, with one worker process for each available core."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return VotingSection(service=VotingServiceSection(num_workers=cores))
-
-
-def as_groups(groups: Iterable[Group]) -> list[RolloutGroup]:
-    """Convert lists of completion texts to `RolloutGroup` objects. Existing `RolloutGroup` objects pass through.
-
-    A converted group uses its position as its ID, and none of its completions counts as truncated.
-
-    Raises:
-        ValueError: An item is not a valid group. The message gives its position.
-    """
-    if isinstance(groups, (str, RolloutGroup)):
-        raise ValueError("Expected a list of groups, but got a single string or group. Wrap it in a list.")
-    return [
-        group if isinstance(group, RolloutGroup) else group_of_texts(number, group)
-        for number, group in enumerate(groups)
-    ]
-
-
-def with_columns(groups: Iterable[Group], columns: Mapping[str, Sequence[Any]]) -> list[RolloutGroup]:
-    """Attach data set columns to each prompt's completions, and return them as `RolloutGroup` objects.
-
-    `columns` maps a column name to one value per prompt, as in `{"unit": ["km", "kg"]}`.
-
-    Raises:
-        ValueError: A column does not have one value per group, or has a name that is reserved for the pseudo-label.
-    """
-    made = as_groups(groups)
-    columns = {name: values.tolist() if hasattr(values, "tolist") else values for name, values in columns.items()}
-    for name, values in columns.items():
-        if name in LABEL_PARAMETERS:
-            raise ValueError(
-                f"The column name {name!r} is reserved, because reward functions receive the pseudo-label under that "
-                "name. Remove the column."
-            )
-        if isinstance(values, str) or len(values) != len(made):
-            raise ValueError(
-                f"The column {name!r} must be a list with one value for each of the {len(made)} groups, got "
-                f"{reprlib.repr(values)}."
-            )
-    for index, group in enumerate(made if columns else ()):
-        row = {**group.columns, **{name: values[index] for name, values in columns.items()}}
-        made[index] = replace(group, columns=row, data_source=group.data_source or str(row.get("data_source") or ""))
-    return made
-
-
-def group_of_texts(number: int, texts: Iterable[str], prompt_id: str | None = None) -> RolloutGroup:
-    """Build a `RolloutGroup` without token data from completion texts.
-
-    `number` becomes the group ID, and also the prompt ID unless `prompt_id` is given.
-
-    Raises:
-        ValueError: `texts` is a single string, or one of its items is not a string.
-    """
-    if isinstance(texts, str):
-        raise ValueError(
-            f"Group {number} is a single string, but a group must be a list of completion texts. To vote on one "
-            "group, call vote([texts])."
-        )
-    completions = []
-    for index, text in enumerate(texts):
-        if not isinstance(text, str):
-            raise ValueError(f"Completion {index} of group {number} must be a string, got {type(text).__name__}.")
-        completions.append(
-            Completion(
-                index=index,
-                token_ids=np.empty(0, dtype=np.int32),
-                text=text,
-                rollout_logprobs=np.empty(0, dtype=np.float32),
-                finish_reason="stop",
-                spans=(VersionSpan(0, 0),),
-            )
-        )
-    return RolloutGroup(
-        group_id=number,
-        prompt_id=str(number) if prompt_id is None else prompt_id,
-        branch=0,
-        role=Role.TRAIN,
-        data_source="",
-        prompt_token_ids=np.empty(0, dtype=np.int32),
-        prompt_text="",
-        completions=tuple(completions),
-    )
-
-
-def check_tokens(groups: Sequence[RolloutGroup], rule: str, options: Any) -> None:
-    """Raise `ConfigError` if a vote rule needs token IDs or entropies that the completions in `groups` do not have.
-
-    `rule` is the name of the rule, and `options` holds its validated options.
-    """
-    if VOTE_RULES[rule].target.needs_scores(options) and any(group.scores is None for group in groups):
-        instead = "weight=mean_logprob" if isinstance(options, WeightOptions) else "tau_low=0"
-        raise ConfigError(
-            f"With these options, the vote rule {rule} needs full token distributions from the learner. They are "
-            f"available only during training. To vote without them, set the rule's option {instead}."
-        )
-    what = ""
-    if isinstance(options, WeightOptions) and options.weight not in ("one", *SCORED):
-        what, instead = f"weight={options.weight}", "weight=one"
-    elif isinstance(options, NoveltyOptions) and options.unit == "tokens":
-        what, instead = "unit=tokens", "unit=characters"
-    if groups and what and not any(len(completion.token_ids) for group in groups for completion in group.completions):
-        raise ConfigError(
-            f"The vote rule {rule} needs token data for its option {what}, but these groups contain only text. "
-            f"Pass groups that a training run stored, or change the option to {instead}."
-        )

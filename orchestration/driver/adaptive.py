@@ -32,7 +32,7 @@ from quorum.voting.rules import make_rule
 from quorum.voting.service import VoteFuture, VotingService
 from quorum.voting.sources import make_source
 
-from ..monitoring.metrics import vote_metrics
+from ..monitoring.vote_metrics import vote_metrics
 from ..records.group_state import Group
 from ..records.label_history import LabelHistory, Visit
 from .vote_scheduler import VoteScheduler

@@ -17,9 +17,9 @@ from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 
 from ..guard.class_distribution import class_metrics
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
+from ..records.evaluation_identity import record_evaluation_settings
 from ..records.group_state import Group
 from ..records.log_client import RecoveredGroup, WriteAheadLog
-from ..records.run_dir import record_evaluation_settings
 from .evaluation_passes import EvaluationPasses, evaluation_passes, greedy_sampling, main_sampling, needs_greedy_pass
 from .rollout_manager import RolloutManager
 

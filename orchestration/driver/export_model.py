@@ -17,8 +17,8 @@ from quorum.storage import fsync_dir, storage_errors
 from ..cluster.actors import reserve_learner_only
 from ..config_loader import registries
 from ..records.checkpoint import LoopState, checkpoint_of_step, latest_checkpoint
-from ..records.run_config import stored_config
-from ..records.run_dir import resolve_run, suffix_reader
+from ..records.run_config import stored_config, suffix_reader
+from ..records.run_dir import resolve_run
 
 
 def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:

@@ -18,9 +18,9 @@ from quorum.types import GroupKey, TrainingBatch, UpdateStats
 
 from ..monitoring.trace import Tracer
 from ..records.checkpoint import Checkpoints
+from ..records.evaluation_identity import first_comparable_attempt
 from ..records.label_history import Visit
 from ..records.log_client import RecoveredGroup, WriteAheadLog
-from ..records.run_dir import first_comparable_attempt
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
 from .batches import Batches
 from .evaluation import Evaluator

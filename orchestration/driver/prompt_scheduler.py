@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from quorum.configs.schema import RunConfig
-from quorum.data.prompts import PromptOrder
+from quorum.data.order import PromptOrder
 from quorum.errors import RolloutError, StageError, VotingError
 from quorum.types import GroupKey, GroupRequest, Role
 from quorum.voting.subset import vote_only_indices

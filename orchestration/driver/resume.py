@@ -181,33 +181,3 @@ def restore(
     num_own = sum(key.role is Role.TRAIN for key in recovered.keys() - set(given_up))
     _LOG.info(f"Resumed after step {state.step}. The saved completions of {num_own} prompts were recovered.")
     return state, history, recovered
-
-
-def dtype_notes(config: RunConfig, device: str, *, has_units: bool) -> list[str]:
-    """Return a note if the samplers use bfloat16 on a CPU that has to emulate it, which is slow.
-
-    `has_units` says whether the CPU has native bfloat16 instructions.
-    """
-    if device != "cpu" or config.rollout.dtype != "bfloat16" or has_units:
-        return []
-    return ["This CPU has to emulate bfloat16. Set rollout.dtype=float32 for faster generation."]
-
-
-def mode_notes(config: RunConfig, checked: Preflight) -> list[str]:
-    """Return notes that tell the user which parts of training the `rollout_only` or `train_only` mode skips."""
-    if config.run.mode == "rollout_only":
-        return ["run.mode=rollout_only: the run does not train, so all groups come from the base model."]
-    if checked.source is None:
-        return []
-    notes = [
-        f"run.mode=train_only: training on {len(checked.source.places):,} stored groups from {checked.source.path}, "
-        "without generating new ones."
-    ]
-    if config.learner.old_source == "current":
-        notes.append(
-            "All stored groups are treated as on-policy (importance ratio 1). After the first step, that holds only "
-            "when repeating the original run. Set learner.old_logprobs=rollout to use the stored log-probabilities."
-        )
-    if config.evaluation.data:
-        notes.append("Evaluation is skipped because the run has no samplers. Run `quorum eval RUN/model` afterwards.")
-    return notes

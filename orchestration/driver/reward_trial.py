@@ -10,7 +10,8 @@ from quorum.configs.schema import VotingSection
 from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.errors import QuorumError
 from quorum.types import Prompt, RolloutGroup
-from quorum.voting.api import group_of_texts, map_concurrently, run_in_thread
+from quorum.utils.coroutines import map_concurrently, run_in_thread
+from quorum.voting.inputs import group_of_texts
 from quorum.voting.reward_functions import LoadedFunction, RewardFunctions, input_warnings, load_functions
 from quorum.voting.workers import START_SECONDS
 

@@ -13,11 +13,12 @@ from quorum.voting.split_numbers import SplitNumberWarning
 from quorum.voting.tally import MAX_COMPARED
 
 from ..cluster.scaling import StepWait
-from ..monitoring.metrics import GAP, MAX_GAP_LIMIT, UPDATE_LIMITS, Alarms, GapLimit, alarm_limits, vote_metrics
+from ..monitoring.alarms import GAP, MAX_GAP_LIMIT, UPDATE_LIMITS, Alarms, GapLimit, alarm_limits
 from ..monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
 from ..monitoring.trace import StepSpan, Tracer
 from ..monitoring.trackers.fan_out import MetricsWriter
 from ..monitoring.trackers.sink import StepFacts
+from ..monitoring.vote_metrics import vote_metrics
 from ..records.checkpoint import LoopState
 from ..records.label_history import Visit
 from . import utilization

@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.data.prompts import PromptSample
+from quorum.data.preview import PromptSample
 from quorum.errors import (
     Interrupted,
     LearnerError,
@@ -61,8 +61,9 @@ from .fallbacks import (
 )
 from .guard_actions import RollbackOrdered, complete_rollback, with_safe_labels
 from .loop import TrainingLoop
+from .plan_text import dtype_notes, mode_notes
 from .preflight import Preflight, preflight
-from .resume import checkpoint_to_load, config_of_run, dtype_notes, mode_notes, resume_notes
+from .resume import checkpoint_to_load, config_of_run, resume_notes
 from .run import Run
 
 _LOG = logging.getLogger(__name__)

@@ -18,7 +18,8 @@ from quorum.voting.extractors.structure import suggest_extractor
 from quorum.voting.resolve import PromptPast, uses_past_votes
 from quorum.voting.rewards import earns_without_label
 
-from ..monitoring.metrics import ADVICE, OUTCOME_METRICS
+from ..monitoring.alarms import ADVICE
+from ..monitoring.vote_metrics import OUTCOME_METRICS
 from ..records.group_state import Group
 from ..records.label_history import LabelHistory
 from ..records.log_client import WriteAheadLog

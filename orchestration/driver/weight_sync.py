@@ -25,7 +25,7 @@ from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.transfer import Member, TransferRequest, TransferResult
 from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.pool import SamplerPool
-from quorum.types import WeightManifest, WeightReceipt, WeightUpdate
+from quorum.sync.messages import WeightManifest, WeightReceipt, WeightUpdate
 from quorum.wire import REPLY_SECONDS
 
 from .run import Run

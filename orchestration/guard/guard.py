@@ -23,9 +23,9 @@ from quorum.errors import ConfigError, DataError
 from quorum.registry import Entry, Options, Registry
 
 from ..monitoring.metrics import METRICS, check_names, format_value
+from ..records.evaluation_identity import incomparable_attempts
 from ..records.jsonl import current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from ..records.rollbacks import Rollbacks
-from ..records.run_dir import incomparable_attempts
 from ..records.run_reader import METRICS_FILE
 from .greedy_runs import without_greedy_health
 

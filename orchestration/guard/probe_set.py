@@ -24,9 +24,9 @@ from quorum.types import Outcome, Tally
 from quorum.voting.ineligible import majority_cluster
 from quorum.voting.similarity import support
 
-from ..monitoring.metrics import fraction_standard_error, modal_answers
+from ..monitoring.vote_metrics import fraction_standard_error, modal_answers
+from ..records.evaluation_identity import attempts_with_other_prompts
 from ..records.jsonl import append_rows, current_rows, stream_rows, supersession_fields
-from ..records.run_dir import attempts_with_other_prompts
 from .greedy_runs import began_with_greedy_baseline
 
 FILE_NAME = "probe.jsonl"

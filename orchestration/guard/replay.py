@@ -21,10 +21,11 @@ from quorum.data.rows import csv_rows, text_of
 from quorum.errors import ConfigError, DataError, join_names
 from quorum.text_files import read_text
 
-from ..monitoring.metrics import METRICS, check_names, fraction_standard_error
+from ..monitoring.metrics import METRICS, check_names
+from ..monitoring.vote_metrics import fraction_standard_error
+from ..records.evaluation_identity import incomparable_attempts
 from ..records.jsonl import read_rows
 from ..records.run_config import stored_config
-from ..records.run_dir import incomparable_attempts
 from ..records.run_reader import EVALUATIONS_FILE, METRICS_FILE, RunReader
 from .greedy_runs import without_greedy_health
 from .guard import DETECTORS, Guard, Rows, in_order, rows_of_run

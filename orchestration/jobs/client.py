@@ -1,4 +1,4 @@
-"""Client for Ray's job server: build a run's submission, query its state and follow its log.
+"""Client for Ray's job server, which submits, finds and stops the jobs of runs.
 
 Every call to the server has a timeout.
 """
@@ -11,49 +11,22 @@ import logging
 import os
 import re
 import shlex
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorum.configs.load import apply_override, check_overrides, preset_names
-from quorum.configs.schema import DeadlineSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
-from quorum.configs.trust import EVERYTHING, TRUSTED, consents
 from quorum.deadline import run_within
-from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, first_line
+from quorum.errors import ConfigError, DataError, ResourceError, first_line
 
 from ..cluster.scaling import use_token
-from ..config_loader import load_run_config
 from ..records.run_dir import COMMIT, commit, resolve_run
-from .runtime_env import check_runtime_env, merge_runtime_envs
+from .runtime_env import merge_runtime_envs
 from .supervisor import resume_overrides
-from .upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_needed_files, check_upload
-
-# ---- Names of submitted runs
-
-_ALLOWED = re.compile(r"[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?")
-
-
-def check_name(name: str) -> str:
-    """Return `name` if it is safe to use in job IDs and URLs. Raise ConfigError otherwise."""
-    if not _ALLOWED.fullmatch(name):
-        raise ConfigError(
-            f"{name!r} is not a valid run name. Pass --name NAME with at most 63 lower-case letters, digits, '.', '_' "
-            "and '-', starting and ending with a letter or digit."
-        )
-    return name
-
-
-def name_of_dir(run_dir: str) -> str:
-    """Derive a run name from the last component of a run directory. The caller validates it with `check_name`."""
-    return re.sub(r"[^a-z0-9._-]+", "-", run_dir.rstrip("/").rpartition("/")[2].lower()).strip("-._")
-
-
-# ---- The client
+from .upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_upload
 
 T = TypeVar("T")
 CALL_SECONDS, SUBMIT_SECONDS = 30.0, 600.0
@@ -264,7 +237,7 @@ class Jobs:
             shlex.join(["python", "-m", "quorum", *words]),
             {},
             working_dir=None if working_dir is None else str(working_dir),
-            runtime_env=merge_runtime_envs({"env_vars": _job_variables({}, working_dir)}, runtime_env),
+            runtime_env=merge_runtime_envs({"env_vars": job_variables({}, working_dir)}, runtime_env),
             cpus=0,
         )
 
@@ -433,152 +406,11 @@ def _parse_job(details: Any) -> Job:
     )
 
 
-# ---- Building and validating submissions
-
-STOP_DEADLINES = ("learn_seconds", "save_seconds", "stop_seconds")
-"""The timeout settings whose sum determines how long a job may take to stop (its grace period) before Ray kills it.
-
-The grace period should let the driver finish its update and save a checkpoint. It can be too short, because
-`learn_seconds` covers only one micro-batch and a slow save can outlast `save_seconds`. A resumed run then repeats the
-steps that were not saved.
-"""
 STOP_SPARE_SECONDS = 60
 """A safety margin, in seconds, that is added to the time that a job gets to stop before Ray kills it."""
 
 
-def submission_from_config(
-    config: str,
-    overrides: Sequence[str],
-    *,
-    name: str | None,
-    retries: int,
-    working_dir: Path | None,
-    driver_cpus: float,
-    resume: bool = False,
-    runtime_env: Mapping[str, Any] | None = None,
-) -> Submission:
-    """Build and validate the submission of a run from its configuration.
-
-    Args:
-        config: A preset name or YAML file. A file must be inside `working_dir`, or have an absolute path if nothing is
-            uploaded.
-        overrides: Entries of the form `section.field=value`.
-        name: The run's name. None derives it from run.dir.
-        retries: See `Submission.retries`.
-        working_dir: The directory to upload to every node, or None to upload nothing.
-        driver_cpus: See `Submission.driver_cpus`.
-        resume: Continue the run in run.dir if there is one, with its stored configuration and these overrides.
-        runtime_env: The user's Ray runtime environment.
-
-    Raises:
-        ConfigError: The configuration, the name or a path cannot be used on a cluster, or a value contains a secret.
-    """
-    resolved = load_run_config(config, overrides)
-    words = arguments_on_cluster(resolved, config, overrides, working_dir, runtime_env or {})
-    refuse_secrets({"configuration": resolved.model_dump(mode="json"), "command line": words, "--name": name or ""})
-    deadlines = _stop_deadlines(resolved.deadlines)
-    return Submission(
-        name=check_name(name or name_of_dir(resolved.run.dir)),
-        run=resolved.run.dir,
-        words=tuple(words),
-        retries=retries,
-        resume=resume,
-        working_dir=None if working_dir is None else str(working_dir),
-        env=_job_variables(deadlines, working_dir) | {TRUSTED: consents() if resume else EVERYTHING},
-        runtime_env=runtime_env or {},
-        deadlines=deadlines,
-        driver_cpus=driver_cpus,
-    )
-
-
-def submission_from_job(
-    job: Job,
-    overrides: Sequence[str],
-    *,
-    retries: int,
-    working_dir: Path | None,
-    driver_cpus: float,
-    runtime_env: Mapping[str, Any] | None = None,
-) -> Submission:
-    """Build the submission that resumes the run of an earlier job.
-
-    `runtime_env` is merged into the earlier job's runtime environment. `overrides` cannot be checked against the run's
-    stored configuration here, because this machine may not see the run directory. The driver does that check later. See
-    `submission_from_config` for the other arguments.
-    """
-    if not job.node or job.code in (DataError.exit_code, ResourceError.exit_code):
-        overrides = [*job.changes, *overrides]  # The earlier driver ended before storing its overrides.
-    refuse_secrets({"command line": list(overrides)})
-    check_overrides(overrides)
-    merged_env = merge_runtime_envs(job.runtime_env, runtime_env or {})
-    check_runtime_env(merged_env)  # Ray reads the requirements files again, and they may have changed.
-    deadlines = _deadlines_of_job(job, overrides)
-    return Submission(
-        name=job.name,
-        run=job.run,
-        words=job.words,
-        retries=retries,
-        again=True,
-        overrides=tuple(overrides),
-        working_dir=None if working_dir is None else str(working_dir),
-        env=_job_variables(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # An earlier job created this run.
-        runtime_env=merged_env,
-        deadlines=deadlines,
-        driver_cpus=driver_cpus,
-    )
-
-
-def directory_to_upload(job: Job) -> Path | None:
-    """Choose the directory to upload when a run is resumed without --working-dir.
-
-    Return the current directory if the earlier job uploaded one, and None (no upload) otherwise.
-
-    Raises:
-        ConfigError: The current directory lacks the earlier job's configuration file. Uploading that directory
-            could run different code.
-    """
-    if not job.working_dir:
-        return None
-    if job.words and Path(job.words[0]).is_file():
-        return Path()
-    raise ConfigError(
-        f"Run {job.name!r} was submitted with an uploaded directory, but the current directory does not contain its "
-        f"configuration file ({job.words[0] if job.words else 'unknown'}). Pass --working-dir DIRECTORY, or "
-        "--working-dir none if the nodes have everything."
-    )
-
-
-def check_run_dir(run_dir: str) -> None:
-    """Raise ConfigError unless `run_dir` is an absolute path, which can refer to the same directory on every node."""
-    if "://" in run_dir:
-        raise ConfigError(
-            f"run.dir is {run_dir}, but object stores lack the file locks and renames that a run needs. Use a path "
-            "that is mounted on all nodes (NFS, Lustre, a ReadWriteMany volume). To keep a copy of the run in the "
-            "object store, set run.copy_to."
-        )
-    if not run_dir.startswith("/"):
-        raise ConfigError(
-            f"run.dir is {run_dir}, a relative path, which would lie in the job's temporary copy of the working "
-            "directory. Use an absolute path that is mounted on all nodes, such as run.dir=/shared/runs/NAME."
-        )
-
-
-def _stop_deadlines(deadlines: DeadlineSection) -> dict[str, float]:
-    return {name: getattr(deadlines, name) for name in STOP_DEADLINES}
-
-
-def _deadlines_of_job(job: Job, overrides: Sequence[str]) -> dict[str, float]:
-    """Return the timeouts, by setting name, that determine how long `job` may take to stop.
-
-    `overrides` are applied first, for example "deadlines.save_seconds=900".
-    """
-    tree: dict[str, Any] = {"deadlines": dict(job.deadlines)}
-    for word in overrides:
-        apply_override(tree, word)
-    return _stop_deadlines(DeadlineSection.model_validate(tree["deadlines"]))
-
-
-def _job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> dict[str, str]:
+def job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> dict[str, str]:
     """Return the environment variables that Quorum sets for a Ray job.
 
     One tells Ray how long to wait before killing a stopping job, based on the timeouts in `deadlines`. If a directory
@@ -586,180 +418,6 @@ def _job_variables(deadlines: Mapping[str, float], working_dir: Path | None) -> 
     """
     wait = {"RAY_JOB_STOP_WAIT_TIME_S": str(int(sum(deadlines.values()) + STOP_SPARE_SECONDS))}
     return wait if working_dir is None else wait | {COMMIT: commit()}
-
-
-def arguments_on_cluster(
-    loaded: RunConfig, config: str, overrides: Sequence[str], working_dir: Path | None, runtime_env: Mapping[str, Any]
-) -> list[str]:
-    """Return the configuration name and the overrides to pass to a `quorum` command that runs inside a Ray job.
-
-    `loaded` is the result of loading `config` with `overrides`.
-
-    Raises:
-        ConfigError: run.dir cannot be shared by the nodes, or the upload leaves out a file that the run needs.
-    """
-    check_run_dir(loaded.run.dir)
-    name, excludes = _remote_config_name(config, working_dir), runtime_env.get("excludes", [])
-    if working_dir is not None:
-        require_ray()
-        run_within(
-            SUBMIT_SECONDS, lambda: check_needed_files(loaded, name, working_dir, excludes), f"reading {working_dir}"
-        )
-    return [name, *overrides, *(["cluster.address=auto"] if loaded.cluster.address == "local" else [])]
-
-
-def _remote_config_name(config: str, working_dir: Path | None) -> str:
-    """Return the CONFIG argument as it must be written on the cluster.
-
-    The result is a preset name, a path relative to the uploaded `working_dir`, or an absolute path.
-    """
-    path = Path(config)
-    if config in preset_names() and not path.is_file():
-        return config
-    if working_dir is None:
-        if path.is_absolute():
-            return config
-        raise ConfigError(
-            f"{config} is a relative path, but no working directory is uploaded. Give the file's absolute path on "
-            "storage that the nodes share, or a preset name."
-        )
-    try:
-        return str(path.resolve().relative_to(working_dir.resolve()))
-    except ValueError as exc:
-        raise ConfigError(
-            f"{config} is outside the uploaded working directory {working_dir}. Move it there, or choose another "
-            "directory with --working-dir."
-        ) from exc
-
-
-# ---- Following a job's log, and resubmitting a job whose node was lost
-
-LOOK_SECONDS = 1.0
-MAX_LOG_TIME_FRACTION = 0.1
-"""The largest fraction of its time that a command such as `quorum logs --follow` spends downloading a job's log.
-
-Ray always returns the whole log, so the client polls less often as the log grows.
-"""
-SILENT_SECONDS = 300.0
-"""How long the cluster may be unreachable before the client gives up. The job itself may keep running."""
-Write = Callable[[str], None]
-
-
-class OutageTolerantCaller:
-    """Sends repeated requests to a cluster and tolerates outages of up to `SILENT_SECONDS`."""
-
-    def __init__(self, advice: str) -> None:
-        """Create a caller. `advice` tells the user what to do, and ends the error message if the cluster stays down."""
-        self._advice, self._answered_at = advice, time.monotonic()
-
-    def ask(self, question: Callable[[], T]) -> T | None:
-        """Call `question`, which queries the cluster. Return its result, or None if the cluster is unreachable.
-
-        Raises:
-            ResourceError: No call has succeeded for `SILENT_SECONDS`.
-        """
-        try:
-            answer = question()
-        except ResourceError as exc:
-            if time.monotonic() - self._answered_at > SILENT_SECONDS:
-                raise ResourceError(
-                    f"The cluster has been unreachable for {SILENT_SECONDS:g} s ({exc}); {self._advice}"
-                ) from exc
-            return None
-        self._answered_at = time.monotonic()
-        return answer
-
-
-def follow(jobs: Jobs, job: Job, write: Write, *, resubmit: Submission | None = None) -> Job:
-    """Pass a job's log to `write` as it grows, until the job ends.
-
-    If the job's node dies and `resubmit` is given, that submission is sent as a replacement, and its log is followed
-    next. The job is replaced at most `resubmit.retries` times.
-
-    Returns:
-        The final state of the last job.
-
-    Raises:
-        ResourceError: The cluster was unreachable for `SILENT_SECONDS`. The job may still be running.
-    """
-    num_left = resubmit.retries if resubmit is not None else 0
-    while True:
-        ended = _stream_log(jobs, job, write)
-        if not ended.is_lost or resubmit is None or not num_left:
-            return ended
-        num_left -= 1
-        job = _resubmit(jobs, ended, replace(resubmit, again=True))
-        write(
-            f"quorum: job {ended.id} was lost ({_loss_reason(ended)}) and was submitted again as {job.id}. "
-            f"It resumes from the last checkpoint in {job.run}. Resubmissions left: {num_left}.\n"
-        )
-
-
-def run_command_as_job(
-    jobs: Jobs,
-    words: Sequence[str],
-    write: Write,
-    *,
-    label: str,
-    working_dir: Path | None,
-    runtime_env: Mapping[str, Any] | None = None,
-) -> Job:
-    """Run a `quorum` command with the arguments `words` as a Ray job, and return the finished job.
-
-    The job's log is passed to `write` as it grows. Ctrl-C stops the job, because the job has no run name by which the
-    user could stop it later.
-    """
-    job = jobs.submit_command(words, label, working_dir, runtime_env or {})
-    try:
-        return follow(jobs, job, write)
-    except KeyboardInterrupt:
-        jobs.stop(job.id)
-        raise
-
-
-def _resubmit(jobs: Jobs, lost: Job, wanted: Submission) -> Job:
-    """Submit `wanted` in place of a job that died with its node, and return the new job.
-
-    If the run already has a newer job, return that job instead. This happens if another client resubmitted the run, or
-    if an earlier request succeeded but its response was lost. Raise ResourceError if the cluster stays unreachable.
-    """
-    line = OutageTolerantCaller(
-        f"job {lost.id} was lost ({_loss_reason(lost)}). Continue with `quorum resume {lost.name}`."
-    )
-
-    def later() -> Job:
-        known = [job for job in jobs.all() if job.name == lost.name and job.number > lost.number]
-        return known[-1] if known else jobs.submit(wanted)
-
-    while (job := line.ask(later)) is None:
-        time.sleep(LOOK_SECONDS)
-    return job
-
-
-def _stream_log(jobs: Jobs, job: Job, write: Write) -> Job:
-    """Pass new log text to `write` until the job ends, and return the job's final state."""
-    command = f"quorum logs {job.name}" if job.name else f"ray job logs {job.id}"
-    line = OutageTolerantCaller(f"job {job.id} may still be running. Check it with `{command} --follow`.")
-    num_seen, next_look = 0, 0.0
-    while True:
-        now = line.ask(lambda: jobs.job(job.id))
-        began = time.monotonic()
-        if began >= next_look or (now is not None and not now.is_live):
-            with suppress(QuorumError):  # The log's node may be gone or slow. The job's state decides when to stop.
-                text = jobs.log(job.id)
-                write(text[num_seen:])
-                num_seen = max(num_seen, len(text))
-            next_look = time.monotonic() + max(LOOK_SECONDS, (time.monotonic() - began) / MAX_LOG_TIME_FRACTION)
-        if now is not None and not now.is_live:
-            return now
-        time.sleep(LOOK_SECONDS)
-
-
-def _loss_reason(job: Job) -> str:
-    return job.error or f"exit code {job.code}"
-
-
-# ---- Resolving a RUN argument to a local directory or a submitted run
 
 
 def run_directory(run: str) -> Path:

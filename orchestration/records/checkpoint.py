@@ -22,8 +22,8 @@ from quorum.learner.rank_group import LearnerRanks, PendingSave
 from quorum.signals import signals_postponed
 from quorum.storage import fsync_dir, storage_errors, write_atomic
 
+from .evaluation_identity import current_evaluation_hash
 from .jsonl import as_fields
-from .run_dir import current_evaluation_hash
 
 FILE_NAME = "best"
 STATE_FILE = "state.json"

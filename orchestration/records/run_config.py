@@ -8,12 +8,15 @@ from typing import Any, NamedTuple
 
 from quorum.configs.legacy import (
     RECORDED_OVERRIDES_VERSION,
+    SINGLE_FORMAT_VERSION,
     with_legacy_names,
 )
 from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin, Section, changed
-from quorum.errors import DataError
+from quorum.errors import (
+    DataError,
+)
 from quorum.ray_job import is_ray_job
 from quorum.registry import Registry
 
@@ -90,3 +93,11 @@ def _with_saved_settings(path: Path, given: RunConfig, registries: Mapping[str, 
     if kept:
         stored_config(path, (), registries)  # Saved settings need the same approval as in a resume without a file.
     return changed(given, kept)
+
+
+def suffix_reader(config: RunConfig) -> str | None:
+    """Return the name of the answer extractor that must understand the format requested by `data.prompt_suffix`.
+
+    Return None to skip that check, which is the case for runs started by a release that did not have it.
+    """
+    return config.voting.extractor.name if readers_of(config.run_path) >= SINGLE_FORMAT_VERSION else None

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import time
@@ -19,11 +17,10 @@ from typing import IO, Any
 
 from quorum import __version__
 from quorum.configs import legacy
-from quorum.configs.legacy import EXTRACTION_VERSION, SINGLE_FORMAT_VERSION
+from quorum.configs.legacy import EXTRACTION_VERSION
 from quorum.configs.load import dump_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.data.prompts import PromptSet
 from quorum.errors import (
     ConfigError,
     DataError,
@@ -37,13 +34,9 @@ from quorum.errors import (
 from quorum.machine import SUBMITTED_AS, copy_environment
 from quorum.storage import storage_errors, write_atomic
 from quorum.terminal import shell_quote
-from quorum.types import Prompt
 
-from .jsonl import append_rows, as_fields, needs_reference, read_rows
+from .jsonl import as_fields
 
-END = 10**9
-"""The end of a step range that has no upper limit, such as `10..`. No run reaches this many steps."""
-_STEPS = re.compile(r"(\d{1,9})(\.\.(\d{1,9})?)?")
 COMMIT = "QUORUM_COMMIT"
 """The environment variable that tells a submitted Ray job the Git commit of its source code.
 
@@ -288,14 +281,6 @@ def as_stored(path: Path, config: RunConfig) -> RunConfig:
     return legacy.without_legacy_names(config, readers_of(path))
 
 
-def suffix_reader(config: RunConfig) -> str | None:
-    """Return the name of the answer extractor that must understand the format requested by `data.prompt_suffix`.
-
-    Return None to skip that check, which is the case for runs started by a release that did not have it.
-    """
-    return config.voting.extractor.name if readers_of(config.run_path) >= SINGLE_FORMAT_VERSION else None
-
-
 def readers_of(path: Path) -> int:
     """Return the version of answer extraction and prompt rendering used by the run in `path`.
 
@@ -372,103 +357,3 @@ def commit() -> str:
     except (OSError, subprocess.SubprocessError):
         return "unknown"
     return done.stdout.strip()
-
-
-def steps_text(steps: range) -> str:
-    """Format a step range as `A..B` or `A..`, the syntax that `parse_steps` accepts."""
-    return f"{steps.start}..{'' if steps.stop == END else steps.stop}"
-
-
-def parse_steps(text: str) -> range:
-    """Parse a step range. `A..B` means steps A to B-1, `A..` means step A onward, and `A` means only step A.
-
-    Raises:
-        ConfigError: the text is malformed or the range is empty.
-    """
-    match = _STEPS.fullmatch(text)
-    if match is not None:
-        first = int(match[1])
-        steps = range(first, int(match[3] or END) if match[2] else first + 1)
-        if steps:
-            return steps
-    raise ConfigError(
-        f"Invalid steps {text!r}. Give one step (12), a range that excludes its end (10..20 means 10 to 19), or an "
-        "open range (10..)."
-    )
-
-
-# ---- The evaluation prompts and settings of each run attempt, which can change on resume.
-#
-# An interrupted evaluation is resumed, and scores are compared, only between attempts for which both are the same.
-
-EVALUATED_ON = "evaluations.jsonl"
-"""File in the run directory that gets one row at each start or restart, with hashes of the evaluation setup.
-
-The hashes cover the prompts and the settings, and show which evaluations can be compared.
-"""
-
-
-def record_evaluation_settings(
-    run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any, label_free: Any = None
-) -> None:
-    """Record hashes of the evaluation prompts and settings, so that a change after a resume can be detected.
-
-    `how` holds the settings and must be JSON-serializable. `incarnation` is the number of the current attempt.
-    `label_free` holds further settings that affect only the metrics without ground truth, such as `eval/health`.
-
-    Raises:
-        StorageError: the write failed.
-    """
-    # Hash the content, because a different file can have the same prompt IDs.
-    asked = PromptSet(tuple(prompts)).content_hash()
-    row = {"incarnation": incarnation, "prompts": asked, "evaluation": _hash([how, asked])}
-    if label_free is not None:
-        row["label_free"] = _hash(label_free)
-    if row not in read_rows(run_path / EVALUATED_ON):
-        append_rows(run_path / EVALUATED_ON, [row])
-
-
-def first_comparable_attempt(run_path: Path) -> int:
-    """Return the first run attempt from which all evaluations used the current prompts and settings.
-
-    Attempts are numbered from 0, and each restart of the run begins a new one.
-    """
-    return max(incomparable_attempts(run_path), default=-1) + 1
-
-
-def incomparable_attempts(run_path: Path) -> frozenset[int]:
-    """Return the attempts (starts or restarts) whose evaluation prompts or settings differ from the current ones."""
-    return attempts_with_other_sampling(run_path) | _attempts_differing_in(run_path, "label_free")
-
-
-def attempts_with_other_prompts(run_path: Path) -> frozenset[int]:
-    """Return the attempts (starts or restarts) whose evaluation prompts differ from the current ones."""
-    return _attempts_differing_in(run_path, "prompts")
-
-
-def attempts_with_other_sampling(run_path: Path) -> frozenset[int]:
-    """Return the attempts (starts or restarts) that measured accuracy with other prompts or sampling settings.
-
-    Unlike `incomparable_attempts`, this function ignores the settings that affect only label-free metrics.
-    """
-    return _attempts_differing_in(run_path, "evaluation")
-
-
-def current_evaluation_hash(run_path: Path, metric: str = "eval/health") -> str:
-    """Return a hash of the latest evaluation prompts and of the settings that affect `metric`.
-
-    The result is an empty string if the run has recorded no evaluation settings.
-    """
-    rows = read_rows(run_path / EVALUATED_ON)
-    if not rows:
-        return ""
-    return str(rows[-1]["evaluation"] + ("" if needs_reference(metric) else rows[-1].get("label_free", "")))
-
-
-def _attempts_differing_in(run_path: Path, what: str) -> frozenset[int]:
-    rows = read_rows(run_path / EVALUATED_ON)
-    return frozenset(row["incarnation"] for row in rows if row.get(what) != rows[-1].get(what))
-
-
-def _hash(value: Any) -> str:
-    return hashlib.blake2b(json.dumps(value).encode(), digest_size=8).hexdigest()

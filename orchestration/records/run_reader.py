@@ -15,11 +15,11 @@ import pyarrow as pa
 from quorum.configs.schema import RunConfig
 from quorum.types import Role
 
+from .evaluation_identity import attempts_with_other_prompts, attempts_with_other_sampling
 from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
 from .rollbacks import Rollbacks
 from .run_config import stored_config
-from .run_dir import attempts_with_other_prompts, attempts_with_other_sampling
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)

@@ -9,6 +9,9 @@ CURRENT_LOCATIONS = {
     "quorum": "evaluate train",
     "quorum._compat.learner_group": "LearnerGroup",
     "quorum._compat.shims": "OLD_NAMES PeakLoss view_id",
+    "quorum.analysis.report.report": "write_report",
+    "quorum.analysis.report.summary": "story",
+    "quorum.api": "RunResult",
     "quorum.configs.identity": "bit_differences config_identity_hash identity_differences",
     "quorum.configs.load": "dump_config import_plugins load_config plugin_fields preset_names",
     "quorum.configs.schema": (
@@ -20,35 +23,34 @@ CURRENT_LOCATIONS = {
     ),
     "quorum.data.identity": "extractors_by_prompt source_identities",
     "quorum.data.model_files": "ModelFacts check_model_dir load_tokenizer",
-    "quorum.data.prompts": "PromptOrder PromptSet load_prompts",
+    "quorum.data.order": "PromptOrder",
+    "quorum.data.prompts": "PromptSet load_prompts",
     "quorum.errors": (
         "ConfigError DataError EngineDied EngineTimeout Interrupted LearnerError LearnerOutOfMemory NonFiniteLoss "
-        "NothingToLearn QuorumError RankFailure ResourceError RolloutError StageError StaleSamplerError "
-        "StoppedByGuard StorageError VotingError WeightSyncError"
+        "NothingToLearn QuorumError RankFailure ResourceError RolloutError StageError StaleSamplerError StoppedByGuard "
+        "StorageError VotingError WeightSyncError"
     ),
+    "quorum.experiments.figures": "FIGURES RunCurves",
     "quorum.learner.algorithms": "ALGORITHMS Algorithm LOSSES LossInputs TokenLosses",
     "quorum.learner.packed": "choose_attention",
     "quorum.learner.rank": "Rank",
+    "quorum.offline.evaluate_model": "EvaluationResult",
     "quorum.orchestration.cluster.fleet": "resolve_backend",
     "quorum.orchestration.driver.buffer": "Buffer",
-    "quorum.orchestration.driver.rollout_manager": "RolloutPhase",
     "quorum.orchestration.driver.loop": "TrainingLoop",
-    "quorum.api": "RunResult",
-    "quorum.experiments.figures": "FIGURES RunCurves",
-    "quorum.offline.evaluate_model": "EvaluationResult",
-    "quorum.orchestration.records.group_table": "group_at read_groups",
-    "quorum.orchestration.records.jsonl": "LedgerRow current_rows needs_reference",
-    "quorum.orchestration.monitoring.audit.transitions": "PromptChange Transitions transitions",
+    "quorum.orchestration.driver.rollout_manager": "RolloutPhase",
     "quorum.orchestration.guard.guard": (
         "DETECTORS Decline DeclineOptions DetectorOptions Drift DriftOptions PeakLossOptions Reading Scissors "
         "ScissorsOptions"
     ),
     "quorum.orchestration.guard.replay": "Replay replay",
-    "quorum.orchestration.monitoring.metrics": "Alarms alarms read_metrics",
-    "quorum.analysis.report.report": "write_report",
-    "quorum.analysis.report.summary": "story",
+    "quorum.orchestration.monitoring.alarms": "Alarms alarms",
+    "quorum.orchestration.monitoring.audit.transitions": "PromptChange Transitions transitions",
+    "quorum.orchestration.monitoring.metrics": "read_metrics",
     "quorum.orchestration.monitoring.trackers.registry": "SINKS",
     "quorum.orchestration.monitoring.trackers.sink": "MetricSink SinkRun StepFacts",
+    "quorum.orchestration.records.group_table": "group_at read_groups",
+    "quorum.orchestration.records.jsonl": "LedgerRow current_rows needs_reference",
     "quorum.registry": "Entry Options",
     "quorum.rollout.engine": "Engine EngineProbe NO_VERSION SamplerInfo SamplerProbe SamplerSettings",
     "quorum.rollout.engines": "ENGINES",
@@ -62,12 +64,12 @@ CURRENT_LOCATIONS = {
         "EQUIVALENCES EXTRACTORS Jury LABEL_SOURCES LabelSource StepContext VOTE_RULES VoteRule VotedGroup Voting "
         "as_groups pairwise variant vote"
     ),
-    "quorum.voting.job_runner": "Ask Asker",
     "quorum.voting.election": "Ballots elect lot",
     "quorum.voting.extractors.legacy": (
         "ChoiceOptions extract_answer_tags extract_boxed extract_choice extract_final_answer extract_json_field "
         "extract_last_number extract_reasoning_gym"
     ),
+    "quorum.voting.job_runner": "Ask Asker",
     "quorum.voting.resolve": "PromptPast",
     "quorum.voting.rules": "pay_members",
     "quorum.voting.service": "Voter VotingService",

@@ -1,6 +1,6 @@
 """The public Python names of Quorum's earlier releases, listed under the module paths that they had then.
 
-The releases are the commits 5283677, c0142db and d9da07a.
+The releases are the commits 5283677, c0142db, d9da07a and 38ddf2f. Of the last, only names that moved are listed.
 
 Release 5283677 installed the pipeline stages as top-level packages, such as `voting`. The later releases install them
 inside `quorum`.
@@ -78,6 +78,7 @@ OFFERED_NAMES = {
     "quorum.orchestration.driver.training": "RunResult train",
     "quorum.orchestration.experiments.curves": "RunCurves",
     "quorum.orchestration.experiments.figures": "FIGURES RunCurves",
+    "quorum.orchestration.monitoring.metrics": "Alarms alarms",
     "quorum.orchestration.offline.evaluate_model": "EvaluationResult",
     "quorum.orchestration.records.group_table": "group_at",
     "quorum.orchestration.records.jsonl": "LedgerRow",

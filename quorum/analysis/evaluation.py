@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from quorum.orchestration.monitoring.metrics import majority_of
+from quorum.orchestration.monitoring.vote_metrics import majority_of
 from quorum.orchestration.records.group_table import row_groups
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader

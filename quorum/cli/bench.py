@@ -256,7 +256,9 @@ def _run_as_job(options: Mapping[str, Any], keep: Path | None, job: JobOptions) 
     """Run the benchmark as a Ray job, print its log as it grows, and return the log. Exit if the job fails."""
     from quorum.configs.secrets import refuse_secrets
     from quorum.orchestration.config_loader import load_run_config
-    from quorum.orchestration.jobs.client import Jobs, arguments_on_cluster, run_command_as_job
+    from quorum.orchestration.jobs.client import Jobs
+    from quorum.orchestration.jobs.following import run_command_as_job
+    from quorum.orchestration.jobs.submissions import arguments_on_cluster
 
     config, overrides = options["config"], options["overrides"]
     working_dir, runtime_env = parse_job_options(job.working_dir or ".", job.runtime_env, job.env)

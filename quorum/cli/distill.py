@@ -7,7 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
-from quorum.orchestration.records.run_dir import parse_steps, resolve_run
+from quorum.orchestration.records.run_dir import resolve_run
+from quorum.orchestration.records.step_ranges import parse_steps
 
 from ..errors import ConfigError
 from ..offline.distill import METHODS, DistillOptions, describe_skip_reason

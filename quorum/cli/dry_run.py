@@ -9,7 +9,8 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.references import load_references
 from quorum.orchestration.driver.data_summary import data_lines
-from quorum.orchestration.driver.preflight import Preflight, plan_lines, preflight
+from quorum.orchestration.driver.plan_text import plan_lines
+from quorum.orchestration.driver.preflight import Preflight, preflight
 from quorum.orchestration.driver.resume import config_of_run, resume_notes
 from quorum.orchestration.records.remote_copy import check_copy_to
 from quorum.orchestration.records.run_dir import as_stored

@@ -162,7 +162,8 @@ def _load_rates(source: str) -> Rates:
 
 def _print_machine(config: str, overrides: Sequence[str]) -> None:
     """Print the memory and disk that a CPU run would need on this machine."""
-    from quorum.orchestration.driver.preflight import plan_lines, preflight
+    from quorum.orchestration.driver.plan_text import plan_lines
+    from quorum.orchestration.driver.preflight import preflight
     from quorum.orchestration.driver.resume import config_of_run
 
     resolved, _ = config_of_run(config, overrides, None)

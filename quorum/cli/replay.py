@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from quorum.orchestration.records.run_dir import END, parse_steps, resolve_run
+from quorum.orchestration.records.run_dir import resolve_run
+from quorum.orchestration.records.step_ranges import END, parse_steps
 
 from ..errors import ConfigError
 from ..result_line import print_result_line

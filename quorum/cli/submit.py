@@ -83,7 +83,8 @@ def submit(
     If the cluster requires authentication, Ray's token is read from your environment. Set all other secrets on the
     cluster's nodes.
     """
-    from quorum.orchestration.jobs.client import Jobs, submission_from_config
+    from quorum.orchestration.jobs.client import Jobs
+    from quorum.orchestration.jobs.submissions import submission_from_config
 
     upload, environment = parse_job_options(working_dir, runtime_env, env)
     wanted = submission_from_config(
@@ -157,7 +158,7 @@ def follow_and_report(jobs: Jobs, job: Job, resubmit: Submission | None = None, 
         order: Empty if the job is a training run. If the job only delivers a request to a live run, this names the
             request for use in messages, as in "the request for 4 samplers".
     """
-    from quorum.orchestration.jobs.client import follow
+    from quorum.orchestration.jobs.following import follow
 
     try:
         ended = follow(jobs, job, show, resubmit=resubmit)
@@ -329,8 +330,9 @@ def resume(
     Run names are known only to the cluster that the run was submitted to. To resume on a new cluster, use `quorum
     submit CONFIG run.dir=... --resume`.
     """
-    from quorum.orchestration.jobs.client import Jobs, directory_to_upload, submission_from_job
+    from quorum.orchestration.jobs.client import Jobs
     from quorum.orchestration.jobs.runtime_env import user_runtime_env
+    from quorum.orchestration.jobs.submissions import directory_to_upload, submission_from_job
 
     jobs = Jobs(address)
     environment = user_runtime_env(runtime_env, env or [])

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from quorum.orchestration.guard.greedy_runs import COMPLETIONS, HEALTH, began_with_greedy_baseline
+from quorum.orchestration.monitoring.alarms import alarm_limits, alarms
 from quorum.orchestration.monitoring.display import SHOWN, two_columns
-from quorum.orchestration.monitoring.metrics import METRICS, alarm_limits, alarms, format_value
+from quorum.orchestration.monitoring.metrics import METRICS, format_value
 from quorum.orchestration.monitoring.reward_metrics import reward_labels
 from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, supersession
 from quorum.orchestration.records.run_config import stored_config

@@ -22,7 +22,8 @@ from quorum.orchestration.monitoring.audit.audit import SCORE
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 
-from ..analysis.report.report_page import HEIGHT, WIDTH, Series, card, line_chart, number, page, section, share, table
+from ..analysis.charts import HEIGHT, WIDTH, Series, line_chart, number, share
+from ..analysis.report.report_page import card, page, section, table
 from ..errors import ConfigError, DataError
 from ..stats import mean_interval, seed_interval
 from ..storage import replacing, write_atomic

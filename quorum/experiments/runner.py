@@ -30,7 +30,9 @@ from quorum.data.references import load_agreements
 from quorum.data.rows import check_source_exists
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.labels import check_label_table
-from quorum.orchestration.jobs.client import Job, Jobs, OutageTolerantCaller, submission_from_config
+from quorum.orchestration.jobs.client import Job, Jobs
+from quorum.orchestration.jobs.following import OutageTolerantCaller
+from quorum.orchestration.jobs.submissions import submission_from_config
 from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info

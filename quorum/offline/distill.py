@@ -22,8 +22,8 @@ from typing import Any, Literal, NamedTuple
 from quorum.configs.schema import ModelSection, RunConfig
 from quorum.data.model_files import check_model_dir, check_trainable
 from quorum.orchestration.records.run_config import stored_config
-from quorum.orchestration.records.run_dir import steps_text
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.records.step_ranges import steps_text
 
 from ..errors import ConfigError, DataError, ResourceError
 from ..storage import storage_errors, write_atomic

@@ -23,6 +23,7 @@ from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
 
+from ..analysis.charts import counted
 from ..analysis.evaluation import (
     NO_SIGNAL,
     NO_SIGNAL_ADVICE,
@@ -31,7 +32,6 @@ from ..analysis.evaluation import (
     compare_evaluations,
     lacks_signal,
 )
-from ..analysis.report.report_page import counted
 from ..analysis.report.run_view import RunView
 from ..api import train
 from ..errors import ConfigError, DataError, ResourceError, StageError, StoppedByGuard

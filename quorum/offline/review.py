@@ -24,9 +24,10 @@ from quorum.data.rows import columns_of, content_fingerprint, read_rows, source_
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.records.checkpoint import STATE_FILE, checkpoint_of_step, checkpoint_steps
+from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.run_config import stored_config
-from quorum.orchestration.records.run_dir import attempts_with_other_sampling, resolve_run
+from quorum.orchestration.records.run_dir import resolve_run
 from quorum.orchestration.records.run_reader import RunReader
 
 from .. import __version__

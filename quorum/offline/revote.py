@@ -40,14 +40,16 @@ from quorum.orchestration.records.group_table import (
     to_batch,
 )
 from quorum.orchestration.records.run_config import stored_config
-from quorum.voting.api import READING, VotedGroup, Voting, check_tokens, default_section, group_of_texts, variant
+from quorum.voting.api import READING, VotedGroup, Voting, default_section
 from quorum.voting.equivalence import make_equivalence
 from quorum.voting.extract import extractor_of
 from quorum.voting.extractors.tool_call import ToolCallOptions
+from quorum.voting.inputs import check_tokens, group_of_texts
 from quorum.voting.resolve import StepContext
 from quorum.voting.rewards import summarize_scores
 from quorum.voting.rules import NoveltyOptions, VoteRule, make_rule
 from quorum.voting.rules import weigh as weigh_by_option
+from quorum.voting.variants import variant
 
 from ..errors import ConfigError, DataError, nearest
 from ..storage import replacing, storage_errors

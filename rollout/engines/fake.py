@@ -20,17 +20,8 @@ from pydantic import Field
 
 from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError
 from quorum.registry import Options
-from quorum.types import (
-    Completion,
-    Float32Array,
-    GroupKey,
-    GroupRequest,
-    RolloutGroup,
-    TransferInit,
-    VersionSpan,
-    WeightReceipt,
-    WeightUpdate,
-)
+from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
+from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup, VersionSpan
 
 from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
 from ..stop_strings import first_stop, text_until_stop

@@ -35,7 +35,7 @@ from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
 from quorum.errors import first_line
 from quorum.machine import one_thread, release_pages, trim_heap
 from quorum.nccl_group import NcclGroup
-from quorum.types import AdapterMerge, TensorMeta
+from quorum.sync.messages import AdapterMerge, TensorMeta
 from quorum.wire import (
     TransferAborted,
     adapter_names,

@@ -14,19 +14,8 @@ import pytest
 from quorum.errors import RolloutError, WeightSyncError
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines import ENGINES
-from quorum.types import (
-    Completion,
-    GroupKey,
-    GroupRequest,
-    Role,
-    RolloutGroup,
-    SamplingSettings,
-    TensorMeta,
-    TransferInit,
-    VersionSpan,
-    WeightManifest,
-    WeightUpdate,
-)
+from quorum.sync.messages import TensorMeta, TransferInit, WeightManifest, WeightUpdate
+from quorum.types import Completion, GroupKey, GroupRequest, Role, RolloutGroup, SamplingSettings, VersionSpan
 from tests.integration.engine_weights import EngineSender
 from tests.rollouts import make_request
 

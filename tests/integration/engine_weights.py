@@ -8,7 +8,7 @@ import socket
 from datetime import timedelta
 from typing import Any, Literal
 
-from quorum.types import AdapterMerge, TransferInit, WeightManifest, WeightReceipt, WeightUpdate
+from quorum.sync.messages import AdapterMerge, TransferInit, WeightManifest, WeightReceipt, WeightUpdate
 from tests.integration.tiny_models import BUCKET_BYTES, manifest_of
 
 TIMEOUT_SECONDS = 30.0

@@ -7,7 +7,7 @@ import time
 from datetime import timedelta
 from typing import Any
 
-from quorum.types import TransferInit, WeightReceipt, WeightUpdate
+from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 
 
 class PlainReceiver:

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from quorum.orchestration.monitoring.metrics import GAP, read_metrics
+from quorum.orchestration.monitoring.alarms import GAP
+from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.run_config import stored_config
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from quorum.learner.rank import Rank
-from quorum.types import WeightManifest
+from quorum.sync.messages import WeightManifest
 from tests.integration.learner_processes import Ranks, make_config
 from tests.integration.test_learner_stack import batches
 from tests.integration.warm_engine import PROBE, WarmEngine

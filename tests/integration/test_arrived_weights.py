@@ -11,7 +11,7 @@ from quorum.errors import WeightSyncError
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.engines.vllm_options import VllmOptions
-from quorum.types import WeightReceipt
+from quorum.sync.messages import WeightReceipt
 from quorum.wire import checksum, raw_bytes
 from tests.integration.engine_weights import EngineSender
 from tests.integration.tiny_models import load_weights, save_models

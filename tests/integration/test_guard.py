@@ -11,9 +11,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from quorum.orchestration.monitoring.metrics import read_metrics
+from quorum.orchestration.records.evaluation_identity import current_evaluation_hash
 from quorum.orchestration.records.guard_record import FILE_NAME, GuardRecord
 from quorum.orchestration.records.jsonl import read_ledger, read_rows
-from quorum.orchestration.records.run_dir import current_evaluation_hash, read_info
+from quorum.orchestration.records.run_dir import read_info
 from tests.integration.run_helpers import quorum
 
 pytestmark = [

@@ -21,7 +21,7 @@ import torch
 from quorum.errors import DataError, LearnerError, ResourceError
 from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.transfer import TransferRequest
-from quorum.types import WeightUpdate
+from quorum.sync.messages import WeightUpdate
 from quorum.wire import checksum, raw_bytes
 from tests.integration.learner_processes import make_batch, make_config, make_model
 from tests.integration.local_ray import local_ray

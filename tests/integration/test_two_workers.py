@@ -10,7 +10,7 @@ import pytest
 from quorum.errors import WeightSyncError
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines import ENGINES
-from quorum.types import TensorMeta, WeightManifest, WeightUpdate
+from quorum.sync.messages import TensorMeta, WeightManifest, WeightUpdate
 from tests.integration.tiny_models import save_models
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from quorum.types import TensorMeta, WeightManifest
+from quorum.sync.messages import TensorMeta, WeightManifest
 
 VOCABULARY = 64
 BUCKET_BYTES = 60_000

@@ -42,7 +42,8 @@ from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.engines.vllm_options import VllmOptions, engine_arguments
 from quorum.rollout.sampler import Sampler
-from quorum.types import GroupScores, TensorMeta, TransferInit, WeightManifest
+from quorum.sync.messages import TensorMeta, TransferInit, WeightManifest
+from quorum.types import GroupScores
 from tests.simulation.in_process_ray import in_process_ray
 
 SCALE = 1e6

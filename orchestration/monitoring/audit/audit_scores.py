@@ -22,8 +22,8 @@ from quorum.stats import mean_interval, paired_difference
 from quorum.types import Outcome, Role
 
 from ...records.group_table import read_file
-from ..metrics import majority_of
 from ..source_metrics import source_metrics
+from ..vote_metrics import majority_of
 from .grader import Grader
 
 _COLUMNS = [

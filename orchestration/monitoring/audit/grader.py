@@ -17,7 +17,8 @@ from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.data.identity import extractors_by_prompt
 from quorum.data.voting_columns import columns_by_prompt
 from quorum.voting.answers.ground_truth import matches_ground_truth
-from quorum.voting.api import Voting, group_of_texts
+from quorum.voting.api import Voting
+from quorum.voting.inputs import group_of_texts
 from quorum.voting.similarity import chrf, field_overlap
 from quorum.voting.sql_execution import RESULT
 

@@ -15,8 +15,8 @@ import numpy as np
 from quorum.errors import DataError
 from quorum.types import Outcome, Role
 
+from ...records.evaluation_identity import attempts_with_other_prompts
 from ...records.group_table import read_file
-from ...records.run_dir import attempts_with_other_prompts
 from ...records.run_reader import RunReader
 
 _NUM_RESAMPLES = 2000

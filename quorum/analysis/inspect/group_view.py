@@ -13,7 +13,7 @@ from html import escape, unescape
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
-from quorum.orchestration.monitoring.metrics import by_cluster
+from quorum.orchestration.monitoring.vote_metrics import by_cluster
 from quorum.orchestration.records.group_table import groups_of, read_file
 from quorum.voting.ineligible import count_ineligible
 from quorum.voting.sql_execution import RESULT

@@ -23,7 +23,7 @@ from quorum.orchestration.records.group_table import GroupFile, closed_files, li
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.orchestration.records.run_config import stored_config
-from quorum.orchestration.records.run_dir import parse_steps
+from quorum.orchestration.records.step_ranges import parse_steps
 from quorum.voting.ineligible import majority_cluster
 from quorum.voting.resolve import winning_answers
 

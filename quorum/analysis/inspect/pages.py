@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 import numpy as np
 
 from quorum.orchestration.records.jsonl import Row
-from quorum.orchestration.records.run_dir import parse_steps
+from quorum.orchestration.records.step_ranges import parse_steps
 
 from ...errors import DataError
 from ...types import EndState, Role

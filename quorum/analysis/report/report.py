@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 from quorum.configs.load import dump_config
 from quorum.configs.schema import Plugin
 from quorum.data.identity import extractors_by_prompt
-from quorum.data.prompts import describe_requested_format, format_stop_conditions, format_tokens
+from quorum.data.preview import describe_requested_format, format_stop_conditions, format_tokens
 from quorum.orchestration.guard.greedy_runs import BASELINE_METRICS
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, find_metric, format_value
@@ -26,22 +26,9 @@ from ...errors import ConfigError, DataError
 from ...stats import mean_interval
 from ...storage import write_atomic
 from ...types import Role
+from ..charts import Series, Shown, line_chart, number, share, stacked_chart
 from ..evaluation import Between
-from .report_page import (
-    Series,
-    Shown,
-    answer_html,
-    card,
-    cut,
-    line_chart,
-    number,
-    page,
-    section,
-    share,
-    stacked_chart,
-    table,
-    tile,
-)
+from .report_page import answer_html, card, cut, page, section, table, tile
 from .rewards import reward_plots
 from .run_view import RunView, SampleGroup, SamplePrompt
 from .summary import clock, ending, list_outputs, sentences, story

@@ -7,7 +7,7 @@ from quorum.orchestration.monitoring.reward_metrics import TOTAL_REWARD, VOTE_RE
 from quorum.voting.reward_checks import LabelCheck
 
 from ...types import TermValues
-from .report_page import number
+from ..charts import number
 from .run_view import RunView
 
 STEPS_CHECKED = 5

@@ -10,19 +10,20 @@ from statistics import fmean
 
 from pydantic import TypeAdapter
 
-from quorum.data.prompts import PromptSample
+from quorum.data.preview import PromptSample
 from quorum.orchestration.guard.guard import health_of_run
 from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.transitions import Transitions, transitions
-from quorum.orchestration.monitoring.metrics import by_cluster, majority_of
+from quorum.orchestration.monitoring.vote_metrics import by_cluster, majority_of
+from quorum.orchestration.records.evaluation_identity import attempts_with_other_prompts
 from quorum.orchestration.records.group_table import GroupFile, read_file
 from quorum.orchestration.records.jsonl import Row
-from quorum.orchestration.records.run_dir import SAMPLE_FILE, attempts_with_other_prompts
+from quorum.orchestration.records.run_dir import SAMPLE_FILE
 from quorum.orchestration.records.run_reader import RunReader
 
 from ...types import Role
+from ..charts import counted, share
 from ..evaluation import Between
-from .report_page import counted, share
 
 _COLUMNS = (
     "prompt_id",

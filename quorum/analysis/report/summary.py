@@ -6,13 +6,13 @@ import re
 import textwrap
 from pathlib import Path
 
-from quorum.orchestration.monitoring.metrics import MAX_GAP_LIMIT
+from quorum.orchestration.monitoring.alarms import MAX_GAP_LIMIT
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 
 from ...terminal import shell_quote
+from ..charts import counted, number, share
 from ..evaluation import Between
-from .report_page import counted, number, share
 from .rewards import describe_rewards, label_warnings
 from .run_view import RunView, SamplePrompt
 from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, Verdict, describe_change, verdict

@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from quorum.data.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
-from quorum.orchestration.records.run_dir import attempts_with_other_sampling
+from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 
 from ...terminal import shell_quote
+from ..charts import counted, share
 from ..evaluation import (
     MANY_CUT_OFF,
     NO_SIGNAL,
@@ -22,7 +23,6 @@ from ..evaluation import (
     compare_evaluations,
     lacks_signal,
 )
-from .report_page import counted, share
 from .review_record import describe_review
 from .run_view import RunView
 

@@ -12,13 +12,14 @@ from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.references import References, load_references
 from quorum.data.voting_columns import columns_by_prompt
 from quorum.orchestration.monitoring.audit.grader import Grader
-from quorum.voting.api import group_of_texts, map_concurrently, run_in_thread
+from quorum.voting.inputs import group_of_texts
 from quorum.voting.reward_calls import Function, is_extra
 from quorum.voting.reward_functions import RewardFunctions, load_functions, name_callables
 from quorum.voting.workers import START_SECONDS
 
 from ...errors import ConfigError, DataError, VotingError
 from ...types import RolloutGroup, Tally
+from ...utils.coroutines import map_concurrently, run_in_thread
 from .items import Item
 from .judgements import Mark
 

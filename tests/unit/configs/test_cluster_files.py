@@ -23,7 +23,8 @@ from quorum.configs.load import load_config
 from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.errors import ResourceError
 from quorum.orchestration.cluster.resources import make_plan
-from quorum.orchestration.jobs.client import NAME, RUN, STOP_DEADLINES, STOP_SPARE_SECONDS
+from quorum.orchestration.jobs.client import NAME, RUN, STOP_SPARE_SECONDS
+from quorum.orchestration.jobs.submissions import STOP_DEADLINES
 
 FOLDER = Path(__file__).parents[3] / "configs" / "cluster"
 SLURM = FOLDER / "slurm.sh"

@@ -9,7 +9,10 @@ import pytest
 pytest.importorskip("transformers")
 
 from quorum.configs.schema import DataSection  # noqa: E402
-from quorum.data import prompts  # noqa: E402
+from quorum.data import (
+    prompts,  # noqa: E402
+    table,  # noqa: E402
+)
 from quorum.data.prompts import load_prompts  # noqa: E402
 from quorum.data.references import load_references  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
@@ -27,7 +30,7 @@ def tokenizer():
 
 @pytest.fixture
 def small_pieces(monkeypatch):
-    monkeypatch.setattr(prompts, "MIN_CACHED_BYTES", 100)
+    monkeypatch.setattr(table, "MIN_CACHED_BYTES", 100)
     monkeypatch.setattr(prompts, "ROWS_PER_BATCH", 10)
 
 
@@ -96,10 +99,10 @@ def test_damaged_or_unwritable_cache_falls_back_to_rendering(tmp_path, tokenizer
 
 def test_least_recently_used_cache_files_are_evicted(tmp_path, tokenizer, small_pieces):
     folder = tmp_path / ".prompts"
-    for number in range(prompts.MAX_CACHE_FILES + 3):
+    for number in range(table.MAX_CACHE_FILES + 3):
         path = write_jsonl(tmp_path / "a.jsonl", rows(20 + number))
         load([source(path)], tokenizer, folder)
-    assert len(list(folder.iterdir())) == prompts.MAX_CACHE_FILES
+    assert len(list(folder.iterdir())) == table.MAX_CACHE_FILES
 
 
 def test_failed_rendering_leaves_no_cache_file(tmp_path, tokenizer, small_pieces):

@@ -54,7 +54,7 @@ def test_source_overrides_inherits_or_removes_the_shared_instructions(tmp_path):
 
 
 def test_cached_prompts_follow_the_source_suffix_and_extractor(tmp_path, monkeypatch):
-    monkeypatch.setattr("quorum.data.prompts.MIN_CACHED_BYTES", 0)
+    monkeypatch.setattr("quorum.data.table.MIN_CACHED_BYTES", 0)
     question = 'Q? Answer after "####".'
     path, tokenizer = str(write_jsonl(tmp_path / "a.jsonl", [{"prompt": question}])), made_up_tokenizer(CHATML)
     for suffix, extractor, added in ((" A.", "auto", " A."), (BOX, "auto", ""), (BOX, "boxed", BOX)):

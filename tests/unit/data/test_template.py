@@ -10,7 +10,8 @@ import pytest
 pytest.importorskip("transformers")
 
 from quorum.configs.schema import ModelSection  # noqa: E402
-from quorum.data.prompts import load_prompts, preview_first_prompt  # noqa: E402
+from quorum.data.preview import preview_first_prompt  # noqa: E402
+from quorum.data.prompts import load_prompts  # noqa: E402
 from quorum.data.render import ChatTemplate  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
 from tests.unit.data.renderings import made_up_tokenizer, renderings  # noqa: E402

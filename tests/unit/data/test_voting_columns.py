@@ -9,7 +9,7 @@ from quorum.configs.schema import DataSource
 from quorum.data.prompts import load_prompts
 from quorum.data.voting_columns import columns_by_prompt, require_columns
 from quorum.errors import DataError
-from quorum.voting.api import with_columns
+from quorum.voting.inputs import with_columns
 from tests.builders import run_config
 from tests.unit.data.sample_data import LetterTokenizer, data_section, write_jsonl
 

@@ -9,7 +9,7 @@ from quorum.errors import QuorumError
 from quorum.learner import rank_group
 from quorum.learner.rank import Progress
 from quorum.learner.transfer import TransferRequest
-from quorum.types import TensorMeta, WeightManifest, WeightUpdate
+from quorum.sync.messages import TensorMeta, WeightManifest, WeightUpdate
 
 
 def test_ranks_fail_one_bucket_timeout_after_their_last_progress(monkeypatch):

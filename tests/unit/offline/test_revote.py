@@ -28,7 +28,7 @@ from quorum.orchestration.monitoring.audit.audit_scores import Grader
 from quorum.orchestration.records.group_table import group_at, read_groups
 from quorum.registry import Entry
 from quorum.types import Role
-from quorum.voting.api import as_groups
+from quorum.voting.inputs import as_groups
 from quorum.voting.rules import VOTE_RULES, VoteRule, pay_members
 from tests.builders import make_completion, make_group
 from tests.sql_databases import create_staff

@@ -9,16 +9,9 @@ import numpy as np
 from quorum import types
 from quorum.benchmarks.models import make_request
 from quorum.rollout.packed_request import packed_request, unpacked_request
-from quorum.types import (
-    COMPLETION_INDEX_BITS,
-    GroupKey,
-    Role,
-    RolloutGroup,
-    VersionSpan,
-    WeightManifest,
-    group_seed,
-    prompt_id_of,
-)
+from quorum.sync import messages
+from quorum.sync.messages import WeightManifest
+from quorum.types import COMPLETION_INDEX_BITS, GroupKey, Role, RolloutGroup, VersionSpan, group_seed, prompt_id_of
 from tests.builders import make_completion, make_group
 
 
@@ -55,7 +48,7 @@ def test_no_object_before_the_vote_can_carry_an_answer() -> None:
 
 
 def test_a_manifest_lists_tensors_in_sending_order() -> None:
-    a, b, c = (types.TensorMeta(name, "float32", (2,)) for name in "abc")
+    a, b, c = (messages.TensorMeta(name, "float32", (2,)) for name in "abc")
     assert WeightManifest(version=1, incarnation=0, buckets=((a, b), (c,))).tensors == (a, b, c)
 
 

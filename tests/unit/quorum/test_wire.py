@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorum.types import TensorMeta
+from quorum.sync.messages import TensorMeta
 from quorum.wire import bucket_bytes, checksum, layout, plan_buckets
 
 BUCKET = (

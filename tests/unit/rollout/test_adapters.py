@@ -4,7 +4,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from quorum.types import AdapterMerge, TensorMeta
+from quorum.sync.messages import AdapterMerge, TensorMeta
 from quorum.wire import adapter_names
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]

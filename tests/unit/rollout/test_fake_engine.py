@@ -5,7 +5,8 @@ import pytest
 
 from quorum.errors import RolloutError
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
-from quorum.types import RolloutGroup, TensorMeta, TransferInit, VersionSpan, WeightManifest, WeightUpdate
+from quorum.sync.messages import TensorMeta, TransferInit, WeightManifest, WeightUpdate
+from quorum.types import RolloutGroup, VersionSpan
 from tests import virtual_time
 from tests.rollouts import fake_sampler, make_request
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from quorum.types import TensorMeta
+from quorum.sync.messages import TensorMeta
 from quorum.wire import raw_bytes
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from quorum.configs.schema import Plugin
-from quorum.voting.api import Voting, default_section, variant
+from quorum.voting.api import Voting, default_section
 from quorum.voting.extract import CANONICAL, EXTRACTORS, VERBATIM, make_extractor
+from quorum.voting.variants import variant
 
 DATA = Path(__file__).parents[2] / "data"
 STYLES = [json.loads(line) for line in (DATA / "answer_styles.jsonl").read_text("utf-8").splitlines()]

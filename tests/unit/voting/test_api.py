@@ -19,9 +19,9 @@ from quorum.configs.schema import Plugin, VotingSection
 from quorum.errors import ConfigError, VotingError
 from quorum.registry import Entry
 from quorum.types import EndState, Outcome
+from quorum.utils.coroutines import map_concurrently, run_in_thread
 from quorum.voting import EQUIVALENCES, VOTE_RULES, Jury, VoteRule, Voting, as_groups, pairwise, variant, vote
 from quorum.voting import workers as warm
-from quorum.voting.api import map_concurrently, run_in_thread
 from quorum.voting.rules import pay_members
 from quorum.voting.workers import end_all
 from tests.builders import make_completion, make_group

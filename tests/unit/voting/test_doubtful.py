@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from quorum.configs.schema import Plugin
-from quorum.orchestration.monitoring.metrics import Alarms, alarm_limits, vote_metrics
+from quorum.orchestration.monitoring.alarms import Alarms, alarm_limits
+from quorum.orchestration.monitoring.vote_metrics import vote_metrics
 from quorum.voting import vote
 from quorum.voting.api import default_section
 

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from quorum.types import Outcome, RolloutGroup
-from quorum.voting.api import group_of_texts, map_concurrently
+from quorum.utils.coroutines import map_concurrently
+from quorum.voting.inputs import group_of_texts
 from quorum.voting.phases import Phases
 from tests.hostile import hostile_texts
 from tests.votes import section_of

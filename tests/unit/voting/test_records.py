@@ -15,11 +15,11 @@ from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
 from quorum.types import Outcome
-from quorum.voting.api import group_of_texts
 from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import extract_json
 from quorum.voting.extractors.label import LabelOptions, extract_label
 from quorum.voting.extractors.tool_call import ToolCallOptions, extract_tool_call
+from quorum.voting.inputs import group_of_texts
 from quorum.voting.job_runner import JobStatus, finish
 from quorum.voting.similarity import field_overlap
 from quorum.voting.tally import tally

@@ -17,10 +17,11 @@ from quorum.data.voting_columns import encode_columns
 from quorum.errors import ConfigError
 from quorum.orchestration.driver.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.vllm_completions import finished_text
-from quorum.voting.api import Voting, vote, with_columns
+from quorum.voting.api import Voting, vote
 from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import canonical_json
 from quorum.voting.extractors.response_templates import CALL_TOKENS
+from quorum.voting.inputs import with_columns
 from tests.rollouts import make_request
 from tests.unit.rollout.test_completion_text import byte_level
 from tests.votes import section_of

@@ -19,11 +19,12 @@ from quorum.orchestration.guard.probe_set import answered, probe_metrics
 from quorum.orchestration.records.group_table import tally_at, tally_batch
 from quorum.types import EndState, GroupKey, Outcome, RevealedLabel, Role
 from quorum.voting import similarity
-from quorum.voting.api import Voting, variant
+from quorum.voting.api import Voting
 from quorum.voting.job_runner import JobStatus
 from quorum.voting.similarity import FieldsOptions, add_similarities, compare_fields, field_overlap
 from quorum.voting.subset import stop_problems
 from quorum.voting.tally import Jury
+from quorum.voting.variants import variant
 from quorum.voting.workers import Server
 from tests.votes import answer_all, section_of, tally_of
 

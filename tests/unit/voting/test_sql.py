@@ -18,8 +18,9 @@ from quorum.orchestration.guard.probe_set import answered, probe_metrics
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.types import Outcome, Tally
 from quorum.voting import sql_execution
-from quorum.voting.api import Voting, vote, with_columns
+from quorum.voting.api import Voting, vote
 from quorum.voting.extractors.sql import extract_sql
+from quorum.voting.inputs import with_columns
 from quorum.voting.resolve import PromptPast, add_past_votes, check, resolve, update_vote_counts
 from quorum.voting.reward_functions import load_functions
 from quorum.voting.sql_execution import MAX_HEAP_BYTES, find_database

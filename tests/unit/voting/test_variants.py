@@ -6,7 +6,7 @@ import pytest
 
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.errors import ConfigError
-from quorum.voting.api import SECTIONS, variant
+from quorum.voting.variants import SECTIONS, variant
 
 BASE = VotingSection.model_validate(
     {

@@ -12,13 +12,13 @@ from xml.etree import ElementTree
 
 import pytest
 
+from quorum.analysis.charts import MAX_POINTS, Series, line_chart, number, share
 from quorum.analysis.report.report import story, write_report
-from quorum.analysis.report.report_page import MAX_POINTS, Series, line_chart, number, share
 from quorum.analysis.report.run_view import RunView
 from quorum.analysis.report.summary import clock, extract_question, sentences
 from quorum.errors import DataError
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
-from quorum.orchestration.records.run_dir import record_evaluation_settings
+from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.types import Role
 from tests.builders import make_prompt
 from tests.unit.run_builder import audit, close_step, make_run

@@ -18,8 +18,8 @@ from quorum.api import RunResult
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.orchestration.monitoring.audit.transitions import chance_of_turning_right, transitions
+from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.orchestration.records.jsonl import append_rows, read_rows
-from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.types import Role
 from tests.builders import make_prompt
 from tests.unit.run_builder import ANSWERS, close_step, evaluate, make_run

@@ -22,9 +22,9 @@ from quorum.data.references import load_label_table
 from quorum.errors import ConfigError, DataError, StorageError, VotingError
 from quorum.experiments.report import update_summary
 from quorum.offline import review as reviews
+from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
-from quorum.orchestration.records.run_dir import record_evaluation_settings
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 from quorum.voting.api import Voting

@@ -20,7 +20,7 @@ from quorum.orchestration.driver.adaptive import AdaptiveSampling, adaptive_prob
 from quorum.orchestration.driver.votes import StepVote
 from quorum.orchestration.guard.guard import Guard
 from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, label_metrics
-from quorum.orchestration.monitoring.metrics import fraction_standard_error, vote_metrics
+from quorum.orchestration.monitoring.vote_metrics import fraction_standard_error, vote_metrics
 from quorum.orchestration.records.group_state import Group, GroupState
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.types import GroupKey, Role, RolloutMetadata, TrainingBatch
@@ -32,9 +32,9 @@ from quorum.voting.adaptive import (
     unanimous_vote,
     updated_streaks,
 )
-from quorum.voting.api import group_of_texts
 from quorum.voting.decide import decide_step
 from quorum.voting.equivalence import Raw
+from quorum.voting.inputs import group_of_texts
 from quorum.voting.job_runner import finish
 from quorum.voting.resolve import StepContext, Streak, resolve
 from quorum.voting.rewards import reward, summarize_scores

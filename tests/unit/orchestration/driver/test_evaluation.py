@@ -19,19 +19,19 @@ from quorum.errors import ConfigError, DataError
 from quorum.offline.evaluate_model import evaluate as evaluate_model
 from quorum.orchestration.driver.evaluation import Evaluator
 from quorum.orchestration.driver.evaluation_passes import evaluation_passes, evaluation_sources, health_notes
-from quorum.orchestration.driver.preflight import check_fit
+from quorum.orchestration.driver.model_checks import check_fit
 from quorum.orchestration.guard.guard import health_of_run, pick
 from quorum.orchestration.guard.replay import read_source, replay
 from quorum.orchestration.monitoring.source_metrics import source_metrics
 from quorum.orchestration.monitoring.trackers.prometheus import PrometheusOptions, PrometheusSink
 from quorum.orchestration.monitoring.trackers.sink import SinkRun
 from quorum.orchestration.planning.gpu_budget import sampler_memory
-from quorum.orchestration.records.jsonl import append_rows, needs_reference
-from quorum.orchestration.records.run_dir import (
+from quorum.orchestration.records.evaluation_identity import (
     current_evaluation_hash,
     incomparable_attempts,
     record_evaluation_settings,
 )
+from quorum.orchestration.records.jsonl import append_rows, needs_reference
 from quorum.types import Role
 from tests.builders import make_prompt
 from tests.published_models import shape_of

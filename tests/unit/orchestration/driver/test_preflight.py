@@ -17,14 +17,9 @@ from quorum.configs.schema import DataSource
 from quorum.data.prompts import PromptSet
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.preflight import (
-    Preflight,
-    answer_notes,
-    plan_lines,
-    preflight,
-    prompt_notes,
-    setting_notes,
-)
+from quorum.orchestration.driver.notes import answer_notes, setting_notes
+from quorum.orchestration.driver.plan_text import plan_lines
+from quorum.orchestration.driver.preflight import Preflight, preflight, prompt_notes
 from quorum.orchestration.driver.resume import config_of_run, resume_notes
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.types import Prompt

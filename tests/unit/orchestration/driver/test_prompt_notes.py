@@ -11,7 +11,8 @@ import pytest
 from quorum.configs.schema import DataSource
 from quorum.errors import ResourceError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.preflight import answer_notes, preflight, setting_notes
+from quorum.orchestration.driver.notes import answer_notes, setting_notes
+from quorum.orchestration.driver.preflight import preflight
 from quorum.rollout.engines import vision
 from tests.unit.data.sample_data import write_jsonl
 from tests.unit.orchestration.driver.test_preflight import ASKED, BOX, plan_and_notes

@@ -22,7 +22,7 @@ from quorum.orchestration.driver.weight_sync import WeightSync
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import SamplerState
 from quorum.rollout.pool import SamplerPool
-from quorum.types import TensorMeta
+from quorum.sync.messages import TensorMeta
 from tests.captured_log import CapturedLog
 from tests.integration.local_ray import local_ray
 from tests.rollouts import ListedPlacements, fake_sampler, make_request

@@ -24,7 +24,7 @@ from quorum.orchestration.guard.probe_set import (
 from quorum.orchestration.monitoring.audit.audit_scores import threshold_curve
 from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.metrics import METRICS
-from quorum.orchestration.records.run_dir import record_evaluation_settings
+from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.types import Tally
 from tests.builders import make_prompt
 from tests.unit.run_builder import make_score, make_tally

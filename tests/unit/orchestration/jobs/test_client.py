@@ -10,13 +10,9 @@ from typing import Any
 import pytest
 
 from quorum.errors import ConfigError, DataError, ResourceError
-from quorum.orchestration.jobs import client
-from quorum.orchestration.jobs.client import (
-    Jobs,
-    Submission,
-    check_name,
-    name_of_dir,
-)
+from quorum.orchestration.jobs import client, following, submissions
+from quorum.orchestration.jobs.client import Jobs, Submission
+from quorum.orchestration.jobs.submissions import check_name, name_of_dir
 from quorum.orchestration.jobs.upload_checks import check_upload
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 
@@ -77,7 +73,7 @@ def test_following_and_resubmitting_survive_server_errors(ray: FakeRay, jobs: Jo
     ray.ends = [("FAILED", None, 137), ("SUCCEEDED", None, 0)]
     first = jobs.submit(WANTED)
     ray.failures = [("get_job_info", RuntimeError(SERVER_ERROR)), ("submit_job", RuntimeError(SERVER_ERROR))]
-    assert client.follow(jobs, first, str, resubmit=WANTED).id == "quorum-a-2"
+    assert following.follow(jobs, first, str, resubmit=WANTED).id == "quorum-a-2"
     assert not ray.failures
 
 
@@ -91,7 +87,7 @@ def test_submission_with_a_lost_response_is_not_duplicated(ray: FakeRay, jobs: J
             ray.jobs["quorum-a-2"].driver_exit_code = 0
             ray.end("quorum-a-2", "SUCCEEDED")
 
-    assert client.follow(jobs, first, write, resubmit=WANTED).exit_code == 0
+    assert following.follow(jobs, first, write, resubmit=WANTED).exit_code == 0
     assert len(ray.sent) == 2
 
 
@@ -100,27 +96,27 @@ def test_resubmission_gives_up_when_the_cluster_stays_unreachable(
 ) -> None:
     ray.ends = [("FAILED", None, 137)]
     first = jobs.submit(WANTED)
-    monkeypatch.setattr(client, "SILENT_SECONDS", 0.0)
+    monkeypatch.setattr(following, "SILENT_SECONDS", 0.0)
     ray.failures = [("submit_job", ConnectionError("refused"))] * 2
     with pytest.raises(ResourceError, match="quorum resume a"):
-        client.follow(jobs, first, str, resubmit=WANTED)
+        following.follow(jobs, first, str, resubmit=WANTED)
 
 
 def test_lost_job_is_resubmitted_up_to_the_retry_limit(ray: FakeRay, jobs: Jobs) -> None:
     ray.ends = [("FAILED", "JOB_SUPERVISOR_ACTOR_DIED", None), ("FAILED", None, 137), ("SUCCEEDED", None, 0)]
     written: list[str] = []
-    ended = client.follow(jobs, jobs.submit(WANTED), written.append, resubmit=WANTED)
+    ended = following.follow(jobs, jobs.submit(WANTED), written.append, resubmit=WANTED)
     assert (ended.id, ended.exit_code) == ("quorum-a-3", 0)
     assert "--again" not in ray.sent[0]["entrypoint"] and "--again" in ray.sent[2]["entrypoint"]
     assert "quorum-a-1 was lost (JOB_SUPERVISOR_ACTOR_DIED)" in "".join(written)
     ray.ends = [("FAILED", None, -9)] * 3
-    assert client.follow(jobs, jobs.submit(WANTED), written.append, resubmit=WANTED).exit_code == 5
+    assert following.follow(jobs, jobs.submit(WANTED), written.append, resubmit=WANTED).exit_code == 5
     assert len(ray.sent) == 6
 
 
 def submission(config: str = "srt", *overrides: str, working_dir: Path | None = None, **options: Any) -> Submission:
     settings = {"name": None, "retries": 1, "driver_cpus": 0.0, "working_dir": working_dir} | options
-    return client.submission_from_config(config, ["run.dir=/shared/Run A", *overrides], **settings)
+    return submissions.submission_from_config(config, ["run.dir=/shared/Run A", *overrides], **settings)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +128,7 @@ def test_overrides_that_the_driver_never_stored_are_sent_again(
 ) -> None:
     job = replace(jobs.submit(submission("srt", "learner.learning_rate=2", resume=True)), node=node, code=code)
     assert job.changes == ("learner.learning_rate=2", "cluster.address=auto")
-    found = client.submission_from_job(job, ["report.trace=3"], retries=1, working_dir=None, driver_cpus=0)
+    found = submissions.submission_from_job(job, ["report.trace=3"], retries=1, working_dir=None, driver_cpus=0)
     assert found.overrides == (*(job.changes if is_repeated else ()), "report.trace=3")
     ray.end(job.id, "FAILED")
     assert jobs.submit(found).changes == found.overrides

@@ -10,7 +10,7 @@ from typer.testing import CliRunner, Result
 
 from quorum.cli.main import app
 from quorum.errors import ConfigError
-from quorum.orchestration.jobs import client
+from quorum.orchestration.jobs import following
 from quorum.orchestration.jobs.client import Job, Jobs, Submission, run_directory
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 
@@ -70,7 +70,7 @@ def test_ctrl_c_during_scaling_reports_that_the_request_remains(
         raise KeyboardInterrupt
 
     jobs.submit(WANTED)
-    monkeypatch.setattr(client, "follow", interrupted)
+    monkeypatch.setattr(following, "follow", interrupted)
     done = quorum("scale", "a", "-n", "3")
     assert done.exit_code == 130
     assert (

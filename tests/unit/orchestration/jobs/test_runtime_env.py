@@ -8,7 +8,8 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from quorum.cli.main import app
-from quorum.orchestration.jobs.client import Jobs, run_command_as_job
+from quorum.orchestration.jobs.client import Jobs
+from quorum.orchestration.jobs.following import run_command_as_job
 from quorum.orchestration.jobs.upload_checks import NOT_UPLOADED
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 

@@ -12,19 +12,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.monitoring.metrics import (
-    ADVICE,
-    GAP,
-    MAX_GAP_LIMIT,
-    METRICS,
-    OUTCOME_METRICS,
-    TIME_PARTS,
-    Alarms,
-    GapLimit,
-    read_metrics,
-    vote_metrics,
-)
+from quorum.orchestration.monitoring.alarms import ADVICE, GAP, MAX_GAP_LIMIT, Alarms, GapLimit
+from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, read_metrics
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
+from quorum.orchestration.monitoring.vote_metrics import OUTCOME_METRICS, vote_metrics
 from quorum.orchestration.records.jsonl import append_rows
 from quorum.types import Outcome, ScoreReceipt, Tally
 from tests.builders import make_group, make_receipt, make_scored

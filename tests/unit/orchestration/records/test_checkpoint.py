@@ -19,7 +19,7 @@ from quorum.orchestration.records.checkpoint import (
     latest_checkpoint,
     read_labels,
 )
-from quorum.orchestration.records.run_dir import record_evaluation_settings
+from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.signals import StopSignals
 from tests.builders import make_prompt
 

@@ -8,6 +8,12 @@ from pathlib import Path
 import pytest
 
 from quorum.errors import ConfigError
+from quorum.orchestration.records.evaluation_identity import (
+    attempts_with_other_prompts,
+    first_comparable_attempt,
+    incomparable_attempts,
+    record_evaluation_settings,
+)
 from quorum.orchestration.records.jsonl import (
     FILE_NAME,
     Ledger,
@@ -16,15 +22,7 @@ from quorum.orchestration.records.jsonl import (
     quarantined_groups,
     read_ledger,
 )
-from quorum.orchestration.records.run_dir import (
-    END,
-    attempts_with_other_prompts,
-    first_comparable_attempt,
-    incomparable_attempts,
-    parse_steps,
-    record_evaluation_settings,
-    steps_text,
-)
+from quorum.orchestration.records.step_ranges import END, parse_steps, steps_text
 from quorum.types import EndState, GroupKey, Role
 from tests.builders import make_prompt
 

@@ -1,0 +1,89 @@
+"""Records the evaluation prompts and settings of each run attempt, which can change on resume.
+
+An interrupted evaluation is resumed, and scores are compared, only between attempts for which both are the same.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from quorum.data.prompts import PromptSet
+from quorum.types import Prompt
+
+from .jsonl import append_rows, needs_reference, read_rows
+
+EVALUATED_ON = "evaluations.jsonl"
+"""File in the run directory that gets one row at each start or restart, with hashes of the evaluation setup.
+
+The hashes cover the prompts and the settings, and show which evaluations can be compared.
+"""
+
+
+def record_evaluation_settings(
+    run_path: Path, incarnation: int, prompts: Sequence[Prompt], how: Any, label_free: Any = None
+) -> None:
+    """Record hashes of the evaluation prompts and settings, so that a change after a resume can be detected.
+
+    `how` holds the settings and must be JSON-serializable. `incarnation` is the number of the current attempt.
+    `label_free` holds further settings that affect only the metrics without ground truth, such as `eval/health`.
+
+    Raises:
+        StorageError: the write failed.
+    """
+    # Hash the content, because a different file can have the same prompt IDs.
+    asked = PromptSet(tuple(prompts)).content_hash()
+    row = {"incarnation": incarnation, "prompts": asked, "evaluation": _hash([how, asked])}
+    if label_free is not None:
+        row["label_free"] = _hash(label_free)
+    if row not in read_rows(run_path / EVALUATED_ON):
+        append_rows(run_path / EVALUATED_ON, [row])
+
+
+def first_comparable_attempt(run_path: Path) -> int:
+    """Return the first run attempt from which all evaluations used the current prompts and settings.
+
+    Attempts are numbered from 0, and each restart of the run begins a new one.
+    """
+    return max(incomparable_attempts(run_path), default=-1) + 1
+
+
+def incomparable_attempts(run_path: Path) -> frozenset[int]:
+    """Return the attempts (starts or restarts) whose evaluation prompts or settings differ from the current ones."""
+    return attempts_with_other_sampling(run_path) | _attempts_differing_in(run_path, "label_free")
+
+
+def attempts_with_other_prompts(run_path: Path) -> frozenset[int]:
+    """Return the attempts (starts or restarts) whose evaluation prompts differ from the current ones."""
+    return _attempts_differing_in(run_path, "prompts")
+
+
+def attempts_with_other_sampling(run_path: Path) -> frozenset[int]:
+    """Return the attempts (starts or restarts) that measured accuracy with other prompts or sampling settings.
+
+    Unlike `incomparable_attempts`, this function ignores the settings that affect only label-free metrics.
+    """
+    return _attempts_differing_in(run_path, "evaluation")
+
+
+def current_evaluation_hash(run_path: Path, metric: str = "eval/health") -> str:
+    """Return a hash of the latest evaluation prompts and of the settings that affect `metric`.
+
+    The result is an empty string if the run has recorded no evaluation settings.
+    """
+    rows = read_rows(run_path / EVALUATED_ON)
+    if not rows:
+        return ""
+    return str(rows[-1]["evaluation"] + ("" if needs_reference(metric) else rows[-1].get("label_free", "")))
+
+
+def _attempts_differing_in(run_path: Path, what: str) -> frozenset[int]:
+    rows = read_rows(run_path / EVALUATED_ON)
+    return frozenset(row["incarnation"] for row in rows if row.get(what) != rows[-1].get(what))
+
+
+def _hash(value: Any) -> str:
+    return hashlib.blake2b(json.dumps(value).encode(), digest_size=8).hexdigest()

@@ -1,0 +1,1 @@
+"""Utilities for processes, files and the terminal, which all packages share."""
