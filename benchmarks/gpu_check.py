@@ -16,10 +16,10 @@ from typing import Any
 
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, StageError
 from quorum.orchestration.cluster.diagnostics import cuda_devices
-from quorum.result_line import describe_machine, versions
-from quorum.storage import write_atomic
+from quorum.utils.result_line import describe_machine, versions
+from quorum.utils.storage import write_atomic
 
-from .gpu_stages import LIMIT_SECONDS, ROOT, STAGES, is_met, serve_stage
+from .gpu.stages import LIMIT_SECONDS, ROOT, STAGES, is_met, serve_stage
 from .harness import BenchProcess
 
 EXIT_MET, EXIT_MISSED, EXIT_UNFINISHED = 0, 5, 75

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from quorum.errors import StageError
-from quorum.machine import trim_heap
 from quorum.orchestration.cluster.diagnostics import detect_device, fast_dtype
 from quorum.rollout import watchdog
-from quorum.terminal import print_status
+from quorum.utils.machine import trim_heap
+from quorum.utils.terminal import print_status
 
 from .models import PROMPT_TOKENS
 
@@ -225,11 +225,11 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     """
     from quorum.configs.sections import changed
     from quorum.orchestration.cluster.actors import open_run_actors
-    from quorum.orchestration.driver.preflight import preflight
+    from quorum.orchestration.driver.startup.preflight import preflight
     from quorum.orchestration.driver.training import open_attempts
     from quorum.orchestration.monitoring.display import Display
     from quorum.orchestration.records.run_dir import RunDir
-    from quorum.signals import StopSignals
+    from quorum.utils.signals import StopSignals
 
     checked = preflight(config, new_run=True, is_simulated=open_stack is not None)
     config = changed(config, checked.overrides)

@@ -22,8 +22,8 @@ from quorum.learner.batching import MIN_BUCKET_ELEMENTS, MicroBatch, computed_to
 from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.planning.memory import BUCKETS, MicroBatchSize, learner_memory
 from quorum.orchestration.planning.shape import Sizes, make_shape
-from quorum.result_line import result_line
 from quorum.types import RolloutGroup
+from quorum.utils.result_line import result_line
 
 from .harness import BenchProcess, folder, learner_config, next_request
 from .models import MAX_COMPLETION_TOKENS, SyntheticBatch, save_model, small

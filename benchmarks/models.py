@@ -26,7 +26,7 @@ from quorum.types import (
     VersionSpan,
     group_seed,
 )
-from quorum.voting.rewards import reward_hash
+from quorum.voting.rewards.rewards import reward_hash
 
 CHARACTERS = "0123456789+=-*;? ()abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 FIRST_CHARACTER = 3

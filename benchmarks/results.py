@@ -12,10 +12,10 @@ from typing import Any, TypeGuard
 
 from quorum.errors import ConfigError, DataError, StageError
 from quorum.orchestration.records.run_dir import commit
-from quorum.result_line import SCHEMA, result_line
-from quorum.result_line import describe_machine as this_machine
-from quorum.result_line import versions as installed_versions
-from quorum.terminal import format_table
+from quorum.utils.result_line import SCHEMA, result_line
+from quorum.utils.result_line import describe_machine as this_machine
+from quorum.utils.result_line import versions as installed_versions
+from quorum.utils.terminal import format_table
 
 Figures = Mapping[str, object]
 """A benchmark's measured values by name, with the most important first."""

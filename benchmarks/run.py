@@ -26,8 +26,8 @@ from quorum.orchestration.cluster.running_cluster import nodes_at, total_resourc
 from quorum.orchestration.cluster.scaling import CALL_SECONDS, RunControl, sampler_count
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
-from quorum.orchestration.driver.preflight import preflight
-from quorum.orchestration.driver.utilization import count_devices
+from quorum.orchestration.driver.reporting.utilization import count_devices
+from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.planning.estimate import busy_rate
 

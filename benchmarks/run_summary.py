@@ -19,7 +19,7 @@ from quorum.analysis.report import report_page
 from quorum.analysis.report.report_page import card, page, section
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
-from quorum.terminal import format_table
+from quorum.utils.terminal import format_table
 
 from .results import Figures
 

@@ -11,14 +11,14 @@ from functools import partial
 from typing import Any
 
 from quorum.learner.rank import WeightsOf
-from quorum.learner.transfer import SamplerClient, TransferRequest, TransferResult
+from quorum.learner.sync.transfer import SamplerClient, TransferRequest, TransferResult
 from quorum.orchestration.cluster.actors import ActorsRequest, RunActors
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.rollout.engine import NO_VERSION
-from quorum.signals import StopSignals
 from quorum.sync.messages import TensorMeta, WeightManifest
 from quorum.types import TrainingBatch, UpdateStats
+from quorum.utils.signals import StopSignals
 
 from .harness import training_loop
 

@@ -18,7 +18,7 @@ from pydantic import BaseModel, ValidationError
 
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Registry
-from quorum.text_files import read_text
+from quorum.utils.text_files import read_text
 
 from . import trust
 from .aliases import canonical_name, canonicalize_names

@@ -1,7 +1,7 @@
 """Translates `run.safe_mode=always` into the settings that it overrides.
 
 A run stores its configuration without these overrides, so that the user's values apply again after safe mode ends. Two
-more modules read `RunConfig.is_safe`: `learner/kernels.py` selects the kernels, and
+more modules read `RunConfig.is_safe`: `learner/model/kernels.py` selects the kernels, and
 `orchestration/planning/gpu_budget.py` divides the GPU's memory.
 """
 

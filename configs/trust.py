@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import ConfigError, DataError
-from quorum.terminal import shell_quote
+from quorum.utils.terminal import shell_quote
 
 from .reward_sections import is_file_source
 from .schema import RunConfig

@@ -15,12 +15,12 @@ from urllib.request import Request, urlopen
 
 from quorum.configs.schema import DataSection, ModelSection, RunConfig
 from quorum.configs.trust import PLACEHOLDER, check_name
-from quorum.deadline import run_within
 from quorum.errors import DataError, join_names, one_line
+from quorum.utils.deadline import run_within
 
-from .answer_forms import MARKS, compatible_suffix
+from .ground_truth.answer_forms import MARKS, compatible_suffix
 from .prepare.hints import how_to_make
-from .render import EXPORT_MARKER, ChatTemplate, Instructions, Renderer, custom_template, uses_chat_template
+from .prompts.render import EXPORT_MARKER, ChatTemplate, Instructions, Renderer, custom_template, uses_chat_template
 
 WEIGHT_PATTERNS = {"*.safetensors": "model.safetensors", "pytorch_model*.bin": "pytorch_model.bin"}
 """Maps a glob for a model's weight files to the file name that is used if the weights are not sharded.

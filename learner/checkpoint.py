@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import LearnerError
-from quorum.storage import fsync_dir, nearest_folder, storage_errors
+from quorum.utils.storage import fsync_dir, nearest_folder, storage_errors
 
 DIRECTORY = "learner"
 MANIFEST = "manifest.json"

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from quorum.machine import memory_bytes, trim_heap
+from quorum.utils.machine import memory_bytes, trim_heap
 
 if TYPE_CHECKING:
     import torch
@@ -22,7 +22,7 @@ class Device(NamedTuple):
     has_streams: bool
     """Whether copies and collectives can overlap with compute kernels."""
     has_fast_kernels: bool
-    """Whether the kernels that `learner/kernels.py` selects can run on this device."""
+    """Whether the kernels that `learner/model/kernels.py` selects can run on this device."""
     max_tokens: int
     """The maximum number of tokens in a micro-batch.
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from quorum.device_failures import as_device_failure, is_device_failure
 from quorum.errors import LearnerError, LearnerOutOfMemory, first_line
-from quorum.machine import memory_bytes
+from quorum.utils.machine import memory_bytes
 
 from . import devices
 

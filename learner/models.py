@@ -19,13 +19,13 @@ from quorum.errors import LearnerError
 
 from . import devices
 from .algorithms import ALGORITHMS
-from .base_weights import BaseModelCheck
 from .batching import needs_reference
 from .checkpoint import weight_write_errors
-from .kernels import select_kernels
-from .lora import WithoutAdapters, add_adapters, dither_merges
-from .packed import run_body
-from .policy import Forward, Policy, load_policy_model
+from .model.base_weights import BaseModelCheck
+from .model.kernels import select_kernels
+from .model.lora import WithoutAdapters, add_adapters, dither_merges
+from .model.packed import run_body
+from .model.policy import Forward, Policy, load_policy_model
 from .zero import (
     MOMENTS,
     FrozenModule,

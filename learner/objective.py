@@ -20,9 +20,9 @@ from quorum.errors import LearnerError, NonFiniteLoss
 
 from .algorithms import LOSSES, LossInputs
 from .algorithms.losses import MAX_LOG_RATIO
-from .attention import data_group
 from .batching import StepTable, UpdateShare
-from .packed import TokenArrays
+from .model.attention import data_group
+from .model.packed import TokenArrays
 
 KL_CLAMP = 10.0
 """Bound on per-token KL estimates, which keeps a single token from dominating a completion's reward."""

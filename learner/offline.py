@@ -28,8 +28,8 @@ from trl.trainer.dpo_trainer import DataCollatorForPreference
 
 from quorum.configs.schema import ModelSection
 
-from .export import write_model
-from .lora import name_of
+from .model.lora import name_of
+from .sync.export import write_model
 
 Method = Literal["sft", "dpo", "scpo"]
 PROGRESS_SECONDS = 10.0

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, WeightSyncError
-from quorum.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.sync.messages import WeightManifest
+from quorum.sync.wire import select_nccl_interface, serve_store
 from quorum.types import GroupScores, RolloutGroup
-from quorum.wire import select_nccl_interface, serve_store
-from quorum.worker_log import Message, WorkerLog
+from quorum.utils.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
+from quorum.utils.worker_log import Message, WorkerLog
 
 from .batching import RankBatchPlan, StepSums, micro_batch_tokens
 from .checkpoint import (
@@ -37,7 +37,7 @@ from .checkpoint import (
     weight_write_errors,
 )
 from .devices import DEVICES, allocator, free_bytes, make_deterministic, trim_heap_if_short
-from .transfer import Connection, PolicyWeights, TransferRequest, TransferResult
+from .sync.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
 
 if TYPE_CHECKING:
     from .memory import CpuOffloader, Recomputation
@@ -181,7 +181,7 @@ class Rank:
         import torch
         import torch.distributed as dist
 
-        from .attention import set_up
+        from .model.attention import set_up
         from .zero import start_process_group
 
         settings, config = self.settings, self.settings.config
@@ -297,7 +297,7 @@ class Rank:
         import ray
 
         from .memory import translate_out_of_memory
-        from .policy import score_groups
+        from .model.policy import score_groups
 
         config = self.settings.config
         fetched = ray.get(list(groups), timeout=config.deadlines.learn_seconds)
@@ -434,8 +434,8 @@ class Rank:
 
         LoRA adapters are merged into the weights and also saved separately.
         """
-        from .export import collect_state, write_model
-        from .lora import collect_adapter
+        from .model.lora import collect_adapter
+        from .sync.export import collect_state, write_model
 
         config, keep = self.settings.config, self.settings.rank == 0
         state = collect_state(self._model, self._engine, config.rollout.dtype, keep=keep)

@@ -20,14 +20,14 @@ from quorum.device_failures import as_device_failure
 from quorum.errors import QuorumError, RankFailure, ResourceError, StorageError
 from quorum.sync.messages import WeightManifest
 from quorum.types import GroupScores, TrainingBatch, UpdateStats
-from quorum.worker_log import relay
+from quorum.utils.worker_log import relay
 
 from .algorithms import ALGORITHMS
 from .batching import RankBatchPlan, StepFactors, StepSums, plan_step
 from .checkpoint import clear_staging, publish_checkpoint, temporary_path
 from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
 from .rank_failures import explain_failure
-from .transfer import TransferRequest, TransferResult
+from .sync.transfer import TransferRequest, TransferResult
 
 PAUSE_SECONDS = 10.0
 """If a short wait returns more than this many seconds late, the driver assumes that the machine was suspended.

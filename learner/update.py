@@ -23,8 +23,10 @@ from quorum.errors import NonFiniteLoss
 from quorum.types import RolloutGroup
 
 from .algorithms import ALGORITHMS, Algorithm
-from .attention import data_group
 from .batching import RankBatchPlan, RowKey, StepSums, StepTable, UpdateShare, token_weights
+from .model.attention import data_group
+from .model.packed import Collated, TokenArrays, collate
+from .model.policy import run_passes
 from .models import LearnerModels, value_losses
 from .objective import (
     SUMS,
@@ -36,8 +38,6 @@ from .objective import (
     kl_per_token,
     select_covariance_tokens,
 )
-from .packed import Collated, TokenArrays, collate
-from .policy import run_passes
 from .update_size import FIRST_RATE_FACTOR, RoundingLoss, UpdateKL, next_rate_factor
 from .zero import STEP_SKIPPED_HINT
 

@@ -14,11 +14,11 @@ from torch import Tensor
 from quorum.configs.schema import RunConfig
 from quorum.types import RolloutGroup
 
-from .attention import data_group
 from .batching import KLSample, StepTable
+from .model.attention import data_group
+from .model.packed import Collated, collate
+from .model.policy import Forward
 from .objective import kl_per_token
-from .packed import Collated, collate
-from .policy import Forward
 from .zero import ZeroEngine
 
 FIRST_RATE_FACTOR = 0.25
@@ -87,7 +87,7 @@ class RoundingLoss:
     def __init__(self, config: RunConfig, engine: ZeroEngine) -> None:
         used = {config.learner.precision, config.rollout.dtype}
         coarsest = next((name for name in ("bfloat16", "float16") if name in used), None)
-        # With LoRA, the loss occurs in the merge instead, and `lora_lag.py` estimates it before the run.
+        # With LoRA, the loss occurs in the merge instead, and `model/lora_lag.py` estimates it before the run.
         self._dtype = None if coarsest is None or config.learner.lora.rank else getattr(torch, coarsest)
         self._engine = engine
         self._kept = self._total = 0.0

@@ -27,8 +27,8 @@ from torch import Tensor, nn
 
 from quorum.configs.schema import LearnerSection
 from quorum.configs.sections import merged
-from quorum.dither import dither_key, dithered
 from quorum.errors import DataError, LearnerError, NonFiniteLoss
+from quorum.sync.dither import dither_key, dithered
 
 from .batching import MAX_COALESCED_BYTES, bucket_elements
 from .devices import DEVICES

@@ -1,6 +1,6 @@
 """Entry point of the `quorum` command and of `python -m quorum`."""
 
-from .signals import exit_on_signal
+from .utils.signals import exit_on_signal
 
 
 def run() -> None:

@@ -141,7 +141,7 @@ class Message:
 class Prompt:
     """One unlabeled prompt, created by `data.prompts` and sent to the samplers.
 
-    It deliberately has no answer field. Ground-truth answers are kept in `data.references`.
+    It deliberately has no answer field. Ground-truth answers are kept in `data.ground_truth.references`.
     """
 
     prompt_id: str
@@ -367,7 +367,7 @@ class RolloutMetadata:
 class RevealedLabel:
     """A label that training is allowed to use, taken from the ground truth or from a label table.
 
-    Only `data.references` creates these objects.
+    Only `data.ground_truth.references` creates these objects.
     """
 
     prompt_id: str

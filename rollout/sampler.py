@@ -20,11 +20,11 @@ from typing import Any
 
 from quorum.configs.load import import_plugins
 from quorum.errors import EngineTimeout, ResourceError, RolloutError, StaleSamplerError, WeightSyncError, first_line
-from quorum.machine import gc_paused
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
+from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, FinishReason, Float32Array, GroupRequest, RolloutGroup, RolloutMetadata
-from quorum.wire import TransferAborted
-from quorum.worker_log import Message, WorkerLog
+from quorum.utils.machine import gc_paused
+from quorum.utils.worker_log import Message, WorkerLog
 
 from . import watchdog
 from .engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings

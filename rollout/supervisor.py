@@ -24,7 +24,7 @@ from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.device_failures import DEVICE_FAILURE, as_device_failure, is_device_failure
 from quorum.errors import KILLED_FOR_MEMORY, QuorumError, ResourceError, RolloutError, is_actor_death, reason, translate
-from quorum.worker_log import Message, relay
+from quorum.utils.worker_log import Message, relay
 
 from . import watchdog
 from .engine import NO_VERSION, SamplerInfo, SamplerSettings

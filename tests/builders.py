@@ -21,7 +21,7 @@ from quorum.types import (
     VersionSpan,
     prompt_id_of,
 )
-from quorum.voting.rewards import summarize_scores
+from quorum.voting.rewards.rewards import summarize_scores
 
 
 def run_config(path: Path | str = "unused", **sections: Mapping[str, Any]) -> RunConfig:

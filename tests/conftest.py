@@ -117,7 +117,7 @@ def _sort(items: list[pytest.Item]) -> None:
 def no_process_is_left() -> Iterator[None]:
     """Fail the session if a test leaked a child process, and kill each leaked process by its ID."""
     yield
-    if (warm := sys.modules.get("quorum.voting.workers")) is not None:
+    if (warm := sys.modules.get("quorum.voting.workers.pool")) is not None:
         warm.end_all()  # `vote` keeps its workers running for the next call.
     _end_ray()
     if importlib.util.find_spec("psutil") is None:

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from quorum.orchestration.records.group_state import Group, Groups
+from quorum.orchestration.driver.groups.group_state import Group, Groups
 from quorum.types import GroupKey
 
 

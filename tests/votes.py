@@ -12,11 +12,11 @@ from quorum.configs.schema import Plugin, VotingSection
 from quorum.types import Resolution, RolloutGroup, ScoredGroup, Tally
 from quorum.voting.equivalence import make_equivalence
 from quorum.voting.extract import BoundExtractor, make_extractor
-from quorum.voting.job_runner import Ask, JobResult, JobStatus, Steps, finish
 from quorum.voting.resolve import resolve
-from quorum.voting.rewards import reward
+from quorum.voting.rewards.rewards import reward
 from quorum.voting.tally import cluster, tally
-from quorum.voting.workers import WorkerPool
+from quorum.voting.workers.job_runner import Ask, JobResult, JobStatus, Steps, finish
+from quorum.voting.workers.pool import WorkerPool
 from tests.builders import make_group
 
 T = TypeVar("T")

@@ -27,9 +27,9 @@ from quorum.types import GroupKey, Outcome, Resolution, ScoreReceipt, Tally
 
 from .election import lot
 from .resolve import StepContext, Streak, label_to_remember, largest_cluster, resolve, winning_answers
+from .rewards.subset import choose_trained
 from .rules import make_rule
 from .sources import make_source
-from .subset import choose_trained
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,21 +33,21 @@ from quorum.types import (
 )
 from quorum.utils.coroutines import map_concurrently, run_in_thread
 
+from .answers.split_numbers import SplitNumberWarning
 from .decide import decide_step
 from .inputs import Group, as_groups, check_tokens, with_columns, with_prompts
-from .job_runner import finish
 from .phases import Phases
 from .resolve import NO_CONTEXT, StepContext
-from .reward_calls import Function, is_extra
-from .reward_checks import LabelCheck
-from .reward_functions import input_warnings, name_callables
-from .rewards import apply_verifier, reward
+from .rewards.reward_calls import Function, is_extra
+from .rewards.reward_checks import LabelCheck
+from .rewards.reward_functions import input_warnings, name_callables
+from .rewards.rewards import apply_verifier, reward
 from .rules import make_rule
 from .similarity import add_similarities, prepare_measure
-from .split_numbers import SplitNumberWarning
 from .tally import Jury
 from .variants import with_options
-from .workers import START_SECONDS
+from .workers.job_runner import finish
+from .workers.pool import START_SECONDS
 
 S = TypeVar("S")
 T = TypeVar("T")

@@ -31,10 +31,10 @@ from .answers.mathematics import is_comparable
 from .answers.numeric import numbers_equal, numeric_value
 from .answers.reasoning_gym_scorers import check_task
 from .answers.spelling import to_halfwidth
+from .answers.sql_execution import RESULT, Database, database_file, find_database
 from .answers.wording import layout_free_key, normalize
 from .extractors.sql import extract_sql, trim_query
-from .job_runner import Ask, JobResult, JobStatus, Steps
-from .sql_execution import RESULT, Database, database_file, find_database
+from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches a plain integer without leading zeros. Two such integers can be compared as text, without math-verify."""
@@ -307,7 +307,7 @@ class Sql(Equivalence):
     A query casts no vote if it fails, exceeds a limit or reads no table. An empty result is an ineligible answer.
     """
 
-    preload = ("quorum.voting.sql_execution",)
+    preload = ("quorum.voting.answers.sql_execution",)
 
     def __init__(self, options: SqlOptions, databases: tuple[Database, ...] = ()) -> None:
         super().__init__(options)
@@ -352,7 +352,9 @@ class Sql(Equivalence):
         if queries := [key for key in keys if key not in results]:
             databases = self._databases or self.for_prompt({})._databases
             settings = (databases, options.ordered, options.max_steps, options.max_rows, options.ignore_column_order)
-            jobs = yield Ask("quorum.voting.sql_execution:run_query", tuple((query,) for query in queries), settings)
+            jobs = yield Ask(
+                "quorum.voting.answers.sql_execution:run_query", tuple((query,) for query in queries), settings
+            )
             for query, job in zip(queries, jobs, strict=True):
                 outcome, summary = job.value if job.status is JobStatus.DONE else (outcome_of(job), None)
                 outcomes[query] = Outcome(outcome)

@@ -18,17 +18,17 @@ from quorum.types import FinishReason, GroupScores, Resolution, RolloutGroup, Sc
 from .answers.comparison import is_doubtful
 from .equivalence import make_equivalence
 from .extract import VERBATIM, BoundExtractor, extractor_of
-from .job_runner import Asker, Steps
 from .resolve import check
-from .reward_calls import Function
-from .reward_functions import RewardFunctions
-from .rewards import reward
+from .rewards.reward_calls import Function
+from .rewards.reward_functions import RewardFunctions
+from .rewards.rewards import reward
+from .rewards.subset import is_decided
 from .rules import make_rule
 from .similarity import add_similarities, prepare_measure
 from .sources import make_source
-from .subset import is_decided
 from .tally import Finished, Jury, tally
-from .workers import WorkerPool
+from .workers.job_runner import Asker, Steps
+from .workers.pool import WorkerPool
 
 T = TypeVar("T")
 

@@ -26,15 +26,15 @@ from quorum.configs.validation import check_plugin
 from quorum.configs.voting_sections import FlipSection, GateSection, PromptSection
 from quorum.types import EndState, Resolution, Tally
 
+from .answers.sql_execution import RESULT
 from .election import MAJORITY, NOBODY, Ballots, lot, no_label
 from .equivalence import EQUIVALENCES, make_equivalence
 from .extract import EXTRACTORS
 from .ineligible import is_blocked
-from .rewards import checked_rule_rewards, earns_without_label, sum_terms
+from .rewards.rewards import checked_rule_rewards, earns_without_label, sum_terms
 from .rules import VOTE_RULES, VoteRule, make_rule, mix_minority_rewards
 from .similarity import similarity_problems, support
 from .sources import LABEL_SOURCES, make_source
-from .sql_execution import RESULT
 
 # ---- Inputs besides the answers: the training step and the history of each prompt
 

@@ -24,7 +24,6 @@ from quorum.registry import Entry, Options, Registry
 from quorum.types import Completion, Float32Array, Outcome, Resolution, RolloutGroup, Tally
 
 from .election import NOBODY, Ballots, elect, elect_shared, lot, majority_decided, resolution
-from .job_runner import Ask, JobResult, JobStatus, Steps
 from .similarity import (
     ConsensusOptions,
     FieldsOptions,
@@ -34,6 +33,7 @@ from .similarity import (
     elect_most_similar,
     similarity_rewards,
 )
+from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 
 Judged = tuple[Float32Array, int]
 """A pair: the rewards of a prompt's k completions, and how many of them could not be compared with the label.

@@ -23,8 +23,8 @@ from quorum.errors import QuorumError, ResourceError, VotingError, last_line
 from quorum.types import GroupScores, PromptData, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
 
 from .phases import Phases
-from .reward_output import TallyWithOutput, attach_output, log_output
-from .rewards import apply_verifier, summarize_scores
+from .rewards.reward_output import TallyWithOutput, attach_output, log_output
+from .rewards.rewards import apply_verifier, summarize_scores
 from .tally import Jury
 
 # ---- The voting actor, and the driver's records of actors and requests. Ray is imported lazily.

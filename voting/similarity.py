@@ -30,8 +30,8 @@ from quorum.types import Float32Array, Outcome, Resolution, Tally
 from .election import NOBODY, Ballots, elect_shared
 from .equivalence import outcome_of
 from .extractors.json_record import canonical_json, leaves, parse_json
-from .job_runner import Ask, Steps
 from .sources import make_source
+from .workers.job_runner import Ask, Steps
 
 Rows = list[list[float] | Outcome]
 """A similarity matrix with one row per answer and values in [0, 1]. A failed row is replaced by the reason."""

@@ -19,7 +19,7 @@ from .answers.ground_truth import matches_ground_truth
 from .equivalence import Equivalence, Raw, Relation, outcome_of
 from .extract import BoundExtractor
 from .ineligible import NOTHING
-from .job_runner import Ask, Steps
+from .workers.job_runner import Ask, Steps
 
 MAX_COMPARED = 1024
 """The maximum number of distinct answers per group that are compared pairwise.

@@ -22,12 +22,12 @@ from quorum.configs.schema import DataSource
 from quorum.errors import DataError, one_line
 from quorum.types import Message
 
-from ..answer_forms import accepted_answers, is_no_answer
-from ..columns import ANSWER_COLUMNS, MISSING, PROMPT_COLUMNS, first_column, lookup, read_question
-from ..conversation import ParsedPrompt, read_prompt
-from ..reasoning_gym_source import PREFIX, generate_rows
-from ..render import append_suffix
-from ..rows import DATASETS_MARKERS, SUFFIXES, format_of_name, import_datasets, read_rows
+from ..ground_truth.answer_forms import accepted_answers, is_no_answer
+from ..prompts.render import append_suffix
+from ..sources.columns import ANSWER_COLUMNS, MISSING, PROMPT_COLUMNS, first_column, lookup, read_question
+from ..sources.conversation import ParsedPrompt, read_prompt
+from ..sources.reasoning_gym_source import PREFIX, generate_rows
+from ..sources.rows import DATASETS_MARKERS, SUFFIXES, format_of_name, import_datasets, read_rows
 from .catalog import CATALOG, Generated, Origin, Recipe
 from .overlap import normalized
 from .write import Example, check_no_overwrite, content_keys, prepared_paths, rows_hash, write_prepared

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 
 from quorum.configs.load import load_config
 
-from ..reasoning_gym_source import generate_rows
+from ..sources.reasoning_gym_source import generate_rows
 from .tiny_model import Stage, add_options, make_model
 
 ERRORS = (-10, -2, -1, 1, 2, 10)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from quorum.storage import storage_errors
+from quorum.utils.storage import storage_errors
 
 from .tables import write_tables
 from .tasks import write_tasks

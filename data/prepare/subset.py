@@ -20,8 +20,8 @@ from typing import Any, Literal
 from quorum.errors import ConfigError, DataError
 from quorum.types import prompt_id_of
 
-from ..answer_forms import accepted_answers
-from ..references import is_in_random_fraction, next_different_answer, read_label_rows
+from ..ground_truth.answer_forms import accepted_answers
+from ..ground_truth.references import is_in_random_fraction, next_different_answer, read_label_rows
 from .write import (
     Example,
     PreparedSet,

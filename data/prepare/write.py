@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import ConfigError, DataError, StorageError
-from quorum.storage import replacing, write_atomic
-from quorum.terminal import shell_quote
+from quorum.utils.storage import replacing, write_atomic
+from quorum.utils.terminal import shell_quote
 
-from ..columns import DATA_SOURCE_COLUMN
-from ..identity import ANSWER_COLUMN, ID_COLUMN, METADATA_KEY, PROMPT_COLUMN, PreparedNote, read_note
+from ..sources.columns import DATA_SOURCE_COLUMN
+from ..sources.identity import ANSWER_COLUMN, ID_COLUMN, METADATA_KEY, PROMPT_COLUMN, PreparedNote, read_note
 
 MANIFEST_SCHEMA = 1
 

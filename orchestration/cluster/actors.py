@@ -24,8 +24,8 @@ from quorum.errors import QuorumError, ResourceError
 from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
-from quorum.signals import StopSignals
 from quorum.types import Role
+from quorum.utils.signals import StopSignals
 from quorum.voting.service import VotingService
 
 from ..records.start_times import ACTORS, MODELS, NODES, RAY, StartTimes

@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Literal
 
 import quorum
 from quorum.errors import ResourceError
-from quorum.machine import copy_environment, memory_bytes
 from quorum.stack_install import TORCH_INDEX, pins
+from quorum.utils.machine import copy_environment, memory_bytes
 
 from .running_cluster import ask_cluster
 

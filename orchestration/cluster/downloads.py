@@ -20,7 +20,7 @@ from quorum.data.model_files import ping_hub
 from quorum.errors import DataError, ResourceError, translate
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
-from quorum.storage import nearest_folder
+from quorum.utils.storage import nearest_folder
 
 from .cluster import Cluster
 from .resources import Teacher

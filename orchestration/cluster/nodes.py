@@ -17,9 +17,9 @@ from typing import Any
 from quorum import __version__
 from quorum.configs.node_labels import matches
 from quorum.configs.schema import RunConfig
-from quorum.deadline import poll
 from quorum.errors import DataError, ResourceError, reason
 from quorum.types import Device
+from quorum.utils.deadline import poll
 
 from .cluster import Cluster, nodes_of_cluster
 from .diagnostics import blocking_problems

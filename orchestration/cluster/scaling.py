@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 
 from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RolloutSection, RunConfig
-from quorum.deadline import run_within
 from quorum.errors import ConfigError, ResourceError, first_line
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import SamplerPool
-from quorum.terminal import shell_quote
+from quorum.utils.deadline import run_within
+from quorum.utils.terminal import shell_quote
 
 from ..records.group_log import on_this_node
 from ..records.run_dir import RunInfo, is_locked, read_info

@@ -18,10 +18,10 @@ from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 from ..guard.class_distribution import class_metrics
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
 from ..records.evaluation_identity import record_evaluation_settings
-from ..records.group_state import Group
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from .evaluation_passes import EvaluationPasses, evaluation_passes, greedy_sampling, main_sampling, needs_greedy_pass
-from .rollout_manager import RolloutManager
+from .groups.group_state import Group
+from .groups.rollout_manager import RolloutManager
 
 # These sampling settings are always part of an evaluation's settings hash, even at their defaults.
 _ALWAYS_RECORDED = ("num_completions", "temperature", "top_p", "max_completion_tokens", "top_k", "stop")

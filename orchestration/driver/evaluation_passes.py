@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION
 from quorum.configs.schema import DataSource, RunConfig
-from quorum.data.source_names import with_distinct_names
+from quorum.data.sources.source_names import with_distinct_names
 from quorum.types import Role, SamplingSettings
 
 from ..records.jsonl import needs_reference

@@ -11,8 +11,8 @@ from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.model_files import check_model_dir, write_prompt_format
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
-from quorum.signals import StopSignals
-from quorum.storage import fsync_dir, storage_errors
+from quorum.utils.signals import StopSignals
+from quorum.utils.storage import fsync_dir, storage_errors
 
 from ..cluster.actors import reserve_learner_only
 from ..config_loader import registries

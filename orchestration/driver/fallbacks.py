@@ -11,7 +11,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import DataError, LearnerError, LearnerOutOfMemory, QuorumError, first_line
 from quorum.learner.batching import micro_batch_tokens
-from quorum.storage import write_atomic
+from quorum.utils.storage import write_atomic
 
 from ..records.run_dir import RunDir
 

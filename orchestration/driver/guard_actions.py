@@ -16,7 +16,7 @@ from quorum.configs.schema import GuardSection, RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import StoppedByGuard
 from quorum.learner.batching import StepFactors
-from quorum.terminal import shell_quote
+from quorum.utils.terminal import shell_quote
 
 from ..guard.guard import Drift, DriftOptions, Guard, Rows, Verdict, health_of_run, rows_of_run
 from ..records.checkpoint import checkpoint_steps, roll_back_checkpoints

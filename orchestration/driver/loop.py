@@ -22,15 +22,15 @@ from ..records.evaluation_identity import first_comparable_attempt
 from ..records.label_history import Visit
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
-from .batches import Batches
 from .evaluation import Evaluator
 from .fallbacks import FIRST_STEPS
+from .groups.batches import Batches
+from .groups.votes import StepVote, explain_empty_step, has_too_few_answers, unread
 from .guard_actions import GuardActions
-from .resume import restore
+from .reporting.step_metrics import StepClock
+from .reporting.step_report import StepReporter
 from .run import Run
-from .step_metrics import StepClock
-from .step_report import StepReporter
-from .votes import StepVote, explain_empty_step, has_too_few_answers, unread
+from .startup.resume import restore
 from .weight_sync import Weights
 
 

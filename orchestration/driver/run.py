@@ -7,7 +7,7 @@ The driver's state is divided by lifetime:
 | `Run` | one `train` call | actors, run directory, display, signal handlers |
 | `loop.TrainingLoop` | one attempt, until a learner failure or a rollback | loop state, label history, log |
 | `votes.StepVote` | one step | the step's groups with their vote counts, labels and rewards |
-| `records.group_state.Group` | one group, until it is trained on | its progress and a reference to its tokens |
+| `groups.group_state.Group` | one group, until it is trained on | its progress and a reference to its tokens |
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from quorum.configs.schema import RunConfig
-from quorum.signals import StopSignals
+from quorum.utils.signals import StopSignals
 
 from ..cluster.actors import RunActors
 from ..cluster.resources import Teacher, teacher_of
@@ -25,7 +25,7 @@ from ..monitoring.display import Display
 from ..records.run_dir import RunDir
 from ..records.start_times import StartTimes
 from .callbacks import Callbacks
-from .preflight import Preflight
+from .startup.preflight import Preflight
 
 
 @dataclass

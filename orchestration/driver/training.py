@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.data.preview import PromptSample
+from quorum.data.prompts.preview import PromptSample
 from quorum.errors import (
     Interrupted,
     LearnerError,
@@ -33,8 +33,8 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.signals import StopSignals
-from quorum.storage import write_atomic
+from quorum.utils.signals import StopSignals
+from quorum.utils.storage import write_atomic
 
 from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
 from ..cluster.diagnostics import has_bfloat16_units
@@ -49,7 +49,6 @@ from ..records.remote_copy import check_copy_to
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
 from .callbacks import Callbacks
-from .data_summary import data_lines
 from .export_model import write_model
 from .fallbacks import (
     budget_note,
@@ -61,10 +60,11 @@ from .fallbacks import (
 )
 from .guard_actions import RollbackOrdered, complete_rollback, with_safe_labels
 from .loop import TrainingLoop
-from .plan_text import dtype_notes, mode_notes
-from .preflight import Preflight, preflight
-from .resume import checkpoint_to_load, config_of_run, resume_notes
 from .run import Run
+from .startup.data_summary import data_lines
+from .startup.plan_text import dtype_notes, mode_notes
+from .startup.preflight import Preflight, preflight
+from .startup.resume import checkpoint_to_load, config_of_run, resume_notes
 
 _LOG = logging.getLogger(__name__)
 

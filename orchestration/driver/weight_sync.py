@@ -1,9 +1,9 @@
 """Weight sync: sends each new policy version to every sampler and handles the samplers that fail to load it.
 
 This is the only module that changes a sampler's policy version. The learner ranks send the weights
-(`learner/transfer.py`). Each sampler pauses, receives and loads the weights, and resumes inside its own actor. It gets
-new requests once its acknowledgement has arrived. A sampler that joins between two updates receives the current weights
-in the background. Failures are handled by three rules:
+(`learner/sync/transfer.py`). Each sampler pauses, receives and loads the weights, and resumes inside its own actor. It
+gets new requests once its acknowledgement has arrived. A sampler that joins between two updates receives the current
+weights in the background. Failures are handled by three rules:
 
 1. A sampler that died or does not respond is replaced.
 2. A sampler that reports a failed transfer holds no valid version, and takes part in the next transfer.
@@ -22,11 +22,11 @@ from quorum.device_failures import as_device_failure
 from quorum.errors import RankFailure, WeightSyncError, reason
 from quorum.learner.rank import WeightsOf
 from quorum.learner.rank_group import LearnerRanks
-from quorum.learner.transfer import Member, TransferRequest, TransferResult
+from quorum.learner.sync.transfer import Member, TransferRequest, TransferResult
 from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.pool import SamplerPool
 from quorum.sync.messages import WeightManifest, WeightReceipt, WeightUpdate
-from quorum.wire import REPLY_SECONDS
+from quorum.sync.wire import REPLY_SECONDS
 
 from .run import Run
 

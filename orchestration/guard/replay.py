@@ -17,9 +17,9 @@ from typing import Any
 import numpy as np
 
 from quorum.configs.schema import GuardSection, Plugin
-from quorum.data.rows import csv_rows, text_of
+from quorum.data.sources.rows import csv_rows, text_of
 from quorum.errors import ConfigError, DataError, join_names
-from quorum.text_files import read_text
+from quorum.utils.text_files import read_text
 
 from ..monitoring.metrics import METRICS, check_names
 from ..monitoring.vote_metrics import fraction_standard_error

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from quorum.configs.secrets import refuse_secrets
-from quorum.deadline import run_within
 from quorum.errors import ConfigError, DataError, ResourceError, first_line
+from quorum.utils.deadline import run_within
 
 from ..cluster.scaling import use_token
 from ..records.run_dir import COMMIT, commit, resolve_run

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorum.errors import QuorumError
-from quorum.storage import storage_errors
+from quorum.utils.storage import storage_errors
 
 from ..config_loader import load_run_config
 from ..records.checkpoint import checkpoint_steps

@@ -12,7 +12,7 @@ from quorum.configs.load import YamlError, read_yaml
 from quorum.configs.secrets import refuse_secrets
 from quorum.configs.sections import flattened
 from quorum.errors import ConfigError, nearest, one_line
-from quorum.text_files import read_text
+from quorum.utils.text_files import read_text
 
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # Matches a password in a URL that is only a reference to a variable, as in user:${TOKEN}@host. Such a URL reveals no

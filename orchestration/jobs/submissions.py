@@ -11,8 +11,8 @@ from quorum.configs.load import apply_override, check_overrides, preset_names
 from quorum.configs.schema import DeadlineSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.configs.trust import EVERYTHING, TRUSTED, consents
-from quorum.deadline import run_within
 from quorum.errors import ConfigError, DataError, ResourceError
+from quorum.utils.deadline import run_within
 
 from ..config_loader import load_run_config
 from .client import SUBMIT_SECONDS, Job, Submission, job_variables, require_ray

@@ -24,8 +24,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from quorum.machine import SUBMITTED_AS
-from quorum.terminal import shell_quote
+from quorum.utils.machine import SUBMITTED_AS
+from quorum.utils.terminal import shell_quote
 
 RETRIED = (1, 5)
 """The driver's exit codes that lead to a retry: 1 (an unexpected error) and 5 (a stage of training failed)."""

@@ -18,10 +18,10 @@ from quorum.configs.load import find_file, preset_names, read_tree
 from quorum.configs.reward_sections import is_file_source
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed, flattened
-from quorum.data.voting_columns import columns_by_prompt
+from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, join_names
 
-from ..driver.database_checks import database_paths
+from ..driver.startup.database_checks import database_paths
 
 NOT_UPLOADED = ("/runs/", "*.env", ".env.*", ".netrc", ".aws/", "*.pem", "*.key")
 """Patterns that are never uploaded: run directories and files that usually hold secrets. Ray also leaves out whatever

@@ -16,9 +16,9 @@ from typing import IO, TYPE_CHECKING, Any
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StoppedByGuard, first_line
-from quorum.terminal import escape_control_characters
-from quorum.voting import reward_output
-from quorum.worker_log import relaying_once
+from quorum.utils.terminal import escape_control_characters
+from quorum.utils.worker_log import relaying_once
+from quorum.voting.rewards import reward_output
 
 from .metrics import TIME_PARTS, format_value
 from .reward_metrics import reward_labels

@@ -11,7 +11,7 @@ from statistics import fmean
 
 from quorum.configs.reward_sections import TOTAL, VOTE
 from quorum.types import ScoreReceipt, Tally
-from quorum.voting.reward_calls import LABEL_ADVICE, format_label, is_extra
+from quorum.voting.rewards.reward_calls import LABEL_ADVICE, format_label, is_extra
 
 _LOG = logging.getLogger(__name__)
 MIN_VALUES = 16

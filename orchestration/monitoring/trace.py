@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from quorum.storage import storage_errors, write_atomic
 from quorum.types import GroupKey, Role, RolloutMetadata
+from quorum.utils.storage import storage_errors, write_atomic
 
 DIRECTORY = "trace"
 SAMPLER_WAITS = {

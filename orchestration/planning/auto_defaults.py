@@ -13,8 +13,8 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError
-from quorum.ray_job import is_ray_job, refuse_run_dir_in_upload
-from quorum.voting.function_loader import with_absolute_function_paths, with_answer_parameters
+from quorum.utils.ray_job import is_ray_job, refuse_run_dir_in_upload
+from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
 from ..cluster.diagnostics import has_bfloat16_units, usable_cores
 from ..cluster.resources import resolve_device, started_teacher

@@ -12,8 +12,8 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
 from quorum.errors import DataError, ResourceError
-from quorum.machine import memory_bytes
-from quorum.storage import nearest_folder
+from quorum.utils.machine import memory_bytes
+from quorum.utils.storage import nearest_folder
 
 from ..cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
 from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher

@@ -12,7 +12,7 @@ from quorum.configs.learner_sections import LoraSection
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import require_hub, require_model_path
 from quorum.errors import ConfigError, DataError
-from quorum.learner.lora_targets import LinearLayer, linear_layers, select_layers
+from quorum.learner.model.lora_targets import LinearLayer, linear_layers, select_layers
 
 KV_CACHE_LAYER_TYPES = ("full_attention", "sliding_attention", "chunked_attention")
 """The transformers layer types that have a KV cache. Other types, such as linear attention, have a fixed-size state."""

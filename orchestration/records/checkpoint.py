@@ -19,8 +19,8 @@ from quorum.configs.schema import CheckpointSection
 from quorum.errors import DataError, QuorumError
 from quorum.learner.checkpoint import DIRECTORY, MANIFEST, OLDER, hash_file
 from quorum.learner.rank_group import LearnerRanks, PendingSave
-from quorum.signals import signals_postponed
-from quorum.storage import fsync_dir, storage_errors, write_atomic
+from quorum.utils.signals import signals_postponed
+from quorum.utils.storage import fsync_dir, storage_errors, write_atomic
 
 from .evaluation_identity import current_evaluation_hash
 from .jsonl import as_fields

@@ -23,10 +23,10 @@ from pathlib import Path
 import quorum
 from quorum.configs.schema import RunConfig
 from quorum.errors import StorageError, first_line
-from quorum.machine import copy_environment
-from quorum.signals import signals_blocked_in_children
-from quorum.storage import storage_errors
-from quorum.terminal import shell_quote
+from quorum.utils.machine import copy_environment
+from quorum.utils.signals import signals_blocked_in_children
+from quorum.utils.storage import storage_errors
+from quorum.utils.terminal import shell_quote
 
 from .remote_copy import RemoteCopy, Store
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from quorum.data.prompts import PromptSet
+from quorum.data.prompts.loading import PromptSet
 from quorum.types import Prompt
 
 from .jsonl import append_rows, needs_reference, read_rows

@@ -19,8 +19,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.errors import DataError
-from quorum.storage import append, fsync_dir, replacing, storage_errors
 from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
+from quorum.utils.storage import append, fsync_dir, replacing, storage_errors
 
 from .group_table import (
     GROUP_SCHEMA,

@@ -14,8 +14,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from quorum.storage import append, storage_errors
 from quorum.types import EndState, GroupKey, Role
+from quorum.utils.storage import append, storage_errors
 
 Row = Mapping[str, Any]
 PLACE = ("step", "branch", "incarnation")

@@ -21,8 +21,8 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, one_line
 from quorum.learner.checkpoint import MANIFEST
-from quorum.ray_job import refuse_run_dir_in_upload
-from quorum.storage import storage_errors
+from quorum.utils.ray_job import refuse_run_dir_in_upload
+from quorum.utils.storage import storage_errors
 
 from .run_dir import SUBDIRECTORIES, already_exists_error, read_info
 

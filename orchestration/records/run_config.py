@@ -17,8 +17,8 @@ from quorum.configs.sections import Plugin, Section, changed
 from quorum.errors import (
     DataError,
 )
-from quorum.ray_job import is_ray_job
 from quorum.registry import Registry
+from quorum.utils.ray_job import is_ray_job
 
 from .run_dir import as_stored, read_info, readers_of
 

@@ -31,9 +31,9 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.machine import SUBMITTED_AS, copy_environment
-from quorum.storage import storage_errors, write_atomic
-from quorum.terminal import shell_quote
+from quorum.utils.machine import SUBMITTED_AS, copy_environment
+from quorum.utils.storage import storage_errors, write_atomic
+from quorum.utils.terminal import shell_quote
 
 from .jsonl import as_fields
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from quorum.storage import write_atomic
+from quorum.utils.storage import write_atomic
 
 _LOG = logging.getLogger(__name__)
 

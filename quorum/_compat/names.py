@@ -21,10 +21,10 @@ CURRENT_LOCATIONS = {
         "ModelSection OverlongSection Plugin PromptSection Ramp ReportSection RestartSection RolloutSection RunConfig "
         "RunSection Section Share SyncSection TrainSubsetSection VotingSection VotingServiceSection"
     ),
-    "quorum.data.identity": "extractors_by_prompt source_identities",
     "quorum.data.model_files": "ModelFacts check_model_dir load_tokenizer",
-    "quorum.data.order": "PromptOrder",
-    "quorum.data.prompts": "PromptSet load_prompts",
+    "quorum.data.prompts.loading": "PromptSet load_prompts",
+    "quorum.data.prompts.order": "PromptOrder",
+    "quorum.data.sources.identity": "extractors_by_prompt source_identities",
     "quorum.errors": (
         "ConfigError DataError EngineDied EngineTimeout Interrupted LearnerError LearnerOutOfMemory NonFiniteLoss "
         "NothingToLearn QuorumError RankFailure ResourceError RolloutError StageError StaleSamplerError StoppedByGuard "
@@ -32,13 +32,13 @@ CURRENT_LOCATIONS = {
     ),
     "quorum.experiments.figures": "FIGURES RunCurves",
     "quorum.learner.algorithms": "ALGORITHMS Algorithm LOSSES LossInputs TokenLosses",
-    "quorum.learner.packed": "choose_attention",
+    "quorum.learner.model.packed": "choose_attention",
     "quorum.learner.rank": "Rank",
     "quorum.offline.evaluate_model": "EvaluationResult",
     "quorum.orchestration.cluster.fleet": "resolve_backend",
-    "quorum.orchestration.driver.buffer": "Buffer",
+    "quorum.orchestration.driver.groups.buffer": "Buffer",
+    "quorum.orchestration.driver.groups.rollout_manager": "RolloutPhase",
     "quorum.orchestration.driver.loop": "TrainingLoop",
-    "quorum.orchestration.driver.rollout_manager": "RolloutPhase",
     "quorum.orchestration.guard.guard": (
         "DETECTORS Decline DeclineOptions DetectorOptions Drift DriftOptions PeakLossOptions Reading Scissors "
         "ScissorsOptions"
@@ -69,11 +69,11 @@ CURRENT_LOCATIONS = {
         "ChoiceOptions extract_answer_tags extract_boxed extract_choice extract_final_answer extract_json_field "
         "extract_last_number extract_reasoning_gym"
     ),
-    "quorum.voting.job_runner": "Ask Asker",
     "quorum.voting.resolve": "PromptPast",
     "quorum.voting.rules": "pay_members",
     "quorum.voting.service": "Voter VotingService",
-    "quorum.voting.workers": "WorkerPool",
+    "quorum.voting.workers.job_runner": "Ask Asker",
+    "quorum.voting.workers.pool": "WorkerPool",
 }
 """Says where to find the public names of earlier releases, as {current module: space-separated names}.
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..errors import ConfigError
-from ..terminal import print_escaped, print_status
+from ..utils.terminal import print_escaped, print_status
 from .submit import Env, RuntimeEnvOption, parse_job_options, show
 
 if TYPE_CHECKING:
@@ -36,10 +36,10 @@ BENCHES = {
     "sync": ("sync", "weight sync, compared with a plain Gloo broadcast and a memory copy"),
     "vote": ("vote", "answers voted on per second, compared with a plain loop over math-verify"),
 }
-"""The available benchmarks, as {name and flags on the command line: (module in `quorum.benchmarks`, help text)}.
+"""The available benchmarks, as {name and flags on the command line: (module, help text)}.
 
-Except for the module of `quorum bench run`, each module defines `run(root, repeats, seed, **options)`. That function
-writes its files below `root` and returns the measurements by name, the most important first.
+Except for `run`, each module is in `benchmarks/components/` and defines `run(root, repeats, seed, **options)`. That
+function writes its files below `root` and returns the measurements by name, the most important first.
 """
 OPTIONS: Mapping[str, Mapping[str, object]] = {
     "pipeline --against trl": {"workload": "spread"},
@@ -201,7 +201,7 @@ def _measure_fixed(
 
     with showing_activity(), folder(keep) as root:
         report_progress(f"preparing the benchmark `{mode}`")
-        run = import_module(f"quorum.benchmarks.{BENCHES[mode][0]}").run
+        run = import_module(f"quorum.benchmarks.components.{BENCHES[mode][0]}").run
         result = BenchResult(stored_name, run(root, repeats, seed, **options), seed, repeats, described)
     print_escaped(result.table())
     print_escaped(result, flush=True)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..errors import ConfigError, DataError
-from ..terminal import print_escaped, print_status
+from ..utils.terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
     from quorum.data.prepare.catalog import Recipe
@@ -197,7 +197,7 @@ def report(
     from quorum.data.prepare.overlap import KINDS, OverlapOptions, make_report, write_clean
     from quorum.data.prepare.write import check_no_overwrite, prepared_paths
 
-    from ..storage import write_atomic
+    from ..utils.storage import write_atomic
 
     wanted = tuple(kind for kind in KINDS if kind in kinds.split(","))
     if not wanted or set(kinds.split(",")) - set(KINDS):

@@ -13,8 +13,8 @@ from quorum.orchestration.records.step_ranges import parse_steps
 from ..errors import ConfigError
 from ..offline.distill import METHODS, DistillOptions, describe_skip_reason
 from ..offline.distill import distill as run_distill
-from ..result_line import print_result_line
-from ..terminal import print_escaped, print_status
+from ..utils.result_line import print_result_line
+from ..utils.terminal import print_escaped, print_status
 from .common import Run
 
 _Out = Annotated[Path, typer.Option(help="Directory to create for the trained Hugging Face model.")]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..errors import ConfigError
-from ..terminal import print_escaped
+from ..utils.terminal import print_escaped
 
 if TYPE_CHECKING:
     from quorum.orchestration.cluster.diagnostics import Check

@@ -7,16 +7,16 @@ from collections.abc import Iterator, Sequence
 from quorum.configs.load import dump_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.data.references import load_references
-from quorum.orchestration.driver.data_summary import data_lines
-from quorum.orchestration.driver.plan_text import plan_lines
-from quorum.orchestration.driver.preflight import Preflight, preflight
-from quorum.orchestration.driver.resume import config_of_run, resume_notes
+from quorum.data.ground_truth.references import load_references
+from quorum.orchestration.driver.startup.data_summary import data_lines
+from quorum.orchestration.driver.startup.plan_text import plan_lines
+from quorum.orchestration.driver.startup.preflight import Preflight, preflight
+from quorum.orchestration.driver.startup.resume import config_of_run, resume_notes
 from quorum.orchestration.records.remote_copy import check_copy_to
 from quorum.orchestration.records.run_dir import as_stored
 
 from ..errors import DataError
-from ..terminal import print_escaped
+from ..utils.terminal import print_escaped
 
 
 def print_dry_run(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:

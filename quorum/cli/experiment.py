@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..errors import ConfigError, QuorumError
-from ..result_line import print_result_line
-from ..terminal import print_escaped, print_status
+from ..utils.result_line import print_result_line
+from ..utils.terminal import print_escaped, print_status
 from .common import Overrides
 
 if TYPE_CHECKING:
@@ -321,7 +321,7 @@ def _results(
     """
     from ..experiments import report
     from ..experiments.stored_runs import stored_runs
-    from ..result_line import describe_machine
+    from ..utils.result_line import describe_machine
 
     words = [word for word in sys.argv[1:] if word not in ("--publish", "--traceback")]
     words = [word for before, word in pairwise(["", *words]) if "--arm" not in (before, word.partition("=")[0])]

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..errors import ConfigError
-from ..result_line import print_result_line
-from ..terminal import print_escaped, shell_quote
+from ..utils.result_line import print_result_line
+from ..utils.terminal import print_escaped, shell_quote
 
 if TYPE_CHECKING:
     from quorum.configs.schema import GuardSection, RunConfig

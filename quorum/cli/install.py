@@ -15,7 +15,7 @@ from quorum.orchestration.cluster.diagnostics import check_host, missing
 from .. import stack_install
 from ..errors import ConfigError, ResourceError
 from ..stack_install import COMMUNITY_BUILD, GIGABYTES, LOCKS, Change, InstallError, changes, pins
-from ..terminal import print_escaped
+from ..utils.terminal import print_escaped
 
 
 def install(

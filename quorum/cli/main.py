@@ -20,8 +20,8 @@ from typer.core import TyperCommand, TyperGroup
 
 from .. import __version__
 from ..errors import ConfigError, Interrupted, QuorumError
-from ..signals import HANDLED, exit_on_signal
-from ..terminal import print_status
+from ..utils.signals import HANDLED, exit_on_signal
+from ..utils.terminal import print_status
 
 COMMAND_GROUPS = {
     "Set up": {

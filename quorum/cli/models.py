@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from ..errors import ConfigError
-from ..result_line import print_result_line
-from ..terminal import print_escaped
+from ..utils.result_line import print_result_line
+from ..utils.terminal import print_escaped
 from .common import Overrides, Prompts
 
 MANY_UNANSWERED = 0.1

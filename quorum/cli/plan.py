@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..errors import ConfigError
-from ..terminal import print_escaped, print_status
+from ..utils.terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig
@@ -162,9 +162,9 @@ def _load_rates(source: str) -> Rates:
 
 def _print_machine(config: str, overrides: Sequence[str]) -> None:
     """Print the memory and disk that a CPU run would need on this machine."""
-    from quorum.orchestration.driver.plan_text import plan_lines
-    from quorum.orchestration.driver.preflight import preflight
-    from quorum.orchestration.driver.resume import config_of_run
+    from quorum.orchestration.driver.startup.plan_text import plan_lines
+    from quorum.orchestration.driver.startup.preflight import preflight
+    from quorum.orchestration.driver.startup.resume import config_of_run
 
     resolved, _ = config_of_run(config, overrides, None)
     for line in plan_lines(resolved, preflight(resolved, new_run=False)):

@@ -11,9 +11,9 @@ from quorum.orchestration.records.run_dir import resolve_run
 from quorum.orchestration.records.step_ranges import END, parse_steps
 
 from ..errors import ConfigError
-from ..result_line import print_result_line
-from ..signals import StopSignals
-from ..terminal import format_table, print_escaped, print_status
+from ..utils.result_line import print_result_line
+from ..utils.signals import StopSignals
+from ..utils.terminal import format_table, print_escaped, print_status
 from .common import Run
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..errors import ConfigError
-from ..result_line import print_result_line
-from ..terminal import format_table, print_escaped, print_status
+from ..utils.result_line import print_result_line
+from ..utils.terminal import format_table, print_escaped, print_status
 from .common import AnyRun, Overrides
 
 if TYPE_CHECKING:

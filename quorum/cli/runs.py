@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from ..errors import ConfigError, StorageError
-from ..terminal import print_escaped
+from ..utils.terminal import print_escaped
 from .common import AnyRun, Run
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..errors import ConfigError, ResourceError
-from ..terminal import format_table, print_escaped
+from ..utils.terminal import format_table, print_escaped
 from .common import Address
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from quorum.orchestration.records.run_dir import is_locked, read_info, resolve_r
 from quorum.orchestration.records.run_reader import METRICS_FILE
 
 from ..errors import QuorumError
-from ..terminal import escape_control_characters
+from ..utils.terminal import escape_control_characters
 from .common import Address
 
 if TYPE_CHECKING:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..ray_job import is_ray_job, refuse_run_dir_in_upload
-from ..result_line import print_result_line
-from ..signals import exit_on_signal
-from ..terminal import print_escaped, print_status
+from ..utils.ray_job import is_ray_job, refuse_run_dir_in_upload
+from ..utils.result_line import print_result_line
+from ..utils.signals import exit_on_signal
+from ..utils.terminal import print_escaped, print_status
 
 if TYPE_CHECKING:
     from ..api import RunResult
@@ -109,7 +109,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         ResourceError: The remote storage cannot be reached.
         StorageError: The upload is still incomplete.
     """
-    from quorum.orchestration.driver.resume import config_of_run
+    from quorum.orchestration.driver.startup.resume import config_of_run
     from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
     from quorum.orchestration.records.remote_copy import check_copy_to, is_url
     from quorum.orchestration.records.run_config import stored_config

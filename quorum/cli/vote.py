@@ -10,8 +10,8 @@ from typing import Annotated, Any
 import typer
 
 from ..errors import ConfigError, DataError
-from ..result_line import print_result_line
-from ..terminal import format_table, print_escaped
+from ..utils.result_line import print_result_line
+from ..utils.terminal import format_table, print_escaped
 
 _COLUMNS = {
     "num_groups": ("groups", "{:,}"),
@@ -127,7 +127,7 @@ def _vote(
 ) -> None:
     from quorum.configs.load import import_plugins
     from quorum.configs.schema import Plugin
-    from quorum.data.answer_kinds import AnswerKind, answer_kind
+    from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
     from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
     from quorum.orchestration.monitoring.audit.grader import Grader
 

@@ -14,8 +14,8 @@ from typing import Any, Literal
 
 from quorum.configs.experiment import BASE, BaseSection, ExperimentConfig
 from quorum.configs.schema import RunConfig
-from quorum.data.answer_kinds import AnswerKind, answer_kind
-from quorum.data.references import References, load_references
+from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
+from quorum.data.ground_truth.references import References, load_references
 from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, read_scored
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.orchestration.records.jsonl import Row
@@ -35,7 +35,7 @@ from ..analysis.evaluation import (
 from ..analysis.report.verdict import CONTROLS
 from ..errors import ConfigError, DataError
 from ..stats import format_difference
-from ..terminal import format_table
+from ..utils.terminal import format_table
 from .runner import ArmRun
 
 # ---- The experiment

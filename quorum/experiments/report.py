@@ -26,8 +26,8 @@ from ..analysis.charts import HEIGHT, WIDTH, Series, line_chart, number, share
 from ..analysis.report.report_page import card, page, section, table
 from ..errors import ConfigError, DataError
 from ..stats import mean_interval, seed_interval
-from ..storage import replacing, write_atomic
 from ..types import Role
+from ..utils.storage import replacing, write_atomic
 from .costs import COST_METRICS
 from .figures import ACCURACY, GREEDY, RunCurves, Runs, arm_curve, decide, gains, mean_cost_curve, read_run
 from .runner import ArmRun, Cell, cells_of, matrix_rows, measured_row

@@ -25,11 +25,11 @@ from quorum.configs.experiment import BASE, DistillSection, ExperimentConfig, Ma
 from quorum.configs.identity import result_differences, result_hash
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
+from quorum.data.ground_truth.references import load_agreements
 from quorum.data.model_files import check_model_dir, check_trainable
-from quorum.data.references import load_agreements
-from quorum.data.rows import check_source_exists
+from quorum.data.sources.rows import check_source_exists
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.driver.labels import check_label_table
+from quorum.orchestration.driver.startup.labels import check_label_table
 from quorum.orchestration.jobs.client import Job, Jobs
 from quorum.orchestration.jobs.following import OutageTolerantCaller
 from quorum.orchestration.jobs.submissions import submission_from_config
@@ -43,7 +43,7 @@ from ..errors import ConfigError, DataError, Interrupted, QuorumError, ResourceE
 from ..offline.distill import FILE_NAME as DESCRIPTION
 from ..offline.distill import DistillOptions, check_installed, distill
 from ..offline.evaluate_model import measure
-from ..signals import StopSignals
+from ..utils.signals import StopSignals
 from .figures import RunCurves
 
 # ---- Listing an experiment's runs, and checking their status and prerequisites.

@@ -19,7 +19,7 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.records.remote_copy import is_url
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
-from quorum.voting.reward_functions import name_callables
+from quorum.voting.rewards.reward_functions import name_callables
 
 from ..errors import ConfigError
 from .datasets import save_dataset

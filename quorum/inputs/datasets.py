@@ -15,7 +15,7 @@ import pyarrow as pa
 from pyarrow import parquet
 
 from ..errors import DataError, one_line
-from ..storage import storage_errors
+from ..utils.storage import storage_errors
 
 # The JSON reader repairs LaTeX such as `\neq`. It leaves these longer spellings of the same escapes unchanged.
 _ESCAPES = {json.dumps(character)[1:-1]: f"\\u{ord(character):04x}" for character in "\\\b\f\n\r\t"}

@@ -13,7 +13,7 @@ from typing import Any
 import cloudpickle
 
 from ..errors import ConfigError, one_line
-from ..storage import replacing, storage_errors, write_atomic
+from ..utils.storage import replacing, storage_errors, write_atomic
 from .fingerprint import fingerprint
 
 _LOADER = '''\

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from quorum.configs.dictionaries import as_override
 from quorum.configs.load import find_file, given_value, preset_names, read_tree, source_like
 from quorum.configs.sections import merged
-from quorum.data.columns import path_name
+from quorum.data.sources.columns import path_name
 
 
 def with_options(

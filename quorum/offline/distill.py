@@ -26,7 +26,7 @@ from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.step_ranges import steps_text
 
 from ..errors import ConfigError, DataError, ResourceError
-from ..storage import storage_errors, write_atomic
+from ..utils.storage import storage_errors, write_atomic
 
 _COLUMNS = (
     *("branch", "group_id", "prompt_token_ids", "cluster", "sizes", "label_cluster", "provenance"),

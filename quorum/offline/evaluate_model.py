@@ -18,13 +18,13 @@ from typing import Any
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.data.answer_kinds import AnswerKind, answer_kind
-from quorum.data.references import load_references
+from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
+from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.preflight import preflight
-from quorum.orchestration.driver.rollout_manager import RolloutManager
+from quorum.orchestration.driver.groups.rollout_manager import RolloutManager
+from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
@@ -32,8 +32,8 @@ from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
 
 from ..errors import DataError, StageError
-from ..signals import StopSignals
 from ..types import Prompt, Role
+from ..utils.signals import StopSignals
 from .majority_check import MajorityCheck, check_majority
 
 _LOG = logging.getLogger(__name__)

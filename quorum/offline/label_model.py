@@ -18,8 +18,8 @@ from quorum.voting.resolve import needs_scores, resolve
 
 from .. import __version__
 from ..errors import ConfigError
-from ..storage import replacing
 from ..types import GroupKey, Prompt, Role
+from ..utils.storage import replacing
 from .evaluate_model import ModelSession, config_for, open_session
 
 GROUPS_AT_ONCE = 512

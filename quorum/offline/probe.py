@@ -12,9 +12,9 @@ from typing import Any
 from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.data.answer_kinds import AnswerKind, answer_kind
-from quorum.data.references import load_references
-from quorum.data.rows import source_format
+from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
+from quorum.data.ground_truth.references import load_references
+from quorum.data.sources.rows import source_format
 from quorum.orchestration.cluster.diagnostics import detect_device
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
@@ -35,8 +35,8 @@ from ..analysis.evaluation import (
 from ..analysis.report.run_view import RunView
 from ..api import train
 from ..errors import ConfigError, DataError, ResourceError, StageError, StoppedByGuard
-from ..ray_job import is_ray_job
 from ..types import Role
+from ..utils.ray_job import is_ray_job
 from .evaluate_model import config_for, measure
 from .majority_check import FEW_PROMPTS, MajorityCheck
 

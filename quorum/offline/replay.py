@@ -18,15 +18,15 @@ import pyarrow as pa
 from quorum.configs.aliases import canonical_name
 from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.schema import RunConfig, VotingSection
-from quorum.data.identity import extractors_by_prompt
 from quorum.data.model_files import check_model_dir
-from quorum.data.voting_columns import columns_by_prompt
+from quorum.data.sources.identity import extractors_by_prompt
+from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.learner.rank_group import LearnerRanks
 from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.fallbacks import budget_note, with_learned_budgets
-from quorum.orchestration.driver.step_metrics import learn_metrics
-from quorum.orchestration.driver.votes import kept_states, label_history, load_base_agreements, prompt_histories
+from quorum.orchestration.driver.groups.votes import kept_states, label_history, load_base_agreements, prompt_histories
+from quorum.orchestration.driver.reporting.step_metrics import learn_metrics
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
 from quorum.orchestration.records.group_table import VOTE_FIELDS, closed_files, groups_of, read_file, tally_at, to_batch
 from quorum.orchestration.records.guard_record import GuardRecord
@@ -35,7 +35,7 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.voting.api import VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
-from quorum.voting.rewards import summarize_scores
+from quorum.voting.rewards.rewards import summarize_scores
 
 from ..errors import ConfigError, DataError
 from ..types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats

@@ -18,9 +18,9 @@ from quorum.configs import trust
 from quorum.configs.load import ONE_VIEW, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.data.columns import detect_prompt_column, prompt_columns, read_question, require
-from quorum.data.identity import resolved, row_ids, source_identities
-from quorum.data.rows import columns_of, content_fingerprint, read_rows, source_format
+from quorum.data.sources.columns import detect_prompt_column, prompt_columns, read_question, require
+from quorum.data.sources.identity import resolved, row_ids, source_identities
+from quorum.data.sources.rows import columns_of, content_fingerprint, read_rows, source_format
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.records.checkpoint import STATE_FILE, checkpoint_of_step, checkpoint_steps
@@ -36,9 +36,9 @@ from ..analysis.review.items import BASE, Item, Replies, hash_id, make_items, re
 from ..analysis.review.result import DEFAULT_COUNT
 from ..analysis.review.session import FOLDER, Review
 from ..errors import ConfigError, DataError
-from ..storage import replacing, storage_errors
-from ..terminal import print_status, shell_quote
 from ..types import Role
+from ..utils.storage import replacing, storage_errors
+from ..utils.terminal import print_status, shell_quote
 
 _GROUND_TRUTH_FIELDS: dict[str, Any] = {"references": True, "columns": {"answer"}}
 """The settings of a data source that affect only its ground truth, and not the models' answers."""

@@ -24,11 +24,11 @@ import pyarrow.parquet as pq
 from quorum.configs.load import YamlError, load_config, read_yaml
 from quorum.configs.schema import ColumnNames, DataSource, RunConfig, VotingSection
 from quorum.configs.sections import changed
-from quorum.data.columns import Row, row_key
-from quorum.data.identity import extractors_by_prompt, source_identities
-from quorum.data.references import References, load_references
-from quorum.data.rows import read_rows
-from quorum.data.voting_columns import columns_by_prompt, columns_to_read, encode_columns
+from quorum.data.ground_truth.references import References, load_references
+from quorum.data.sources.columns import Row, row_key
+from quorum.data.sources.identity import extractors_by_prompt, source_identities
+from quorum.data.sources.rows import read_rows
+from quorum.data.sources.voting_columns import columns_by_prompt, columns_to_read, encode_columns
 from quorum.orchestration.monitoring.audit.audit_scores import reward_matches_correctness, score_rows
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.orchestration.records.group_table import (
@@ -46,14 +46,14 @@ from quorum.voting.extract import extractor_of
 from quorum.voting.extractors.tool_call import ToolCallOptions
 from quorum.voting.inputs import check_tokens, group_of_texts
 from quorum.voting.resolve import StepContext
-from quorum.voting.rewards import summarize_scores
+from quorum.voting.rewards.rewards import summarize_scores
 from quorum.voting.rules import NoveltyOptions, VoteRule, make_rule
 from quorum.voting.rules import weigh as weigh_by_option
 from quorum.voting.variants import variant
 
 from ..errors import ConfigError, DataError, nearest
-from ..storage import replacing, storage_errors
 from ..types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
+from ..utils.storage import replacing, storage_errors
 
 # ---- Reading rollouts from a run, from its group files or from a table of completions
 

@@ -28,8 +28,8 @@ from quorum.device_failures import DEVICE_FAILURE, find_crash, is_device_failure
 from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError, first_line
 from quorum.registry import Options
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
+from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup, VersionSpan
-from quorum.wire import TransferAborted
 
 from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
 from ..transfer import register

@@ -15,10 +15,10 @@ from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from quorum.configs.sections import merged
 from quorum.errors import nearest
-from quorum.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 from quorum.registry import Options
+from quorum.sync.wire import select_nccl_interface
 from quorum.types import Device
-from quorum.wire import select_nccl_interface
+from quorum.utils.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 
 from ..engine import SamplerSettings
 from ..transfer import ENGINE_NAMES

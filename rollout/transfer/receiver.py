@@ -33,10 +33,9 @@ from vllm.model_executor.model_loader.mtp_validation import disable_mtp_complete
 from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
 
 from quorum.errors import first_line
-from quorum.machine import one_thread, release_pages, trim_heap
-from quorum.nccl_group import NcclGroup
 from quorum.sync.messages import AdapterMerge, TensorMeta
-from quorum.wire import (
+from quorum.sync.nccl_group import NcclGroup
+from quorum.sync.wire import (
     TransferAborted,
     adapter_names,
     bucket_bytes,
@@ -46,6 +45,7 @@ from quorum.wire import (
     merge_adapter,
     raw_bytes,
 )
+from quorum.utils.machine import one_thread, release_pages, trim_heap
 
 from . import register
 from .progress import ProgressFile

@@ -16,7 +16,7 @@ from statistics import fmean
 from quorum.benchmarks.harness import folder
 from quorum.benchmarks.models import write_prompts
 from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
-from quorum.result_line import print_result_line
+from quorum.utils.result_line import print_result_line
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"
 SAMPLERS, PROMPTS, COMPLETIONS, FIRST_WAVE = 8, 16, 32, 4

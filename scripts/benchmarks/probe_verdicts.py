@@ -22,7 +22,7 @@ from quorum.experiments.figures import gains, rank_correlation, read_run
 from quorum.offline.probe import MIN_GAIN, TrialResult, outlook, run_trial
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
-from quorum.result_line import result_line
+from quorum.utils.result_line import result_line
 
 SEED = 1000
 """The seed of the short trial runs. No experiment uses it, so a trial never repeats the start of a full run."""

@@ -18,7 +18,7 @@ from typing import Any
 from quorum.benchmarks.harness import BenchProcess, folder
 from quorum.benchmarks.results import BenchResult
 from quorum.configs.schema import DataSection, DataSource
-from quorum.data.prompts import load_prompts
+from quorum.data.prompts.loading import load_prompts
 from quorum.orchestration.cluster.diagnostics import usable_cores
 
 FEW = 1000

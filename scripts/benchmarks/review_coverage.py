@@ -28,9 +28,9 @@ from quorum.experiments.report import RESULTS, update_summary
 from quorum.offline.review import review
 from quorum.orchestration.records.run_dir import commit
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.result_line import print_result_line
 from quorum.stats import estimate_change
-from quorum.terminal import format_table
+from quorum.utils.result_line import print_result_line
+from quorum.utils.terminal import format_table
 
 
 def resample(items: Sequence[Item], truth: Judgements, step: int, reviews: int, seed: str) -> dict[str, float]:

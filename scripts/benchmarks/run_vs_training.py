@@ -20,7 +20,7 @@ from typing import Any
 
 from quorum.benchmarks.harness import folder
 from quorum.orchestration.records.jsonl import read_rows
-from quorum.result_line import print_result_line
+from quorum.utils.result_line import print_result_line
 
 TOLERANCE = 0.1
 TIMEOUT_SECONDS = 3600.0

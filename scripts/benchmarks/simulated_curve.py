@@ -16,7 +16,7 @@ from pathlib import Path
 
 from quorum.benchmarks.harness import folder
 from quorum.benchmarks.models import write_prompts
-from quorum.result_line import print_result_line
+from quorum.utils.result_line import print_result_line
 from tests.integration.cluster import let_in, ray_nodes
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"

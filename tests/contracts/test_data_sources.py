@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from quorum.configs.schema import DataSource
-from quorum.data.prompts import load_prompts
-from quorum.data.references import load_references
-from quorum.data.rows import READERS, source_format
+from quorum.data.ground_truth.references import load_references
+from quorum.data.prompts.loading import load_prompts
+from quorum.data.sources.rows import READERS, source_format
 from quorum.errors import DataError
 from tests.unit.data.sample_data import (
     ROWS,

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from quorum.configs.load import load_config
-from quorum.data.reasoning_gym_source import generate_rows
+from quorum.data.sources.reasoning_gym_source import generate_rows
 
 
 def demo_rows(*, seed: int, size: int) -> list[dict[str, str]]:

@@ -55,7 +55,7 @@ class AveragingRank(Rank):
     def _flat(self, model: Any) -> NDArray[np.float64]:
         import torch
 
-        from quorum.learner.export import collect_state
+        from quorum.learner.sync.export import collect_state
 
         state = collect_state(model, self._engine, "float32", keep=True)
         return torch.cat([state[name].reshape(-1) for name in sorted(state)]).double().numpy()
@@ -65,7 +65,7 @@ class FrozenBaseRank(Rank):
     """Measures the KL against a frozen copy of the base model, even if it could disable the adapters instead."""
 
     def _build(self, report: Any) -> None:
-        from quorum.learner.policy import Forward, Policy, load_policy_model
+        from quorum.learner.model.policy import Forward, Policy, load_policy_model
         from quorum.learner.zero import FrozenModule, weights_dtype
 
         super()._build(report)
@@ -82,7 +82,7 @@ class MeasuringRank(Rank):
         """Return the peak bytes allocated while reading the weights, and the largest weight. This is a collective
         call.
         """
-        from quorum.learner.transfer import PolicyWeights
+        from quorum.learner.sync.transfer import PolicyWeights
 
         weights = PolicyWeights(self._model, self._engine, dtype, max_bytes)
         weights.read_checksums()  # The first read gathers the parameters that stay gathered.
@@ -123,7 +123,7 @@ class ScoringRank(Rank):
     """Scores groups that are passed directly, without Ray."""
 
     def score_directly(self, groups: list[RolloutGroup]) -> list[GroupScores]:
-        from quorum.learner.policy import score_groups
+        from quorum.learner.model.policy import score_groups
 
         return score_groups(self._models.policy, groups, 60, self._engine.device, self._report)
 

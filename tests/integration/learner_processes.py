@@ -27,8 +27,8 @@ PRELOAD = [
     *("peft", "transformers.models.auto.tokenization_auto"),
     *(
         "quorum.learner.update",
-        "quorum.learner.transfer",
-        "quorum.learner.policy",
+        "quorum.learner.sync.transfer",
+        "quorum.learner.model.policy",
         "quorum.learner.zero",
         "tests.integration.learner_processes",
         "tests.integration.rank_imports",

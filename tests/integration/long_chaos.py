@@ -21,8 +21,8 @@ from pathlib import Path
 
 import psutil
 
-from quorum.result_line import result_line
 from quorum.types import EndState
+from quorum.utils.result_line import result_line
 from tests.integration.chaos import Chaos, ownerless_memory, processes
 from tests.integration.exact_runs import arguments, environment
 from tests.integration.run_helpers import descendants, finish, history, quorum, seconds_until_gone, start

@@ -43,7 +43,7 @@ class PlainReceiver:
     def update_weights(self, update: WeightUpdate) -> WeightReceipt:
         import torch
 
-        from quorum.wire import bucket_bytes, checksum, layout
+        from quorum.sync.wire import bucket_bytes, checksum, layout
 
         for bucket in update.manifest.buckets:
             flat = torch.empty(bucket_bytes(bucket), dtype=torch.uint8)
@@ -58,7 +58,7 @@ class PlainReceiver:
 
 def start_receivers(ray: Any, count: int, pause: float = 0.0, first: int = 0) -> list[Any]:
     """Start `count` receivers and return them as transfer members, named s0, s1 and so on, counting from `first`."""
-    from quorum.learner.transfer import Member
+    from quorum.learner.sync.transfer import Member
 
     actor_class = ray.remote(num_cpus=0, max_concurrency=2)(PlainReceiver)
     names = [f"s{i}" for i in range(first, first + count)]

@@ -22,7 +22,7 @@ from quorum.errors import ConfigError, Interrupted, RolloutError, StageError
 from quorum.offline.distill import DistillOptions, distill
 from quorum.offline.replay import batch_of, read_step, vote_on
 from quorum.orchestration.cluster.cluster import Cluster
-from quorum.orchestration.driver.notes import setting_notes
+from quorum.orchestration.driver.startup.notes import setting_notes
 from quorum.orchestration.guard.guard import DETECTORS, Reading
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.checkpoint import latest_checkpoint, read_labels

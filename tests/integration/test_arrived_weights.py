@@ -12,7 +12,7 @@ from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.engines.vllm_options import VllmOptions
 from quorum.sync.messages import WeightReceipt
-from quorum.wire import checksum, raw_bytes
+from quorum.sync.wire import checksum, raw_bytes
 from tests.integration.engine_weights import EngineSender
 from tests.integration.tiny_models import load_weights, save_models
 from tests.integration.warm_engine import PROBE, request

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("vllm")
 
 from quorum.configs.schema import ModelSection  # noqa: E402
-from quorum.learner.export import write_model  # noqa: E402
+from quorum.learner.sync.export import write_model  # noqa: E402
 from quorum.rollout.engine import SamplerSettings  # noqa: E402
 from quorum.rollout.engines.vllm import VllmEngine  # noqa: E402
 from quorum.rollout.engines.vllm_options import VllmOptions  # noqa: E402

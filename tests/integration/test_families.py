@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from quorum.learner.export import published_parts
+from quorum.learner.sync.export import published_parts
 from tests.families import FAMILIES, save_family
 from tests.integration.engine_weights import EngineSender
 from tests.integration.forked_engines import start_engine

@@ -10,8 +10,8 @@ import pytest
 pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from quorum.benchmarks.gpu_kernels import count_prefetch_resets
-from quorum.learner.head import FusedHead
+from quorum.benchmarks.gpu.kernels import count_prefetch_resets
+from quorum.learner.model.head import FusedHead
 from tests.integration.learner_probes import ChunkingRank
 from tests.integration.learner_processes import Ranks, make_config, make_model
 from tests.integration.test_learner_stack import batches, distance, read_weights

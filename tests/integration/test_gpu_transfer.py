@@ -16,7 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from quorum.errors import EngineTimeout, WeightSyncError
-from quorum.learner.transfer import PolicyWeights
+from quorum.learner.sync.transfer import PolicyWeights
 from tests.integration import fake_cuda
 from tests.integration.fake_cuda import PROCESS
 

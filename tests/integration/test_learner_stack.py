@@ -15,8 +15,8 @@ from safetensors.torch import load_file  # noqa: E402
 
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
-from quorum.machine import trim_heap  # noqa: E402
-from quorum.wire import checksum, raw_bytes  # noqa: E402
+from quorum.sync.wire import checksum, raw_bytes  # noqa: E402
+from quorum.utils.machine import trim_heap  # noqa: E402
 from tests.builders import make_group, make_scored  # noqa: E402
 from tests.families import save_family  # noqa: E402
 from tests.integration.learner_processes import Ranks, make_batch, make_config, make_model  # noqa: E402
@@ -111,7 +111,7 @@ def test_bfloat16_follows_float32(model, trained, zero_stage):
 
 
 class HoardingRank(Rank):
-    """A rank whose allocator keeps freed memory, as in a real run (`quorum.machine.KEPT_MEMORY`)."""
+    """A rank whose allocator keeps freed memory, as in a real run (`quorum.utils.machine.KEPT_MEMORY`)."""
 
     def __init__(self, settings):
         super().__init__(settings)

@@ -14,9 +14,9 @@ from safetensors.torch import load_file  # noqa: E402
 
 from quorum.benchmarks.models import write_prompts  # noqa: E402
 from quorum.configs.schema import ModelSection  # noqa: E402
-from quorum.learner.policy import load_policy_model  # noqa: E402
+from quorum.learner.model.policy import load_policy_model  # noqa: E402
 from quorum.orchestration.monitoring.metrics import read_metrics  # noqa: E402
-from quorum.wire import checksum, raw_bytes  # noqa: E402
+from quorum.sync.wire import checksum, raw_bytes  # noqa: E402
 from tests.families import save_qwen3_5  # noqa: E402
 from tests.integration.learner_processes import Ranks, make_config  # noqa: E402
 from tests.integration.run_helpers import quorum  # noqa: E402

@@ -20,9 +20,9 @@ import torch
 
 from quorum.errors import DataError, LearnerError, ResourceError
 from quorum.learner.rank_group import LearnerRanks
-from quorum.learner.transfer import TransferRequest
+from quorum.learner.sync.transfer import TransferRequest
 from quorum.sync.messages import WeightUpdate
-from quorum.wire import checksum, raw_bytes
+from quorum.sync.wire import checksum, raw_bytes
 from tests.integration.learner_processes import make_batch, make_config, make_model
 from tests.integration.local_ray import local_ray
 from tests.integration.plain_receiver import start_receivers

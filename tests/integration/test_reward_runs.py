@@ -15,7 +15,7 @@ from quorum.api import train
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError, VotingError
 from quorum.offline.replay import read_step, vote_on
-from quorum.orchestration.driver.preflight import _check_voting
+from quorum.orchestration.driver.startup.preflight import _check_voting
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.run_config import stored_config

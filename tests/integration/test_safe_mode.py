@@ -11,7 +11,7 @@ import torch
 from quorum.api import train
 from quorum.configs.load import load_config
 from quorum.errors import Interrupted, QuorumError, RankFailure, ResourceError, WeightSyncError
-from quorum.learner.transfer import TransferResult
+from quorum.learner.sync.transfer import TransferResult
 from quorum.learner.zero import deepspeed_config
 from quorum.orchestration.driver.fallbacks import FIRST_STEPS
 from quorum.orchestration.records.run_config import stored_config

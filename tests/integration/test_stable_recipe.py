@@ -9,8 +9,8 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
 from quorum.configs.sections import changed  # noqa: E402
-from quorum.dither import dither_key, dithered  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
+from quorum.sync.dither import dither_key, dithered  # noqa: E402
 from tests.integration.learner_processes import Ranks, make_config, make_model  # noqa: E402
 from tests.integration.test_skipping import make_batches  # noqa: E402
 from tests.kinds import others  # noqa: E402

@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 import pytest
 
+from quorum.benchmarks.components.scale import rollout_section, sampler_settings
 from quorum.benchmarks.models import make_request
-from quorum.benchmarks.scale import rollout_section, sampler_settings
 from quorum.configs.schema import DeadlineSection, VotingSection
 from quorum.rollout.pool import SamplerPool
 from quorum.types import Outcome, Resolution, RolloutGroup, ScoreReceipt, Tally
 from quorum.voting.resolve import resolve
+from quorum.voting.rewards.subset import vote_only_indices
 from quorum.voting.service import VotingService
-from quorum.voting.subset import vote_only_indices
 from tests.integration.local_ray import local_ray
 from tests.rollouts import ListedPlacements
 

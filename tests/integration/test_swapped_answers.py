@@ -11,8 +11,8 @@ import pytest
 
 from quorum.reasoning_gym_tasks import has_pycosat, load_tasks
 from quorum.voting.answers.reasoning_gym_scorers import FAIR_TASKS, UNFAIR_TASKS
-from quorum.voting.job_runner import JobStatus
-from quorum.voting.workers import WorkerPool
+from quorum.voting.workers.job_runner import JobStatus
+from quorum.voting.workers.pool import WorkerPool
 from tests.unit.voting.swapped_answers import verdict
 
 pytestmark = pytest.mark.all

@@ -22,7 +22,7 @@ import pytest
 import ray
 import torch
 
-from quorum.learner.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
+from quorum.learner.sync.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
 from quorum.orchestration.driver.weight_sync import WeightSync
 from quorum.registry import Options
 from quorum.rollout.engine import NO_VERSION, SamplerSettings
@@ -262,9 +262,9 @@ class Rig:
         monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
         monkeypatch.setattr(torch.distributed, "get_world_size", lambda: NUM_RANKS)
         monkeypatch.setattr("quorum.rollout.transfer.receiver.trim_heap", lambda: None)
-        monkeypatch.setattr("quorum.learner.transfer.POLL_SECONDS", 0.05)
-        monkeypatch.setattr("quorum.wire.REPLY_SECONDS", REPLY_SECONDS)
-        monkeypatch.setattr("quorum.learner.transfer.REPLY_SECONDS", REPLY_SECONDS)
+        monkeypatch.setattr("quorum.learner.sync.transfer.POLL_SECONDS", 0.05)
+        monkeypatch.setattr("quorum.sync.wire.REPLY_SECONDS", REPLY_SECONDS)
+        monkeypatch.setattr("quorum.learner.sync.transfer.REPLY_SECONDS", REPLY_SECONDS)
         monkeypatch.setattr("quorum.rollout.engines.vllm._REPLY_SECONDS", 0.75 * REPLY_SECONDS)
         config: Any = SimpleNamespace(
             sync=SimpleNamespace(port=0, join_seconds=join_seconds, verify_every=0, kv_cache="recompute"),

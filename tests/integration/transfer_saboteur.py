@@ -16,9 +16,9 @@ from typing import Any
 
 import torch.distributed as dist
 
-from quorum.learner.export import Part
 from quorum.learner.rank import Rank
-from quorum.learner.transfer import Connection, GlooTrainer
+from quorum.learner.sync.export import Part
+from quorum.learner.sync.transfer import Connection, GlooTrainer
 from quorum.rollout.engines.vllm import VllmEngine
 from tests.integration.saboteur import VARIABLE
 

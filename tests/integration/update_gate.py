@@ -10,11 +10,11 @@ import os
 from pathlib import Path
 from typing import Any
 
-from quorum.deadline import poll
 from quorum.learner.algorithms import ALGORITHMS, Algorithm
 from quorum.learner.algorithms.advantages import rloo_advantages
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.registry import Entry
+from quorum.utils.deadline import poll
 
 VARIABLE = "UPDATE_GATE"
 WAIT_SECONDS = 900.0

@@ -27,7 +27,7 @@ from quorum.learner.batching import StepSums
 from quorum.learner.models import LearnerModels
 from quorum.learner.objective import SUMS
 from quorum.learner.rank import Rank
-from quorum.learner.transfer import TransferResult
+from quorum.learner.sync.transfer import TransferResult
 from quorum.learner.zero import ZeroEngine
 from quorum.orchestration.cluster import actors
 from quorum.orchestration.cluster.cluster import Cluster
@@ -400,12 +400,12 @@ class GpuNode:
             "torch.cuda.device_count": lambda: len(self.gpus),
             "torch.cuda.mem_get_info": lambda: (SimulatedRank.current.rank.gpu.free_bytes, self.gpus[0].total_bytes),
             "torch.cuda.empty_cache": SimulatedRank.empty_cache,
-            "quorum.orchestration.driver.preflight.cuda_devices": lambda: listed,
-            "quorum.orchestration.driver.preflight.blocking_problems": lambda *_: [],
+            "quorum.orchestration.driver.startup.preflight.cuda_devices": lambda: listed,
+            "quorum.orchestration.driver.startup.preflight.blocking_problems": lambda *_: [],
             "quorum.orchestration.planning.capacity._sizes_on_disk": lambda *_: None,  # Skips the disk check.
             "quorum.orchestration.planning.capacity.read_shape": lambda model: self.shape,
             "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
-            "quorum.learner.policy.score_groups": score_groups,
+            "quorum.learner.model.policy.score_groups": score_groups,
             "quorum.learner.rank.Connection": SimulatedConnection,
             "quorum.rollout.sampler.WorkerLog": lambda *_: None,  # In one process, it would repeat the driver's log.
             "quorum.rollout.sampler.gpus_of": gpus_of,

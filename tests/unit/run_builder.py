@@ -11,7 +11,7 @@ from typing import Any
 
 from quorum.configs.load import dump_config
 from quorum.configs.schema import RunConfig
-from quorum.data.identity import source_identities
+from quorum.data.sources.identity import source_identities
 from quorum.orchestration.monitoring.audit.audit_scores import PromptScore
 from quorum.orchestration.monitoring.audit.auditor import Auditor
 from quorum.orchestration.records.group_log import GroupLogWriter

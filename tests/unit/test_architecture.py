@@ -96,7 +96,7 @@ def test_only_one_module_of_a_training_run_reads_ground_truth() -> None:
             seen.add(path)
             todo |= {module for _, module in rules.imported(path, at_import_time=True)}
     readers = {name(path) for path in seen if "load_references" in path.read_text(encoding="utf-8")}
-    assert readers == {"data/references.py", "orchestration/driver/labels.py"}
+    assert readers == {"data/ground_truth/references.py", "orchestration/driver/startup/labels.py"}
 
 
 @pytest.mark.parametrize(

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any
 
 import quorum
-from quorum.machine import copy_environment
-from quorum.storage import storage_errors
 from quorum.types import Role
+from quorum.utils.machine import copy_environment
+from quorum.utils.storage import storage_errors
 
 from ...records.jsonl import RowTail, supersession
 from ..metrics import METRICS
@@ -36,7 +36,7 @@ _LOG = logging.getLogger(__name__)
 # Starts each line of `audit.log` that the driver shows to the user.
 _WARNING_PREFIX = "ground-truth warning: "
 # The loggers that warn about ground truth without quoting it. The driver may show only their messages.
-_SHOWN_LOGGERS = ("quorum.data.references", "quorum.orchestration.monitoring.audit.grader")
+_SHOWN_LOGGERS = ("quorum.data.ground_truth.references", "quorum.orchestration.monitoring.audit.grader")
 
 
 class AuditProcess:

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from quorum.data.references import References
+from quorum.data.ground_truth.references import References
 from quorum.stats import mean_interval, paired_difference
 from quorum.types import Outcome, Role
 

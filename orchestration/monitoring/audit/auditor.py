@@ -27,10 +27,10 @@ import pyarrow.parquet as pq
 
 from quorum.configs.load import import_plugins
 from quorum.configs.schema import RunConfig
-from quorum.data.references import References, load_references
+from quorum.data.ground_truth.references import References, load_references
 from quorum.errors import QuorumError
-from quorum.storage import replacing, storage_errors
 from quorum.types import Role
+from quorum.utils.storage import replacing, storage_errors
 
 from ...records.group_table import ClosedFiles, GroupFile, closed_files
 from ...records.jsonl import append_rows, read_rows, stream_rows

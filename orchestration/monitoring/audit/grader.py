@@ -13,14 +13,14 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import Plugin
-from quorum.data.answer_kinds import AnswerKind, answer_kind
-from quorum.data.identity import extractors_by_prompt
-from quorum.data.voting_columns import columns_by_prompt
+from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
+from quorum.data.sources.identity import extractors_by_prompt
+from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.voting.answers.ground_truth import matches_ground_truth
+from quorum.voting.answers.sql_execution import RESULT
 from quorum.voting.api import Voting
 from quorum.voting.inputs import group_of_texts
 from quorum.voting.similarity import chrf, field_overlap
-from quorum.voting.sql_execution import RESULT
 
 # The training driver shows these messages, so they must not quote ground truth.
 _LOG = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from quorum.configs.schema import RunConfig
 from quorum.errors import StorageError, first_line
 from quorum.registry import Registry
-from quorum.storage import write_atomic
+from quorum.utils.storage import write_atomic
 
 from ...records.jsonl import append_rows, rows_from
 from ...records.run_reader import METRICS_FILE

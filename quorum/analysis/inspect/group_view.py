@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 
 from quorum.orchestration.monitoring.vote_metrics import by_cluster
 from quorum.orchestration.records.group_table import groups_of, read_file
+from quorum.voting.answers.sql_execution import RESULT
 from quorum.voting.ineligible import count_ineligible
-from quorum.voting.sql_execution import RESULT
 
 from ...errors import DataError
 from ...types import Role, VersionSpan

@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from quorum.configs.validation import describe
-from quorum.data.answer_kinds import AnswerKind, answer_kind
+from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.records.group_table import GroupFile, closed_files, list_group_files, read_file, row_groups
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
 from quorum.orchestration.records.label_history import LabelHistory

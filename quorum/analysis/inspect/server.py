@@ -14,8 +14,8 @@ from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
 from ...errors import ConfigError, DataError, ResourceError
-from ...terminal import print_escaped
 from ...types import Role
+from ...utils.terminal import print_escaped
 from ..report.report_page import style
 from .group_view import group_json
 from .index import RunIndex, Selection

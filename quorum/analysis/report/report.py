@@ -13,8 +13,8 @@ from tempfile import TemporaryDirectory
 
 from quorum.configs.load import dump_config
 from quorum.configs.schema import Plugin
-from quorum.data.identity import extractors_by_prompt
-from quorum.data.preview import describe_requested_format, format_stop_conditions, format_tokens
+from quorum.data.prompts.preview import describe_requested_format, format_stop_conditions, format_tokens
+from quorum.data.sources.identity import extractors_by_prompt
 from quorum.orchestration.guard.greedy_runs import BASELINE_METRICS
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, find_metric, format_value
@@ -24,8 +24,8 @@ from quorum.voting.extract import ChainOptions, first_answer, make_extractor
 
 from ...errors import ConfigError, DataError
 from ...stats import mean_interval
-from ...storage import write_atomic
 from ...types import Role
+from ...utils.storage import write_atomic
 from ..charts import Series, Shown, line_chart, number, share, stacked_chart
 from ..evaluation import Between
 from .report_page import answer_html, card, cut, page, section, table, tile

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from ...errors import StorageError
-from ...storage import write_atomic
-from ...terminal import shell_quote
+from ...utils.storage import write_atomic
+from ...utils.terminal import shell_quote
 
 JUDGEMENTS_FILE, CONCLUSION_FILE = "review/judgements.jsonl", "review/conclusion.json"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorum.configs.reward_sections import VOTE
 from quorum.orchestration.monitoring.reward_metrics import TOTAL_REWARD, VOTE_REWARD
-from quorum.voting.reward_checks import LabelCheck
+from quorum.voting.rewards.reward_checks import LabelCheck
 
 from ...types import TermValues
 from ..charts import number

@@ -10,7 +10,7 @@ from statistics import fmean
 
 from pydantic import TypeAdapter
 
-from quorum.data.preview import PromptSample
+from quorum.data.prompts.preview import PromptSample
 from quorum.orchestration.guard.guard import health_of_run
 from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.transitions import Transitions, transitions

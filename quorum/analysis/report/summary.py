@@ -10,7 +10,7 @@ from quorum.orchestration.monitoring.alarms import MAX_GAP_LIMIT
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 
-from ...terminal import shell_quote
+from ...utils.terminal import shell_quote
 from ..charts import counted, number, share
 from ..evaluation import Between
 from .rewards import describe_rewards, label_warnings

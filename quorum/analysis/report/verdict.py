@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
-from quorum.data.answer_kinds import AnswerKind, answer_kind
+from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 
-from ...terminal import shell_quote
+from ...utils.terminal import shell_quote
 from ..charts import counted, share
 from ..evaluation import (
     MANY_CUT_OFF,

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import Plugin
-from quorum.data.identity import extractors_by_prompt
+from quorum.data.sources.identity import extractors_by_prompt
 from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 

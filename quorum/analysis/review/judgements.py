@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from quorum.orchestration.records.jsonl import append_rows, stream_rows
 
 from ...errors import StorageError
-from ...storage import storage_errors
+from ...utils.storage import storage_errors
 from .items import Item
 
 PERSON = "person"

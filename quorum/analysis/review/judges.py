@@ -9,13 +9,13 @@ import numpy as np
 from pydantic import ValidationError
 
 from quorum.configs.schema import RunConfig, VotingSection
-from quorum.data.references import References, load_references
-from quorum.data.voting_columns import columns_by_prompt
+from quorum.data.ground_truth.references import References, load_references
+from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.voting.inputs import group_of_texts
-from quorum.voting.reward_calls import Function, is_extra
-from quorum.voting.reward_functions import RewardFunctions, load_functions, name_callables
-from quorum.voting.workers import START_SECONDS
+from quorum.voting.rewards.reward_calls import Function, is_extra
+from quorum.voting.rewards.reward_functions import RewardFunctions, load_functions, name_callables
+from quorum.voting.workers.pool import START_SECONDS
 
 from ...errors import ConfigError, DataError, VotingError
 from ...types import RolloutGroup, Tally

@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.parse import parse_qs
 
 from ...errors import DataError, StorageError
-from ...terminal import escape_control_characters
+from ...utils.terminal import escape_control_characters
 from ..inspect.group_view import formula
 from ..inspect.pages import document
 from ..inspect.server import HEADERS, LocalHandler, LocalServer

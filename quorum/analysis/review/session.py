@@ -7,9 +7,9 @@ from pathlib import Path
 
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.voting.reward_calls import Function
+from quorum.voting.rewards.reward_calls import Function
 
-from ...terminal import shell_quote
+from ...utils.terminal import shell_quote
 from ..evaluation import lacks_signal
 from ..report.review_record import JUDGEMENTS_FILE, store_conclusion
 from . import judges, sheet

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...errors import ConfigError, DataError
-from ...storage import replacing
-from ...terminal import escape_control_characters
-from ...text_files import read_text
+from ...utils.storage import replacing
+from ...utils.terminal import escape_control_characters
+from ...utils.text_files import read_text
 from ..report.report_page import cut
 from .items import Item, Reply, hash_id, shared_ends
 from .judgements import Mark

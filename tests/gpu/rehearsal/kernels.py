@@ -16,8 +16,8 @@ import torch._inductor.config
 from torch import Tensor
 
 from quorum.errors import LearnerError
-from quorum.learner import head, kernel_checks, kernels
-from quorum.learner.attention import AttentionShape
+from quorum.learner.model import head, kernel_checks, kernels
+from quorum.learner.model.attention import AttentionShape
 from tests.gpu.rehearsal.update import GPU, STATISTICS_READS, fake_gpu, patched_cuda
 
 VOCABULARY = 152_064

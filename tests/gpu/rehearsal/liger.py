@@ -17,9 +17,10 @@ from triton.runtime import interpreter
 
 from quorum.configs.schema import LoraSection
 from quorum.errors import LearnerError
-from quorum.learner import devices, kernel_checks
-from quorum.learner.lora import add_adapters
-from quorum.learner.policy import Policy
+from quorum.learner import devices
+from quorum.learner.model import kernel_checks
+from quorum.learner.model.lora import add_adapters
+from quorum.learner.model.policy import Policy
 
 SIZES = {
     "vocab_size": 64,
@@ -88,7 +89,7 @@ def _interpreted() -> Iterator[None]:
         "triton.runtime.interpreter._implicit_cvt": convert_floats_too,
         "liger_kernel.ops.rms_norm.rsqrt": lambda x: 1 / tl.sqrt(x),
         "liger_kernel.ops.geglu.tanh": lambda x: 2 / (1 + tl.exp(-2 * x)) - 1,
-        "quorum.learner.kernel_checks.CHECKED_LENGTHS": LENGTHS,
+        "quorum.learner.model.kernel_checks.CHECKED_LENGTHS": LENGTHS,
     }
     with ExitStack() as stack:
         for name, replacement in replaced.items():

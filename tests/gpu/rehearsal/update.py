@@ -301,10 +301,10 @@ def _stand_in_kernels(traffic: LogitTraffic) -> Iterator[None]:
     """
     with (
         mock.patch("quorum.learner.devices.apply_liger", _fuse_norms),
-        mock.patch("quorum.learner.kernels.ModelCheck", lambda *_: lambda kernel: None),
-        mock.patch("quorum.learner.kernels.compile_rowwise", traffic.fused),
-        mock.patch("quorum.learner.kernels.check_head", lambda *_: None),
-        mock.patch("quorum.learner.kernels.enable_flash_attention", lambda *_: None),
+        mock.patch("quorum.learner.model.kernels.ModelCheck", lambda *_: lambda kernel: None),
+        mock.patch("quorum.learner.model.kernels.compile_rowwise", traffic.fused),
+        mock.patch("quorum.learner.model.kernels.check_head", lambda *_: None),
+        mock.patch("quorum.learner.model.kernels.enable_flash_attention", lambda *_: None),
     ):
         yield
 
@@ -347,7 +347,7 @@ def _random_models(shape: str) -> Iterator[None]:
     from transformers.models.qwen2 import modeling_qwen2  # noqa: F401
     from transformers.models.qwen3 import modeling_qwen3  # noqa: F401
 
-    from quorum.learner.attention import PACKED
+    from quorum.learner.model.attention import PACKED
 
     def load(
         section: Any, dtype: torch.dtype, *, gradient_checkpointing: bool = False, use_reentrant: bool = False
@@ -361,8 +361,8 @@ def _random_models(shape: str) -> Iterator[None]:
     found: dict[str, Callable[..., Any]] = {
         f"{coordinator}.assert_ints_same_as_other_ranks": lambda *_: None,
         "quorum.learner.models.load_policy_model": load,
-        "quorum.learner.policy.choose_attention": lambda model: model.set_attn_implementation(PACKED),
-        "quorum.learner.policy._has_plain_head": lambda model: True,
+        "quorum.learner.model.policy.choose_attention": lambda model: model.set_attn_implementation(PACKED),
+        "quorum.learner.model.policy._has_plain_head": lambda model: True,
         "quorum.learner.memory.min_over_ranks": lambda value, device: value,
     }
     with ExitStack() as stack:

@@ -17,9 +17,12 @@ from unittest import mock
 
 import pytest
 
-from quorum.benchmarks import gpu_faults, gpu_kernels, gpu_stages, learn
+from quorum.benchmarks.components import learn
+from quorum.benchmarks.gpu import faults as gpu_faults
+from quorum.benchmarks.gpu import kernels as gpu_kernels
+from quorum.benchmarks.gpu import stages as gpu_stages
+from quorum.benchmarks.gpu.stages import ROOT, STAGES, Stage, is_met, step_figures, training_operations
 from quorum.benchmarks.gpu_check import code_hash
-from quorum.benchmarks.gpu_stages import ROOT, STAGES, Stage, is_met, step_figures, training_operations
 from quorum.benchmarks.models import SyntheticBatch
 from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
@@ -35,7 +38,8 @@ FAKE = """
 import os, subprocess, sys, time
 from pathlib import Path
 from unittest import mock
-from quorum.benchmarks import gpu_check, gpu_stages
+from quorum.benchmarks import gpu_check
+from quorum.benchmarks.gpu import stages as gpu_stages
 from quorum.orchestration.cluster.diagnostics import Gpu
 
 HERE = Path(__file__).parent

@@ -12,7 +12,7 @@ from quorum.cli.main import run as quorum
 from quorum.configs import trust
 from quorum.configs.load import import_plugins
 from quorum.data.model_files import load_tokenizer
-from quorum.data.rows import read_rows
+from quorum.data.sources.rows import read_rows
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.records.run_config import stored_config

@@ -49,7 +49,7 @@ def trl_templates() -> dict[str, str]:
 def renderings(folder: Path) -> dict[str, dict[str, list[str]]]:
     """Map each template to its hash and, for each prompt, the hash of its tokens or "refused"."""
     from quorum.configs.schema import DataSection, DataSource
-    from quorum.data.prompts import load_prompts
+    from quorum.data.prompts.loading import load_prompts
     from quorum.errors import DataError
 
     tokenizer, found = made_up_tokenizer(), {}

@@ -9,7 +9,7 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.data.prepare.demo import MAX_TERM, NUM_TERMS, noisy_trace, render_prompt, sample_terms
-from quorum.data.reasoning_gym_source import generate_rows
+from quorum.data.sources.reasoning_gym_source import generate_rows
 
 REPOSITORY = Path(__file__).parents[3]
 MAX_BASE_BYTES = 3_000_000

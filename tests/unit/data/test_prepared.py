@@ -11,10 +11,10 @@ import pytest
 from quorum.configs.load import load_config
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.configs.sections import Ramp
-from quorum.data.identity import extractors_by_prompt
+from quorum.data.ground_truth.references import Dispenser, References, RevealedLabel, load_references
 from quorum.data.prepare.write import Example, content_keys, write_prepared
-from quorum.data.prompts import load_prompts
-from quorum.data.references import Dispenser, References, RevealedLabel, load_references
+from quorum.data.prompts.loading import load_prompts
+from quorum.data.sources.identity import extractors_by_prompt
 from quorum.errors import DataError
 from tests.rows import rows
 from tests.unit.data.sample_data import ROWS, LetterTokenizer, data_section, write_jsonl, write_parquet, write_set

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from quorum.data.answer_kinds import allowed_calls
-from quorum.data.conversation import read_prompt
+from quorum.data.ground_truth.answer_kinds import allowed_calls
+from quorum.data.sources.conversation import read_prompt
 from quorum.errors import DataError
 from tests.unit.orchestration.monitoring.audit.test_grader import evaluate
 

@@ -13,13 +13,13 @@ import pytest
 
 import quorum
 from quorum.configs import trust
-from quorum.data.rows import read_rows
+from quorum.data.sources.rows import read_rows
 from quorum.errors import ConfigError, DataError
 from quorum.inputs.arguments import resolve_arguments
-from quorum.orchestration.driver.resume import config_of_run
+from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.voting.reward_functions import load_functions
+from quorum.voting.rewards.reward_functions import load_functions
 
 ROWS = [{"prompt": "x \neq y\times \\neq \U0001f600", "answer": "1"}, {"prompt": "2+2", "answer": "4"}]
 

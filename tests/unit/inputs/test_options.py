@@ -7,7 +7,7 @@ import yaml
 
 import quorum
 from quorum.cli.main import run
-from quorum.data.rows import read_rows
+from quorum.data.sources.rows import read_rows
 from quorum.errors import DataError
 from quorum.inputs.options import with_options
 from quorum.offline import probe

@@ -7,9 +7,10 @@ import types
 
 import torch
 
-from quorum.learner import attention, devices, kernels
+from quorum.learner import devices
 from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
-from tests.unit.learner.test_attention import variable_lengths_by_hand
+from quorum.learner.model import attention, kernels
+from tests.unit.learner.model.test_attention import variable_lengths_by_hand
 
 KERNELS = (VARLEN_ATTENTION, FLOAT32_LOGITS, LIGER, COMPILED_HEAD, FLASH_ATTENTION)
 FAULTS = ("raises", "raises at the second length", "wrong values", "wrong gradient")

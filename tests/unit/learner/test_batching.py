@@ -20,7 +20,7 @@ from quorum.learner.batching import (
     plan_rows,
     plan_step,
 )
-from quorum.learner.packed import collate
+from quorum.learner.model.packed import collate
 from quorum.types import TrainingBatch
 from tests.builders import make_group, make_prompt, make_receipt, make_scored
 from tests.integration.learner_processes import make_config

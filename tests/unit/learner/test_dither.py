@@ -7,9 +7,9 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from quorum.configs.load import load_config  # noqa: E402
-from quorum.dither import dither_key, dithered  # noqa: E402
 from quorum.errors import ConfigError  # noqa: E402
-from quorum.wire import merge_adapter  # noqa: E402
+from quorum.sync.dither import dither_key, dithered  # noqa: E402
+from quorum.sync.wire import merge_adapter  # noqa: E402
 
 
 def base_weights(*shape):

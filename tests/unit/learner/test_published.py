@@ -10,9 +10,9 @@ from safetensors.torch import load_file  # noqa: E402
 
 from quorum.configs.learner_sections import LoraSection  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
-from quorum.learner.export import adapter_matrices, plan_merges, published_parts  # noqa: E402
-from quorum.learner.lora import add_adapters  # noqa: E402
-from quorum.learner.transfer import PolicyWeights  # noqa: E402
+from quorum.learner.model.lora import add_adapters  # noqa: E402
+from quorum.learner.sync.export import adapter_matrices, plan_merges, published_parts  # noqa: E402
+from quorum.learner.sync.transfer import PolicyWeights  # noqa: E402
 from tests.families import FAMILIES, make_family  # noqa: E402
 
 JOINED = "hrm_text"
@@ -90,6 +90,6 @@ def test_model_that_cannot_be_converted_part_by_part_is_rejected(monkeypatch):
     def save(model, state):
         return {"all": None} if len(state) > 1 else {f"{name}.alone": tensor for name, tensor in state.items()}
 
-    monkeypatch.setattr("quorum.learner.export._as_saved", save)
+    monkeypatch.setattr("quorum.learner.sync.export._as_saved", save)
     with pytest.raises(DataError, match="LlamaForCausalLM one part at a time.* from several parts: all, lm_head"):
         published_parts(make_family("llama"), "bfloat16")

@@ -6,9 +6,9 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
 from quorum.errors import DataError  # noqa: E402
-from quorum.learner import attention  # noqa: E402
-from quorum.learner.attention import Groups, Slice, enable_sequence_parallel  # noqa: E402
-from quorum.learner.policy import Policy  # noqa: E402
+from quorum.learner.model import attention  # noqa: E402
+from quorum.learner.model.attention import Groups, Slice, enable_sequence_parallel  # noqa: E402
+from quorum.learner.model.policy import Policy  # noqa: E402
 
 
 def place(monkeypatch, size, rank):

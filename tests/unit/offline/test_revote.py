@@ -13,7 +13,7 @@ import pytest
 
 from quorum.cli.vote import _vote
 from quorum.configs.schema import VotingSection
-from quorum.data.references import References
+from quorum.data.ground_truth.references import References
 from quorum.errors import ConfigError, DataError
 from quorum.offline.revote import (
     OUT_SCHEMA,

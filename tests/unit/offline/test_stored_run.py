@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from quorum import read_groups, read_ledger, read_metrics
 from quorum.cli.main import app
-from quorum.data.references import load_agreements
+from quorum.data.ground_truth.references import load_agreements
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
 from quorum.types import Role

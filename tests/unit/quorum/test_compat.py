@@ -147,9 +147,9 @@ def test_plugin_fields_accepts_its_released_keyword():
 
 def test_view_id_matches_the_ids_of_loaded_rows():
     from quorum.configs.schema import DataSource
-    from quorum.data.columns import Row, row_key
-    from quorum.data.identity import row_ids
     from quorum.data.prompts import view_id
+    from quorum.data.sources.columns import Row, row_key
+    from quorum.data.sources.identity import row_ids
 
     source = DataSource(path="prompts.jsonl", columns={"id": "id", "paraphrase": "other"})
     row = Row("line 1", "0", {"id": "a"}, ("id", "other"))

@@ -5,7 +5,7 @@ import torch
 from safetensors.torch import save_file
 
 from quorum.sync.messages import AdapterMerge, TensorMeta
-from quorum.wire import adapter_names
+from quorum.sync.wire import adapter_names
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 

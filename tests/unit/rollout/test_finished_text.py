@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from quorum.data.render import special_token
+from quorum.data.prompts.render import special_token
 from quorum.rollout.engines.vllm_completions import finished_text, sampling_params
 from tests.rollouts import make_request
 from tests.unit.rollout.test_completion_text import byte_level

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from quorum.sync.messages import TensorMeta
-from quorum.wire import raw_bytes
+from quorum.sync.wire import raw_bytes
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 

@@ -21,9 +21,9 @@ from quorum.registry import Entry
 from quorum.types import EndState, Outcome
 from quorum.utils.coroutines import map_concurrently, run_in_thread
 from quorum.voting import EQUIVALENCES, VOTE_RULES, Jury, VoteRule, Voting, as_groups, pairwise, variant, vote
-from quorum.voting import workers as warm
 from quorum.voting.rules import pay_members
-from quorum.voting.workers import end_all
+from quorum.voting.workers import pool as warm
+from quorum.voting.workers.pool import end_all
 from tests.builders import make_completion, make_group
 from tests.same_value import same_value
 from tests.worker_processes import left_after, servers
@@ -276,7 +276,7 @@ def test_run_aside_times_out_only_without_progress(threads: None) -> None:
 def test_importing_voting_loads_no_heavy_libraries() -> None:
     code = f"""
 import sys
-import quorum.voting.workers
+import quorum.voting.workers.pool
 assert "quorum.voting.api" not in sys.modules and "pydantic" not in sys.modules and "numpy" not in sys.modules
 from quorum.voting import vote
 [made] = vote([["{chr(92)}{chr(92)}boxed{{7}}"] * 2])

@@ -21,10 +21,10 @@ from quorum.configs.schema import VotingSection
 from quorum.registry import Options
 from quorum.types import RolloutGroup, ScoredGroup, Tally
 from quorum.voting.extract import BoundExtractor
-from quorum.voting.job_runner import Asker, JobStatus, Steps, finish
 from quorum.voting.resolve import resolve
-from quorum.voting.rewards import reward
+from quorum.voting.rewards.rewards import reward
 from quorum.voting.tally import tally
+from quorum.voting.workers.job_runner import Asker, JobStatus, Steps, finish
 from tests.builders import make_completion, make_group
 from tests.votes import RAW, answer_all, pool_of, section_of, tally_of
 

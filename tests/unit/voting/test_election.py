@@ -17,11 +17,11 @@ from quorum.configs.voting_sections import ElectionSection, TrainSubsetSection
 from quorum.errors import ConfigError
 from quorum.types import EndState, Outcome, Resolution, Tally
 from quorum.voting.election import Ballots, Electorate, count, elect
-from quorum.voting.job_runner import finish
 from quorum.voting.resolve import check, resolve
+from quorum.voting.rewards.subset import choose_trained, low_entropy_outliers
 from quorum.voting.sources import make_source
-from quorum.voting.subset import choose_trained, low_entropy_outliers
 from quorum.voting.tally import cluster
+from quorum.voting.workers.job_runner import finish
 from tests.votes import RAW, decide, section_of, tally_of
 
 

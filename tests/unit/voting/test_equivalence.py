@@ -14,8 +14,8 @@ from quorum.types import Outcome, Tally
 from quorum.voting.answers.mathematics import is_comparable
 from quorum.voting.answers.wording import normalize
 from quorum.voting.equivalence import Pairwise, Relation, make_equivalence
-from quorum.voting.job_runner import Asker, JobStatus, finish
 from quorum.voting.tally import cluster
+from quorum.voting.workers.job_runner import Asker, JobStatus, finish
 from tests.rows import rows
 from tests.votes import Pool, answer_all, pool_of, tally_of
 

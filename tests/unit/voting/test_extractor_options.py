@@ -12,8 +12,8 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
 from quorum.registry import Entry
 from quorum.voting import api
+from quorum.voting.answers.split_numbers import SplitNumberWarning
 from quorum.voting.extract import EXTRACTORS, extractor_of, make_extractor
-from quorum.voting.split_numbers import SplitNumberWarning
 from tests.unit.rollout.test_stop_strings import generate
 
 

@@ -21,11 +21,11 @@ from quorum.types import EndState, Outcome, Resolution, RevealedLabel, Tally, Te
 from quorum.voting import VOTE_RULES, Jury, as_groups, variant, vote
 from quorum.voting.equivalence import make_equivalence
 from quorum.voting.extract import make_extractor
-from quorum.voting.job_runner import finish
 from quorum.voting.resolve import add_past_votes, resolve
-from quorum.voting.rewards import apply_verifier
-from quorum.voting.subset import is_decided
+from quorum.voting.rewards.rewards import apply_verifier
+from quorum.voting.rewards.subset import is_decided
 from quorum.voting.tally import Finished, tally
+from quorum.voting.workers.job_runner import finish
 from tests.builders import make_completion, make_group
 
 EMPTY, BOB, ANN = '{"people": []}', '{"people":["Bob"]}', '{"people":["Ann"]}'

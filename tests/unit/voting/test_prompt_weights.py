@@ -9,9 +9,9 @@ import pytest
 
 from quorum.configs.voting_sections import FlipSection
 from quorum.types import EndState, Resolution
-from quorum.voting.job_runner import finish
 from quorum.voting.resolve import PromptPast, StepContext, add_past_votes, check, is_relocked, resolve
-from quorum.voting.rewards import reward, summarize_scores
+from quorum.voting.rewards.rewards import reward, summarize_scores
+from quorum.voting.workers.job_runner import finish
 from tests.builders import make_group
 from tests.votes import decide, section_of, tally_of
 

@@ -20,9 +20,9 @@ from quorum.voting.extractors.json_record import extract_json
 from quorum.voting.extractors.label import LabelOptions, extract_label
 from quorum.voting.extractors.tool_call import ToolCallOptions, extract_tool_call
 from quorum.voting.inputs import group_of_texts
-from quorum.voting.job_runner import JobStatus, finish
 from quorum.voting.similarity import field_overlap
 from quorum.voting.tally import tally
+from quorum.voting.workers.job_runner import JobStatus, finish
 from tests.votes import EXACT, default_extractor, pool_of
 
 TEXT = st.text(max_size=6) | st.text("{}[]()\"'\\ .$`:,\n", max_size=6)

@@ -12,8 +12,8 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
-from quorum.data.columns import Row
-from quorum.data.voting_columns import encode_columns
+from quorum.data.sources.columns import Row
+from quorum.data.sources.voting_columns import encode_columns
 from quorum.errors import ConfigError
 from quorum.orchestration.driver.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.vllm_completions import finished_text

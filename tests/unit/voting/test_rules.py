@@ -20,9 +20,9 @@ from quorum.learner.algorithms.advantages import GRPOOptions, grpo_advantages, m
 from quorum.registry import Options
 from quorum.types import EndState, GroupScores, Resolution, RolloutGroup, Tally
 from quorum.voting.election import NOBODY, Ballots, count
-from quorum.voting.job_runner import finish
 from quorum.voting.resolve import resolve
-from quorum.voting.rewards import reward
+from quorum.voting.rewards.rewards import reward
+from quorum.voting.rewards.subset import choose_trained
 from quorum.voting.rules import (
     RestrainOptions,
     SelectiveOptions,
@@ -32,7 +32,7 @@ from quorum.voting.rules import (
     similarities,
 )
 from quorum.voting.sources import make_source
-from quorum.voting.subset import choose_trained
+from quorum.voting.workers.job_runner import finish
 from tests.builders import make_completion, make_group
 from tests.votes import decide, section_of, tally_of
 

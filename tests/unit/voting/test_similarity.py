@@ -20,12 +20,12 @@ from quorum.orchestration.records.group_table import tally_at, tally_batch
 from quorum.types import EndState, GroupKey, Outcome, RevealedLabel, Role
 from quorum.voting import similarity
 from quorum.voting.api import Voting
-from quorum.voting.job_runner import JobStatus
+from quorum.voting.rewards.subset import stop_problems
 from quorum.voting.similarity import FieldsOptions, add_similarities, compare_fields, field_overlap
-from quorum.voting.subset import stop_problems
 from quorum.voting.tally import Jury
 from quorum.voting.variants import variant
-from quorum.voting.workers import Server
+from quorum.voting.workers.job_runner import JobStatus
+from quorum.voting.workers.pool import Server
 from tests.votes import answer_all, section_of, tally_of
 
 GROUP = ['{"a": 1, "b": 2}', '{"a": 1, "b": 3}', '{"a": 4, "b": 2}', "{}"]

@@ -20,12 +20,12 @@ from quorum.registry import Entry
 from quorum.types import Outcome, RolloutGroup
 from quorum.voting.election import majority_decided
 from quorum.voting.equivalence import EQUIVALENCES, pairwise
-from quorum.voting.job_runner import finish
 from quorum.voting.resolve import resolve
+from quorum.voting.rewards.subset import choose_trained, is_decided, stop_problems, vote_only_indices
 from quorum.voting.rules import VOTE_RULES
 from quorum.voting.service import Voter
-from quorum.voting.subset import choose_trained, is_decided, stop_problems, vote_only_indices
 from quorum.voting.tally import Finished, tally
+from quorum.voting.workers.job_runner import finish
 from tests.builders import make_completion, make_group
 from tests.same_value import same_value
 from tests.votes import BOXED, CATASTROPHE, EXACT, boxed, section_of, tally_of, vote_on

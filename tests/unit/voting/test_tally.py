@@ -17,10 +17,10 @@ from quorum.types import Outcome, Resolution, RevealedLabel, RolloutGroup, Tally
 from quorum.voting import tally as tallying
 from quorum.voting.equivalence import Exact, ExactOptions, Numeric, NumericOptions, Relation
 from quorum.voting.extract import BoundExtractor
-from quorum.voting.job_runner import Steps, finish
 from quorum.voting.resolve import resolve
-from quorum.voting.rewards import reward, reward_hash, summarize_scores
+from quorum.voting.rewards.rewards import reward, reward_hash, summarize_scores
 from quorum.voting.tally import Jury, cluster, tally
+from quorum.voting.workers.job_runner import Steps, finish
 from tests.builders import make_completion, make_group
 from tests.votes import BOXED, EXACT, RAW, answer_all, boxed, boxed_group, section_of, tally_of
 

@@ -18,7 +18,7 @@ from quorum.analysis.review.judgements import Mark
 from quorum.analysis.review.page import ReviewServer
 from quorum.analysis.review.session import Review
 from quorum.cli.main import run as command
-from quorum.data.references import load_label_table
+from quorum.data.ground_truth.references import load_label_table
 from quorum.errors import ConfigError, DataError, StorageError, VotingError
 from quorum.experiments.report import update_summary
 from quorum.offline import review as reviews

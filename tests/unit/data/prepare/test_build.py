@@ -12,7 +12,7 @@ from quorum.data.prepare.build import prepare, read_hub
 from quorum.data.prepare.catalog import CATALOG, EVAL_SEED, TRAIN_SEED, Generated, Origin, Recipe, find_recipe
 from quorum.data.prepare.overlap import normalized
 from quorum.data.prepare.write import read_prepared
-from quorum.data.reasoning_gym_source import generate_rows
+from quorum.data.sources.reasoning_gym_source import generate_rows
 from quorum.errors import DataError
 from tests.unit.data.sample_data import write_jsonl, write_parquet
 

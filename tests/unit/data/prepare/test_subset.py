@@ -10,13 +10,13 @@ import pyarrow.parquet as pq
 import pytest
 
 from quorum.configs.schema import DataSource
+from quorum.data.ground_truth.references import load_label_table, load_references
 from quorum.data.prepare.build import prepare, suffixed
 from quorum.data.prepare.catalog import own_recipe
 from quorum.data.prepare.overlap import OverlapOptions, make_report, write_clean
 from quorum.data.prepare.subset import SubsetOptions, id_of, labels_path, make_labels, make_subset
 from quorum.data.prepare.write import prepared_paths, read_prepared
-from quorum.data.prompts import load_prompts
-from quorum.data.references import load_label_table, load_references
+from quorum.data.prompts.loading import load_prompts
 from quorum.errors import ConfigError, DataError
 from tests.unit.data.sample_data import ChatTokenizer, LetterTokenizer, data_section, write_jsonl, write_set
 

@@ -24,15 +24,15 @@ from quorum.errors import (
     StorageError,
     VotingError,
 )
+from quorum.orchestration.driver.groups.votes import StepVote
 from quorum.orchestration.driver.guard_actions import RollbackOrdered
 from quorum.orchestration.driver.loop import TrainingLoop
-from quorum.orchestration.driver.step_metrics import StepClock
+from quorum.orchestration.driver.reporting.step_metrics import StepClock
 from quorum.orchestration.driver.training import RESTARTABLE, Attempts, _attempt
-from quorum.orchestration.driver.votes import StepVote
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.run_dir import RunDir, read_info
-from quorum.signals import StopSignals
+from quorum.utils.signals import StopSignals
 from tests.builders import run_config
 from tests.unit.orchestration.driver.test_guard_actions import checkpoint
 from tests.unit.orchestration.records.test_checkpoint import state

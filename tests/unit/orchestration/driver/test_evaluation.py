@@ -12,14 +12,14 @@ import pytest
 from quorum.configs.identity import result_fields, result_hash
 from quorum.configs.load import load_config
 from quorum.configs.schema import DataSource, RunConfig
-from quorum.data.columns import Row, data_source_name
-from quorum.data.identity import source_identities
-from quorum.data.source_names import with_distinct_names
+from quorum.data.sources.columns import Row, data_source_name
+from quorum.data.sources.identity import source_identities
+from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.offline.evaluate_model import evaluate as evaluate_model
 from quorum.orchestration.driver.evaluation import Evaluator
 from quorum.orchestration.driver.evaluation_passes import evaluation_passes, evaluation_sources, health_notes
-from quorum.orchestration.driver.model_checks import check_fit
+from quorum.orchestration.driver.startup.model_checks import check_fit
 from quorum.orchestration.guard.guard import health_of_run, pick
 from quorum.orchestration.guard.replay import read_source, replay
 from quorum.orchestration.monitoring.source_metrics import source_metrics

@@ -17,7 +17,7 @@ from quorum.benchmarks.simulated import SimulatedLearner
 from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.errors import WeightSyncError
-from quorum.learner.transfer import TransferRequest, TransferResult
+from quorum.learner.sync.transfer import TransferRequest, TransferResult
 from quorum.orchestration.driver.weight_sync import WeightSync
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import SamplerState
@@ -48,7 +48,7 @@ def ray_cluster() -> Any:
 def _short_reply_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the reply timeout. These samplers are idle, so a few seconds without a reply mean a failure."""
     monkeypatch.setattr("quorum.orchestration.driver.weight_sync.REPLY_SECONDS", 3.0)
-    monkeypatch.setattr("quorum.learner.transfer.REPLY_SECONDS", 3.0)
+    monkeypatch.setattr("quorum.learner.sync.transfer.REPLY_SECONDS", 3.0)
 
 
 class Learner(SimulatedLearner):

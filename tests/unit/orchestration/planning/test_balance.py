@@ -14,7 +14,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError
 from quorum.orchestration.cluster.diagnostics import has_bfloat16_units
-from quorum.orchestration.driver.plan_text import dtype_notes
+from quorum.orchestration.driver.startup.plan_text import dtype_notes
 from quorum.orchestration.planning.auto_defaults import (
     num_gpus,
     with_auto_defaults,

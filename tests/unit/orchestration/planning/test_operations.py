@@ -28,9 +28,9 @@ def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, promp
 
     from quorum.benchmarks.models import random_model
     from quorum.learner.devices import DEVICES
-    from quorum.learner.head import FusedHead
-    from quorum.learner.packed import collate
-    from quorum.learner.policy import Forward, Policy
+    from quorum.learner.model.head import FusedHead
+    from quorum.learner.model.packed import collate
+    from quorum.learner.model.policy import Forward, Policy
     from tests.builders import make_group, make_prompt
 
     length, count, sizes = 40, 32, model_sizes(32, 96, 4, 2, 1, 256)

@@ -20,7 +20,7 @@ from quorum.orchestration.records.checkpoint import (
     read_labels,
 )
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
-from quorum.signals import StopSignals
+from quorum.utils.signals import StopSignals
 from tests.builders import make_prompt
 
 HEALTH, ACCURACY = "eval/health", "eval/average_accuracy"

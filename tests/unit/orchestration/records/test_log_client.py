@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from quorum.orchestration.driver.groups.group_state import Group
 from quorum.orchestration.records.group_log import MAX_GROUPS_PER_RECORD
-from quorum.orchestration.records.group_state import Group
 from quorum.orchestration.records.log_client import GroupWriteQueue, RecoveredGroups
 from quorum.rollout.inbox import Inbox
 from quorum.types import GroupKey, Role

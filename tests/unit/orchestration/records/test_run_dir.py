@@ -20,14 +20,13 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.machine import SUBMITTED_AS
-from quorum.orchestration.driver import preflight
 from quorum.orchestration.driver.fallbacks import (
     LEARNED_BUDGETS,
     budget_note,
     halve_micro_batch,
     with_learned_budgets,
 )
+from quorum.orchestration.driver.startup import preflight
 from quorum.orchestration.records import start_times
 from quorum.orchestration.records.run_dir import RunDir, is_locked, read_info, resolve_run
 from quorum.orchestration.records.start_times import (
@@ -41,7 +40,8 @@ from quorum.orchestration.records.start_times import (
     StartTimes,
     read_start,
 )
-from quorum.storage import write_atomic
+from quorum.utils.machine import SUBMITTED_AS
+from quorum.utils.storage import write_atomic
 from tests.builders import run_config
 from tests.captured_log import CapturedLog
 

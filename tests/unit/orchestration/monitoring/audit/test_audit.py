@@ -13,7 +13,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from quorum.data.references import read_label_rows
+from quorum.data.ground_truth.references import read_label_rows
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.audit.auditor import run as run_audit
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates

@@ -18,7 +18,7 @@ import pytest
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver import preflight
+from quorum.orchestration.driver.startup import preflight
 from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.orchestration.monitoring.trackers import fan_out
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter

@@ -1,0 +1,1 @@
+"""The modes of `quorum bench` that measure a fixed workload."""

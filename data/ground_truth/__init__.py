@@ -1,0 +1,1 @@
+"""Loads and parses ground-truth answers, separately from the prompts."""

@@ -1,0 +1,321 @@
+"""Loads ground-truth answers ("references") separately from the prompts.
+
+The answers are used to measure the accuracy of evaluations and pseudo-labels. Training sees an answer only if the run
+is configured to use labels, and then only through the `Dispenser` class.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from typing import Any
+
+from quorum.configs.schema import DataSource, VotingSection
+from quorum.configs.sections import Ramp
+from quorum.errors import DataError
+from quorum.types import RevealedLabel
+
+from ..sources.columns import ANSWER_COLUMNS, MISSING, lookup, require, top_level
+from ..sources.identity import ANSWER_COLUMN, resolved, row_ids, source_identities
+from ..sources.rows import read_rows, source_format
+from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
+from .answer_kinds import AnswerKind, allowed_calls, answer_kind, whole_answers
+from .fallback_answers import with_fallback_answers
+
+LABEL_COLUMNS = ("prompt_id", "label", "agreement")
+"""Required columns of a label table written by `quorum label`."""
+REVEAL = "reveal"
+"""Hash salt for randomly choosing the prompts that train on their ground truth instead of a pseudo-label."""
+
+_LOG = logging.getLogger(__name__)
+_ROUNDED = re.compile(r"-?[0-9][.,][0-9]{5}E\+[1-9][0-9]")
+"""Matches a long number that a spreadsheet has rounded to six digits, such as "1.23457E+11"."""
+_DATE = re.compile(r"[0-9]{1,2}-(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)")
+"""Matches a fraction or range that a spreadsheet has turned into a date, such as "4-Mar" for "3/4"."""
+_ACCOUNTING = re.compile(r"[$€£]? *\((?:[0-9]+|[$€£][0-9,.]+|[0-9,]+\.[0-9]{2})\)|[0-9][0-9.,]*-|[$€£] *-")
+"""Matches a negative number or zero as accountants write it: "(7)", "7-" or "$ -"."""
+_CLASS_NUMBER = re.compile(r"[0-9]{1,6}(?:\.0)?")
+_DOT_GROUP = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
+_EUROPEAN = re.compile(r"-?(?:[0-9.]+,[0-9]{1,2}|[0-9]{1,3}(?:\.[0-9]{3}){2,})")
+
+
+class References:
+    """Ground-truth answers by prompt ID. Instances can be pickled and sent to the process that measures accuracy."""
+
+    def __init__(self, answers: Mapping[str, str | tuple[str, ...]]) -> None:
+        """Store one or several correct answers for each prompt ID. Of several answers, `get` returns the first."""
+        self._answers = {key: (one,) if isinstance(one, str) else one for key, one in answers.items()}
+
+    def get(self, prompt_id: str) -> str | None:
+        """Return a prompt's first correct answer, or None if the prompt has no ground truth."""
+        return next(iter(self.accepted(prompt_id)), None)
+
+    def accepted(self, prompt_id: str) -> tuple[str, ...]:
+        """Return all answers that count as correct for a prompt, or an empty tuple if it has none."""
+        return self._answers.get(prompt_id, ())
+
+    def __len__(self) -> int:
+        return len(self._answers)
+
+    def __repr__(self) -> str:
+        return f"References({len(self)} answers)"
+
+
+class Dispenser:
+    """Gives training access to known labels, such as ground-truth answers, for an explicit list of prompts.
+
+    Training can obtain these labels only through this class, so the answers of all other prompts stay hidden.
+    """
+
+    def __init__(
+        self,
+        references: References,
+        prompt_ids: Iterable[str] = (),
+        *,
+        provenance: str = "ground_truth",
+        noise: float = 0.0,
+        seed: int = 0,
+        share: Ramp | None = None,
+    ) -> None:
+        """Keep the answers of the allowed prompts and discard all others.
+
+        Args:
+            references: The answers to choose from.
+            prompt_ids: Prompts whose answers training may use.
+            provenance: Origin of the labels, stored with each one.
+            noise: Fraction of the labels that are replaced by a different answer from another allowed prompt.
+            seed: Random seed for `noise` and `share`.
+            share: Schedule for the fraction of these prompts whose label is given out at each step. None gives out all
+                labels. A larger fraction includes every prompt that a smaller one does.
+        """
+        answers = {one: answer for one in sorted(set(prompt_ids)) if (answer := references.get(one)) is not None}
+        self._answers = _with_noise(answers, noise, seed) if noise else answers
+        self._provenance, self._share, self._seed = provenance, share, seed
+
+    @property
+    def num_allowed(self) -> int:
+        """Number of prompts whose known label training is allowed to use."""
+        return len(self._answers)
+
+    def reveal(self, prompt_id: str, step: int = 0) -> RevealedLabel | None:
+        """Return a prompt's known label for training, or None if it has none or must stay hidden at this step."""
+        answer = self._answers.get(prompt_id)
+        if answer is None or (
+            self._share is not None and not is_in_random_fraction(prompt_id, self._share.at(step), self._seed, REVEAL)
+        ):
+            return None
+        return RevealedLabel(prompt_id=prompt_id, answer=answer, provenance=self._provenance)
+
+
+def is_in_random_fraction(prompt_id: str, share: float, seed: int, purpose: str) -> bool:
+    """Return whether a prompt is in a random subset that contains the fraction `share` of all prompts.
+
+    The same `seed` and `purpose` always give the same subset. `purpose` is any string, such as "noise". Different
+    strings give independent subsets.
+    """
+    digest = hashlib.blake2b(f"{purpose}/{seed}/{prompt_id}".encode(), digest_size=8).digest()
+    return int.from_bytes(digest, "big") < share * 2**64
+
+
+def _with_noise(answers: dict[str, str], noise: float, seed: int) -> dict[str, str]:
+    """Corrupt a random fraction `noise` of the answers by replacing each with a different answer of another prompt."""
+    shuffled = sorted(answers, key=lambda prompt_id: hashlib.blake2b(f"{seed}/{prompt_id}".encode()).digest())
+    ring, noisy = [answers[prompt_id] for prompt_id in shuffled], dict(answers)
+    for place, prompt_id in enumerate(shuffled):
+        if is_in_random_fraction(prompt_id, noise, seed, "noise"):
+            noisy[prompt_id] = next_different_answer(ring, place) or answers[prompt_id]
+    return noisy
+
+
+def next_different_answer(answers: Sequence[str], place: int) -> str | None:
+    """Return the first answer after index `place` that differs from `answers[place]`, wrapping around at the end.
+
+    Return None if all answers are equal.
+    """
+    others = (answers[(place + step) % len(answers)] for step in range(1, len(answers)))
+    return next((answer for answer in others if answer != answers[place]), None)
+
+
+def load_references(sources: Sequence[DataSource], voting: VotingSection | None = None) -> References:
+    """Read the ground-truth answers of all sources. A paraphrase gets the answer of its original prompt.
+
+    If a source names a separate `references` file, answers are joined from it by the ID column. If `columns.answer` is
+    unset, the names in `ANSWER_COLUMNS` are tried, and rows with none of them have no answer. If no source has any of
+    them, a column named `answers` or `label` is used.
+
+    A worked solution is reduced to its final answer. If the `voting` settings expect records, classes, queries or free
+    text instead, each answer is kept whole.
+
+    Raises:
+        DataError: A source cannot be read, the configured answer column is missing or empty in every row, or a separate
+            `references` file is used without an ID column.
+    """
+    answers: dict[str, tuple[str, ...]] = {}
+    for given, identity in zip(sources, source_identities(sources), strict=True):
+        source = _answer_source(resolved(given))
+        configured = source.columns.answer
+        names = (configured,) if configured else ANSWER_COLUMNS
+        rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
+        first = next(rows)
+        kind = AnswerKind.SHORT if voting is None else answer_kind(voting, given.extractor)
+        parse = partial(whole_answers, kind=kind, has_fixed_fields=source_format(source) != "jsonl")
+        read = accepted_answers if kind is AnswerKind.SHORT else parse
+        found: dict[str, tuple[str, ...]] = {}
+        located: list[tuple[str, str]] = []
+        skipped: list[str] = []
+        for row in chain([first], rows):
+            if (value := first_answer(row.values, names)) is not None:
+                accepted = read(value)
+                found |= dict.fromkeys(row_ids(row, source, identity), accepted)
+                located.append((row.where, accepted[0]))
+            elif any(isinstance(cell := lookup(row.values, name), str) and cell.strip() for name in names):
+                skipped.append(row.where)
+        if len(located) > 1 and all(answer.lower() == "none" for _, answer in located):
+            skipped, located, found = [*skipped, *(where for where, _ in located)], [], {}
+        if configured and not found:
+            require(first, configured, "answer")
+        _warn_of_doubtful_answers(located if kind is AnswerKind.SHORT else [], skipped)
+        answers |= found if voting is None else _spelled_out(found, kind, voting, source.path)
+    if not answers and (others := with_fallback_answers(sources, voting.columns if voting else ())) != list(sources):
+        with suppress(DataError):  # The user did not ask for these columns, so they must not stop a run.
+            return load_references(others, voting)
+    return References(answers)
+
+
+def _spelled_out(
+    answers: dict[str, tuple[str, ...]], kind: AnswerKind, voting: VotingSection, path: str
+) -> dict[str, tuple[str, ...]]:
+    """Replace class numbers with class names, and BFCL's lists of allowed values with the calls that they allow."""
+    if not voting.counts_ineligible:  # A run of an earlier release keeps its labels.
+        return answers
+    if kind is AnswerKind.TOOL_CALL:
+        return {key: tuple(chain.from_iterable(map(allowed_calls, given))) for key, given in answers.items()}
+    classes = voting.extractor.options.get("classes", ()) if kind is AnswerKind.LABEL else ()
+    if not classes or any(_CLASS_NUMBER.fullmatch(name.lstrip("+-")) for name in classes):
+        return answers
+    values = {one for given in answers.values() for one in given} - {"-1"}  # `datasets` writes -1 for "no label".
+    if not values or not all(map(_CLASS_NUMBER.fullmatch, values)):
+        return answers
+    numbers = {value: int(float(value)) for value in values}
+    if max(numbers.values()) >= len(classes):
+        _LOG.warning(
+            f"{path}: the ground truth holds class numbers, but not all are between 0 and {len(classes) - 1}, so none "
+            "is used. Number the classes from 0 in the order of voting.extractor.options.classes, or write their names."
+        )
+        return answers
+    _LOG.warning(
+        f"{path}: the ground truth holds class numbers. Quorum reads 0 as {classes[0]!r}, 1 as {classes[1]!r} and so "
+        "on. If the data set numbers its classes differently, reorder voting.extractor.options.classes."
+    )
+    names = {value: classes[number] for value, number in numbers.items()}
+    return {key: tuple(names.get(one, one) for one in given) for key, given in answers.items()}
+
+
+def _warn_of_doubtful_answers(answers: Sequence[tuple[str, str]], skipped: Sequence[str]) -> None:
+    """Warn about ground-truth answers that look wrong, such as a fraction that a spreadsheet turned into a date.
+
+    Each kind of problem is logged once. A warning names a row but never quotes its answer, because the training process
+    sees these warnings and must not see the ground truth.
+
+    Args:
+        answers: The location and the answer of each row of one data set, such as ("train.csv line 3", "43").
+        skipped: The locations of the rows whose answer is a placeholder, such as "N/A".
+    """
+
+    def rows(is_doubtful: Callable[[str], object]) -> list[str]:
+        return [where for where, answer in answers if is_doubtful(answer)]
+
+    is_numeric = all(answer.lower() == "none" or not any(map(str.isalpha, answer)) for _, answer in answers)
+    doubts = {
+        "is a placeholder such as N/A, so the prompt is not scored. If it is a real answer, write it as a list: "
+        '["N/A"]': skipped,
+        "is a word for a missing value but counts as a real answer. Leave the cell empty if the answer is unknown": (
+            rows(lambda answer: answer.lower() == "none") if is_numeric else []
+        ),
+        "looks like a number that a spreadsheet has rounded or turned into a date. Format the column as text, enter "
+        "the value again and export the file": rows(lambda one: _ROUNDED.fullmatch(one) or _DATE.fullmatch(one)),
+        "looks like accounting notation, which is not read as a number. Write a negative number as -7 and zero as 0": (
+            rows(_ACCOUNTING.fullmatch)
+        ),
+        "is read as a decimal, although other rows use European notation. Remove dots that separate thousands": (
+            rows(_DOT_GROUP.fullmatch) if rows(_EUROPEAN.fullmatch) else []
+        ),
+        "is a worked solution without a clear final answer. End it with a line such as `#### 72`": (
+            rows(is_unread_solution)
+        ),
+    }
+    for problem, places in doubts.items():
+        if places:
+            _LOG.warning("%s: the ground truth %s. Rows affected: %d.", places[0], problem, len(places))
+
+
+def _answer_source(source: DataSource) -> DataSource:
+    """Return the source that holds the answers: the separate `references` file if set, otherwise `source` itself."""
+    if source.references is None:
+        return source
+    if source.columns.id is None:
+        raise DataError(
+            f"{source.path}: columns.id is not set, but the separate references file {source.references} is joined to "
+            "the prompts by ID. Set columns.id to the ID column that both files share."
+        )
+    columns = source.columns.model_copy(update={"answer": source.columns.answer or ANSWER_COLUMN})
+    return DataSource(path=source.references, columns=columns)
+
+
+def first_answer(values: Mapping[str, Any], names: Sequence[str]) -> Any:
+    """Return the first answer found in the columns `names`, or None if none of them holds one."""
+    found = (lookup(values, name) for name in names)
+    return next((value for value in found if value is not MISSING and not is_no_answer(value)), None)
+
+
+def load_label_table(path: str, min_agreement: float = 0.0) -> References:
+    """Load the pseudo-labels that `quorum label` wrote to `path`. Raises DataError if the file cannot be read.
+
+    Labels that won less than the fraction `min_agreement` of the votes are skipped.
+    """
+    rows = read_label_rows(path)
+    labels = {row["prompt_id"]: row["label"] for row in rows if (row["agreement"] or 0.0) >= min_agreement}
+    # A table that was edited with pandas or a spreadsheet may store its labels as numbers.
+    return References(
+        {
+            prompt_id: label if isinstance(label, str) else accepted_answers(label)
+            for prompt_id, label in labels.items()
+            if isinstance(label, str) or not is_no_answer(label)
+        }
+    )
+
+
+def load_agreements(path: str) -> dict[str, float]:
+    """Return {prompt ID: the majority's fraction of the votes} from a table that `quorum label` wrote.
+
+    A missing value becomes 0. Raises DataError if the file cannot be read.
+    """
+    return {row["prompt_id"]: float(row["agreement"] or 0.0) for row in read_label_rows(path)}
+
+
+def read_label_rows(
+    path: str, columns: Sequence[str] = LABEL_COLUMNS, name: str = "labels.parquet"
+) -> list[dict[str, Any]]:
+    """Read `columns` from a table written by `quorum label`. `name` is the expected file name, for error messages.
+
+    Raises DataError if the file cannot be read or lacks a column.
+    """
+    import pyarrow
+    from pyarrow import parquet
+
+    try:
+        there = parquet.read_schema(path).names
+        if missing := [column for column in columns if column not in there]:
+            raise DataError(
+                f"{path}: expected the columns {', '.join(columns)}, but the file lacks {', '.join(missing)}. Its "
+                f"columns are {', '.join(there)}. Use the file {name} from `quorum label`."
+            )
+        rows: list[dict[str, Any]] = parquet.read_table(path, columns=list(columns)).to_pylist()
+    except (OSError, pyarrow.ArrowException) as error:
+        raise DataError(f"{path}: cannot be read as a Parquet table from `quorum label`: {error}") from error
+    return rows

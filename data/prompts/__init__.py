@@ -1,0 +1,1 @@
+"""Turns rows into the rendered, tokenized and ordered prompts of a run."""

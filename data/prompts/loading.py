@@ -1,0 +1,367 @@
+"""Reads, renders and tokenizes the unlabeled prompts. Answers are handled only by `data.ground_truth.references`."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice, product, takewhile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from quorum.configs.schema import DataSection, DataSource
+from quorum.errors import DataError
+from quorum.types import Prompt
+
+from ..sources.columns import (
+    MISSING,
+    PICTURE_COLUMNS,
+    Row,
+    data_source_name,
+    detect_prompt_column,
+    lookup,
+    prompt_columns,
+    read_question,
+    require,
+    row_key,
+)
+from ..sources.conversation import ParsedPrompt
+from ..sources.identity import resolved, row_ids, source_identities
+from ..sources.rows import columns_of, read_rows
+from ..sources.tools import read_tools
+from ..sources.unused_columns import is_missing_from, question_columns, unused_column_note
+from ..sources.voting_columns import columns_to_read, encode_columns
+from .order import Part, PromptOrder
+from .render import Remark, Renderer
+from .table import SCHEMA, PromptFacts, PromptTable, cache_path, read_cache, write_cache
+
+ROWS_PER_BATCH = 1024
+"""Number of rows tokenized in one batch, which the tokenizer spreads over all cores."""
+
+
+@dataclass(frozen=True, slots=True)
+class PromptSet:
+    """The prompts of all data sources, in source order and then file order."""
+
+    prompts: Sequence[Prompt]
+    num_dropped_too_long: int = 0
+
+    @property
+    def facts(self) -> PromptFacts | None:
+        """Statistics collected during rendering, or None if the set was not built by `load_prompts`."""
+        return self.prompts.facts if isinstance(self.prompts, PromptTable) else None
+
+    def column(self, name: str) -> Iterator[Any]:
+        """Iterate over the values of the `Prompt` field `name`, such as "text", for all prompts."""
+        if isinstance(self.prompts, PromptTable):
+            return self.prompts.column(name)
+        return (getattr(prompt, name) for prompt in self.prompts)
+
+    def content_hash(self) -> str:
+        """Return a hash of the prompts, which a resumed run uses to check that they have not changed.
+
+        The hash has 32 hex digits. It covers the order of the prompts and each prompt's ID, tokens, answer extractor
+        and values of `voting.columns`.
+        """
+        digest = hashlib.blake2b(digest_size=16)
+        for prompt_id, extractor, token_ids in zip(
+            self.column("prompt_id"), self.column("extractor"), self.column("token_ids"), strict=True
+        ):
+            digest.update(f"{prompt_id}/{extractor}/{len(token_ids)}/".encode())
+            digest.update(np.ascontiguousarray(token_ids, dtype=np.int32).tobytes())
+        for columns in takewhile(bool, self.column("columns")):
+            digest.update(json.dumps(columns).encode())
+        return digest.hexdigest()
+
+    def identities(self) -> Iterator[tuple[str, str]]:
+        """Iterate over (prompt ID, data source) for every prompt."""
+        return zip(self.column("prompt_id"), self.column("data_source"), strict=True)
+
+    def texts_among(self, texts: Iterable[str]) -> set[str]:
+        """Return the given texts that are also prompts in this set."""
+        return set(texts).intersection(self.column("text"))
+
+    def count_shared(self, other: PromptSet) -> int:
+        """Count the prompts of `other` that this set also has, even with another prompt suffix or system prompt."""
+        texts = list(other.column("text"))
+        same_texts = self.texts_among(texts)
+        if self.facts is None or other.facts is None:
+            return sum(text in same_texts for text in texts)
+        hashes = list(other.column("question_hash"))
+        same_hashes = set(hashes).intersection(self.column("question_hash"))
+        return sum(text in same_texts or one in same_hashes for text, one in zip(texts, hashes, strict=True))
+
+    @property
+    def longest(self) -> int:
+        """Length of the longest prompt in tokens, or 0 if the set is empty."""
+        return max(map(len, self.column("token_ids")), default=0)
+
+    def first_token_from(self, token: int) -> tuple[int, int] | None:
+        """Find the first token whose ID is at least `token`, such as a token outside the model's vocabulary.
+
+        Return (prompt index, token ID), or None if there is no such token.
+        """
+        beyond = ((place, ids[ids >= token]) for place, ids in enumerate(self.column("token_ids")))
+        return next(((place, int(ids[0])) for place, ids in beyond if len(ids)), None)
+
+    @property
+    def is_paired(self) -> bool:
+        """Whether every prompt is paired with a paraphrase."""
+        return None not in self.column("other_view")
+
+    def order(self, seed: int, shuffle: bool, *, in_pairs: bool = False) -> PromptOrder:
+        """Return the order in which to train on the prompts. `in_pairs` keeps each prompt next to its paraphrase.
+
+        Raises:
+            DataError: `in_pairs` is set and a prompt has no paraphrase.
+        """
+        if in_pairs and not self.is_paired:
+            raise DataError(
+                "voting.labels=cross_view: every prompt needs a paraphrase; name the column that holds it in each "
+                "data source (columns.paraphrase)"
+            )
+        parts = self.facts.parts if self.facts is not None else ()
+        return PromptOrder(self.prompts, seed, shuffle, 2 if in_pairs else 1, parts)
+
+
+def load_prompts(
+    sources: Sequence[DataSource],
+    section: DataSection,
+    tokenizer: Any,
+    *,
+    max_prompt_tokens: int,
+    stop: Sequence[str] = (),
+    folder: Path | None = None,
+    extractor: str | None = None,
+    columns: Sequence[str] = (),
+) -> PromptSet:
+    """Read, render and tokenize the prompts of all sources.
+
+    Duplicate texts are allowed, but row keys must be unique within a source.
+
+    Args:
+        sources: Data sets to concatenate.
+        section: Settings for rendering prompts and handling long ones.
+        tokenizer: The tokenizer returned by `load_tokenizer`.
+        max_prompt_tokens: Maximum prompt length, including special tokens.
+        stop: Stop strings. Those that are special tokens become stop token IDs.
+        folder: Cache folder for large rendered data sets. None disables the cache.
+        extractor: The value of `voting.extractor`. It is used to omit the suffix's format instruction from prompts that
+            already request an answer format. None always appends the full suffix, as older runs did.
+        columns: The value of `voting.columns`, which names the data columns to store in `Prompt.columns`.
+
+    Raises:
+        DataError: The data is unreadable or empty, a column is missing, a row key is repeated, a prompt is too long
+            under `on_long_prompt: error`, or no prompt is left. The one-line message names the file, row and fix.
+        StorageError: The cache file cannot be written to `folder`.
+    """
+    identities, sources = source_identities(sources), [resolved(source) for source in sources]
+    path = table = None
+    if folder is not None:
+        asked = extractor if section.prompt_suffix or any(source.prompt_suffix for source in sources) else None
+        path = cache_path(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked, columns)
+    if path is not None:
+        with suppress(OSError, pa.ArrowException, ValueError, KeyError, TypeError):  # missing or incomplete cache file
+            table = read_cache(path)
+            os.utime(path)  # eviction goes by modification time
+    if table is None:
+        loader = _Loader(sources, section, tokenizer, stop, max_prompt_tokens, extractor)
+        batches = loader.batches(identities, columns)
+        table = PromptTable(batches, loader.facts) if path is None else write_cache(path, batches, loader.facts)
+    return PromptSet(table, table.facts.num_dropped_too_long)
+
+
+def _hash_question(asked: ParsedPrompt) -> str:
+    """Hash a prompt's chat turns and tools, without any configured suffix or system prompt.
+
+    Plain text has the same hash as a chat of one user turn.
+    """
+    turns = [(turn.role, turn.content.strip()) for turn in asked.turns()]
+    return hashlib.blake2b(ascii((turns, asked.tools)).encode(), digest_size=8).hexdigest()
+
+
+class _Loader:
+    """Renders the rows of each source in order, drops overlong prompts and collects statistics."""
+
+    def __init__(
+        self,
+        sources: Sequence[DataSource],
+        section: DataSection,
+        tokenizer: Any,
+        stop: Sequence[str],
+        limit: int,
+        extractor: str | None,
+    ) -> None:
+        self._sources, self._section, self._stop = sources, section, stop
+        self._renderers = [Renderer(tokenizer, section, stop, source) for source in sources]
+        self._limit, self._extractor = limit, extractor
+        # Maps each prompt ID to its row location, for sources that could contain duplicate IDs.
+        self._seen: dict[str, str] = {}
+        # Hashes of the prompt texts that were kept.
+        self._texts: set[int] = set()
+        # Token counts of the prompts that were dropped as too long.
+        self._dropped: list[int] = []
+        self._parts: list[Part] = []
+        # Whether any row of the current source has had the column that `columns.tools` names.
+        self._has_tools = False
+        self._remarks: Counter[Remark] = Counter()
+        # Counts, for each (data path, column), the prompts in which the column's content does not appear.
+        self._unseen: Counter[tuple[str, str]] = Counter()
+
+    def batches(self, identities: Sequence[str], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        """Read, render and tokenize the prompts of all data sets, and yield them as Arrow batches.
+
+        `identities` holds each data set's name for its prompt IDs. `columns` names extra data columns to store with the
+        prompts. Raises DataError if the data is invalid.
+        """
+        for given, identity, renderer in zip(self._sources, identities, self._renderers, strict=True):
+            there = columns_of(given)
+            source = detect_prompt_column(given, there)
+            unused = question_columns(source, there)
+            may_repeat = source.columns.id is not None or identities.count(identity) > 1
+            rows = read_rows(source, prompt_columns(source) | columns_to_read(source, columns) | frozenset(unused))
+            start = stop = self._parts[-1].stop if self._parts else 0
+            self._has_tools, last = False, None
+            while some := list(islice(rows, ROWS_PER_BATCH)):
+                if may_repeat:
+                    self._check_unique(some, source, identity)
+                prompts = self._prompts(some, source, identity, renderer, columns, unused)
+                batch = pa.RecordBatch.from_pylist(list(prompts), SCHEMA)
+                stop, last = stop + len(batch), some[-1]
+                yield batch
+            if last is not None and source.columns.tools is not None and not self._has_tools:
+                require(last, source.columns.tools, "tools")  # Single rows may lack the column, but not all of them.
+            self._parts.append(Part(start, stop, source.share))
+
+    def _prompts(
+        self,
+        rows: Sequence[Row],
+        source: DataSource,
+        identity: str,
+        renderer: Renderer,
+        columns: Sequence[str],
+        unused: Sequence[str],
+    ) -> Iterator[dict[str, Any]]:
+        """Render and tokenize `rows`, and yield the fields of each prompt that is within the token limit.
+
+        `identity` is the data set's name for prompt IDs. `columns` names extra data columns to store with the prompts.
+        `unused` names columns, such as `choices`, that cause a warning if their content is not in the prompt.
+        """
+        settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
+        reader = self._extractor and (source.extractor or self._extractor)
+        rendered, hashes = [], []
+        for row, setting in product(rows, settings):
+            asked = self._read(row, source, setting)
+            rendered.append(renderer.render(asked, row.where, reader))
+            hashes.append(_hash_question(asked))
+        prompts = zip(rendered, renderer.tokenize(rendered), hashes, strict=True)
+        for row in rows:
+            views, ids = list(islice(prompts, len(settings))), row_ids(row, source, identity)
+            if not self._fits(row, [len(token_ids) for _, token_ids, _ in views]):
+                continue
+            for place, (text, token_ids, question_hash) in enumerate(views):
+                self._texts.add(hash(text.text))
+                self._remarks.update(text.remarks)
+                self._remarks[Remark.ENDED] += renderer.ends_with_end_token(token_ids)
+                for name in unused:
+                    self._unseen[source.path, name] += is_missing_from(text.text, name, row.values.get(name))
+                yield {
+                    "prompt_id": ids[place],
+                    "data_source": data_source_name(row, source),
+                    "text": text.text,
+                    "extractor": source.extractor,
+                    "other_view": ids[1 - place] if len(ids) > 1 else None,
+                    "messages": json.dumps([[m.role, m.content] for m in text.messages]) if text.messages else None,
+                    "columns": encode_columns(row, columns),
+                    "question_hash": question_hash,
+                    "token_ids": token_ids,
+                }
+
+    def _read(self, row: Row, source: DataSource, setting: str) -> ParsedPrompt:
+        """Parse a row's prompt and tool definitions. `setting` is "prompt" or "paraphrase" and selects the column."""
+        _check_text_only(row)
+        value, is_text = require(row, getattr(source.columns, setting), setting), self._section.renders_as_first
+        asked = read_question(
+            row.values,
+            value,
+            source.columns.prompt,
+            row.where,
+            is_text=is_text,
+            is_continued=source.continue_final_message,
+        )
+        if source.columns.tools is None:
+            return asked
+        tools = lookup(row.values, source.columns.tools)
+        self._has_tools |= tools is not MISSING
+        return asked if tools is MISSING else asked._replace(tools=read_tools(tools, row.where))
+
+    def _check_unique(self, rows: Sequence[Row], source: DataSource, identity: str) -> None:
+        for row in rows:
+            first = self._seen.setdefault(row_ids(row, source, identity)[0], row.where)
+            if first is row.where:
+                continue
+            if source.columns.id is None:
+                raise DataError(
+                    f"{source.path}: this data set is listed twice, so its rows would be repeated ({first} and "
+                    f"{row.where} are the same row). List each file only once."
+                )
+            raise DataError(
+                f"{row.where}: the id {row_key(row, source)!r} occurs twice, first at {first}. Give each row a unique "
+                "id, or set columns.id to another column."
+            )
+
+    def _fits(self, row: Row, lengths: Sequence[int]) -> bool:
+        """Return whether a row's prompt and its paraphrase, if any, fit the limit. `lengths` are their token counts.
+
+        Raises DataError if a prompt has no tokens, or is too long and `data.on_long_prompt` is `error`.
+        """
+        if not min(lengths):
+            raise DataError(
+                f"{row.where}: the prompt has no tokens after rendering. Check this row and data.chat_template."
+            )
+        if (longest := max(lengths)) <= self._limit:
+            return True
+        if self._section.on_long_prompt == "error":
+            raise DataError(
+                f"{row.where}: the prompt has {longest:,} tokens, the limit is {self._limit:,}; raise "
+                "data.max_prompt_tokens or set data.on_long_prompt to drop"
+            )
+        self._dropped.append(longest)
+        return False
+
+    def facts(self) -> PromptFacts:
+        """Return the collected statistics after the last row is read. Raises DataError if no prompt is left."""
+        if not self._texts:
+            files = ", ".join(source.path for source in self._sources)
+            raise DataError(
+                f"{files}: no prompt is left: all {len(self._dropped):,} are longer than {self._limit:,} tokens. Raise "
+                f"data.max_prompt_tokens; the shortest has {min(self._dropped):,} tokens."
+            )
+        notes = [note for one in self._renderers if one.template for note in one.template.notes(self._stop)]
+        notes += [unused_column_note(path, name, count) for (path, name), count in self._unseen.items() if count]
+        return PromptFacts(
+            num_distinct=len(self._texts),
+            num_dropped_too_long=len(self._dropped),
+            remarks={remark.value: count for remark, count in self._remarks.items() if count},
+            end_token_ids=self._renderers[0].end_token_ids,
+            notes=tuple(dict.fromkeys(notes)),
+            parts=tuple(self._parts),
+        )
+
+
+def _check_text_only(row: Row) -> None:
+    for name in PICTURE_COLUMNS & row.values.keys():
+        value = row.values[name]
+        if value not in (None, "", []) and value == value:  # NaN also counts as empty
+            raise DataError(
+                f"{row.where}: column {name!r} is not empty, so the prompt seems to include an image or other media, "
+                "but only text is supported. Remove such rows. If the text alone is sufficient, remove the column "
+                "instead."
+            )

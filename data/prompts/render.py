@@ -1,0 +1,489 @@
+"""Renders a prompt into the text and tokens that the model receives, using its chat template."""
+
+from __future__ import annotations
+
+import json
+import os.path
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+from enum import StrEnum
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from quorum.configs.schema import DataSection, DataSource
+from quorum.errors import DataError, one_line
+from quorum.types import Int32Array, Message
+from quorum.utils.text_files import read_text
+
+from ..ground_truth.answer_forms import adds_second_format, compatible_suffix
+from ..sources.conversation import ParsedPrompt, ToolMessage, restore_backslashes, validate_text
+from ..sources.tools import Tools, read_tool_fields
+
+TEMPLATE_DATE = datetime(2024, 7, 26)
+"""Fixed date for chat templates that print today's date, so that a run resumed on another day has the same prompts.
+
+The value is Llama 3.1's default.
+"""
+EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
+"""Comment line that marks a chat template as modified by Quorum during model export.
+
+Such a template adds the run's prompt suffix, system prompt and template arguments itself. Do not reword the line,
+because Quorum recognizes existing exports by its exact text.
+"""
+# Earlier releases exported chat templates that always add the prompt suffix. This pattern finds that suffix.
+_FIXED_SUFFIXES = re.compile(r'\{%- set added = (".*") if asked\.form else (".*") -%\}')
+_ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
+"""Texts of the test messages that are rendered to analyze a chat template.
+
+Whatever the template prints around these texts is one of its delimiters, such as `<|im_start|>user`.
+"""
+_TOOL = "quorumtool"
+_SIGN = re.compile(r"[<\[｜|#]")
+_TOKEN_LIKE = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
+_THINKING_TAGS = re.compile(r"\s*</?think>\s*")
+_LAST_TAG = re.compile(r"(<\w+>)\s*\Z")
+_KNOWN_USER_TURN = re.compile(
+    r"<\|im_start\|>|<\|start_header_id\|>|<\|header_start\|>|<start_of_turn>|\[INST\]|<\|user\|>|<｜User｜>|<\|start\|>|"
+    r"<\|START_OF_TURN_TOKEN\|>|<\|start_of_role\|>|### ?(?:Human|Instruction|User):|\n\nHuman: |(?:USER|User): .*"
+    r"(?:ASSISTANT|Assistant):",
+    re.DOTALL,
+)
+"""Matches the start of a user turn in the chat templates of common model families."""
+
+
+class Delimiters(NamedTuple):
+    """The delimiters that a chat template puts around turns.
+
+    A field is empty if the template has no such delimiter, or if the delimiter cannot be determined.
+    """
+
+    before_user: str = ""
+    after_user: str = ""
+    header: str = ""
+    """The generation prompt, which starts the assistant's turn."""
+    after_answer: str = ""
+    lacks_header: bool = False
+    """Whether the template seems to ignore `add_generation_prompt`, so the model gets no signal to start its answer.
+
+    The sign of this is that a header like `<|im_start|>assistant` appears before finished answers, but not at the end
+    of a prompt.
+    """
+
+
+class Instructions(NamedTuple):
+    """The prompt suffix and the system prompt that are added to the prompts of one data set.
+
+    None and "" differ only if the model is a Quorum export, whose chat template adds the texts that it was trained
+    with. None keeps the template's text, and any string, even "", replaces it.
+    """
+
+    suffix: str | None = None
+    system: str | None = None
+
+    @classmethod
+    def of(cls, section: DataSection, source: DataSource | None = None) -> Instructions:
+        """Return the prompt suffix and system prompt for `source`. Its own settings take precedence over `section`."""
+        own = (source.prompt_suffix, source.system_prompt) if source is not None else (None, None)
+        shared = (section.prompt_suffix or None, section.system_prompt or None)
+        texts = (default if text is None else text for text, default in zip(own, shared, strict=True))
+        return cls(*(text if not text or section.renders_as_first else restore_backslashes(text) for text in texts))
+
+    def switches(self) -> dict[str, bool]:
+        """Return chat template arguments, such as `{"add_prompt_suffix": False}`, for each text that is not None.
+
+        The template of a model that Quorum exported adds the suffix and system prompt of its training run. These
+        arguments turn that off, so that the texts of this run replace them.
+        """
+        names = ("add_prompt_suffix", "add_system_prompt")
+        return {name: False for name, text in zip(names, self, strict=True) if text is not None}
+
+
+class ChatTemplate:
+    """Applies a chat template to turns, and inspects the template for delimiters and likely problems."""
+
+    def __init__(self, tokenizer: Any, section: DataSection, source: DataSource | None = None) -> None:
+        """Use the template in `data.chat_template` if one is given, and otherwise the tokenizer's template.
+
+        `source` may override the section's prompt suffix and system prompt. Raises DataError if `data.chat_template`
+        is invalid.
+        """
+        self._tokenizer = tokenizer
+        self._arguments: dict[str, Any] = dict(section.chat_template_kwargs)
+        if (template := custom_template(section)) is not None:
+            self._arguments["chat_template"] = template
+        elif isinstance(template := tokenizer.chat_template, dict):
+            template = template.get("default", "")  # transformers picks this one from several named templates
+        self.text = str(template)
+        self._instructions, self._configured = Instructions.of(section, source), tuple(section.chat_template_kwargs)
+        if "strftime_now" in self.text:
+            self._arguments["strftime_now"] = TEMPLATE_DATE.strftime
+        if self.text.startswith(EXPORT_MARKER):
+            self._arguments = self._instructions.switches() | self._arguments
+
+    def notes(self, stop: Sequence[str] = ()) -> list[str]:
+        """Return one-line warnings about likely problems with the template. `stop` is the value of `rollout.stop`."""
+        notes = [
+            f"the chat template does not use the argument {name!r} (data.chat_template_kwargs)"
+            for name in self._configured
+            if not re.search(rf"\b{re.escape(name)}\b", self.text)
+        ]
+        asked = self._try_render([Message(role="user", content=_ASKED)])
+        if asked and _ASKED not in asked:
+            notes.append("the chat template omits the question; it must render messages[-1].content")
+        end = self._end_of_answer()
+        if end and self.end_token is None and not any(text.strip() and text.strip() in end for text in stop):
+            notes.append(
+                f"the chat template ends an answer with {end!r}, which is not a special token of this "
+                "model; add it to rollout.stop, or generation will not stop there"
+            )
+        if kept := self._fixed_suffix():
+            notes.append(
+                f"the model was exported by an earlier release, and its chat template adds {kept!r} although this run "
+                "sets another prompt_suffix. To use only the new suffix, export the model again with `quorum export`, "
+                "or set data.chat_template to the base model's template"
+            )
+        return notes
+
+    def _end_of_answer(self) -> str:
+        """Return the marker, such as `<|im_end|>`, that follows every assistant turn. It is empty if there is none."""
+        chat = [Message(role="user", content=_ASKED), Message(role="assistant", content=_ANSWERED)]
+        in_the_middle = self._try_render([*chat, Message(role="user", content=_ASKED_AGAIN)]).partition(_ANSWERED)[2]
+        found = _TOKEN_LIKE.match(self.signs.after_answer.strip())
+        return found.group() if found and in_the_middle.strip().startswith(found.group()) else ""
+
+    def _fixed_suffix(self) -> str:
+        """Return the unwanted prompt suffix that the chat template adds to this run's suffix, or "" if it adds none.
+
+        This happens with models exported by earlier releases, whose templates always add the suffix used in training.
+        """
+        if self._instructions.suffix is None:
+            return ""
+        question = _ASKED + self._instructions.suffix
+        rest = self._try_render([Message(role="user", content=question)]).partition(question.strip())[2]
+        texts = [str(json.loads(text)) for pair in _FIXED_SUFFIXES.findall(self.text) for text in reversed(pair)]
+        return next((text for text in texts if text.strip() and text.strip() in rest), "")
+
+    def render(self, messages: Sequence[Message], *, with_header: bool = True, tools: Tools = ()) -> str:
+        """Render a chat, followed by the generation prompt if `with_header` is set. Template errors propagate.
+
+        The tool calls in `messages` are rendered only if `tools` holds tool definitions.
+        """
+        turns = [{"role": message.role, "content": message.content} for message in messages]
+        for turn, message in zip(turns, messages, strict=True):
+            if tools and isinstance(message, ToolMessage):
+                turn |= read_tool_fields(message.fields)
+        arguments = self._arguments | ({"tools": list(tools)} if tools else {})
+        return str(
+            self._tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=with_header, **arguments)
+        )
+
+    @cached_property
+    def signs(self) -> Delimiters:
+        """The template's delimiters, found by rendering test chats of one to three turns."""
+        ask, answer = Message(role="user", content=_ASKED), Message(role="assistant", content=_ANSWERED)
+        again = Message(role="user", content=_ASKED_AGAIN)
+        question, with_header = self._try_render([ask]), self._try_render([ask], with_header=True)
+        header = with_header.removeprefix(question) if with_header.startswith(question) else ""
+        before_answer, _, after_answer = self._try_render([ask, answer]).partition(_ANSWERED)
+        between = self._try_render([ask, answer, again]).partition(_ANSWERED)[2].partition(_ASKED_AGAIN)[0]
+        in_prompt, in_chat = (
+            _THINKING_TAGS.sub("", text.partition(_ASKED)[2]).strip() for text in (with_header, before_answer)
+        )
+        return Delimiters(
+            before_user=between[len(os.path.commonprefix([between, after_answer])) :],
+            after_user=question.partition(_ASKED)[2] or header,
+            header=header,
+            after_answer=after_answer,
+            lacks_header=not (header or question.rstrip().endswith(":"))
+            and in_chat.startswith(in_prompt)
+            and in_chat != in_prompt,
+        )
+
+    def _try_render(self, messages: Sequence[Message], *, with_header: bool = False, tools: Tools = ()) -> str:
+        try:
+            return self.render(messages, with_header=with_header, tools=tools)
+        except Exception:  # noqa: BLE001 - templates raise arbitrary errors for chats that they do not support
+            return ""
+
+    def split_templated(self, text: str) -> tuple[str, str] | None:
+        """Split a prompt that is already formatted with this chat template at the end of its last user message.
+
+        Return (text before that point, text after it), so that a suffix can be inserted between them. A finished
+        assistant answer is removed from the second part. Return None if the text does not use this template.
+        """
+        signs = self.signs
+        before, header, end = signs.before_user.strip(), signs.header.strip(), signs.after_answer.strip()
+        if not before or not (before in text if _SIGN.search(before) else text.lstrip().startswith(before)):
+            return None
+        place = text.find(signs.after_user.strip() or "\0", text.rfind(before))
+        question, rest = (text, "") if place < 0 else (text[:place], text[place:])
+        if header and end and end in rest.partition(header)[2]:  # the text includes a finished answer
+            rest = rest.partition(header)[0] + signs.header
+        return question, rest
+
+    @cached_property
+    def ignores_tools(self) -> bool:
+        """Whether the template leaves tool definitions out of the prompt."""
+        function = {"name": _TOOL, "description": "A test.", "parameters": {"type": "object", "properties": {}}}
+        tools = ({"type": "function", "function": function},)
+        text = self._try_render([Message(role="user", content=_ASKED)], with_header=True, tools=tools)
+        return bool(text) and _TOOL not in text
+
+    @cached_property
+    def end_token(self) -> int | None:
+        """The ID of the special token with which the template ends an assistant turn, or None if it uses none."""
+        return special_token(self._tokenizer, self.signs.after_answer.strip(), at_start=True)
+
+
+def special_token(tokenizer: Any, text: str, *, at_start: bool = False) -> int | None:
+    """Return the token ID of `text` if it is a single special token, such as `<|im_end|>`. Otherwise return None.
+
+    With `at_start`, only the first token of `text` is examined, and more text may follow it.
+    """
+    if not text:
+        return None
+    ids = tokenizer([text], add_special_tokens=False)["input_ids"][0]
+    if not ids or (len(ids) > 1 and not at_start):
+        return None
+    known: Mapping[int, Any] = getattr(tokenizer, "added_tokens_decoder", {})
+    return int(ids[0]) if ids[0] in known or ids[0] in getattr(tokenizer, "all_special_ids", ()) else None
+
+
+def custom_template(section: DataSection) -> str | None:
+    """Return the text of the user's own chat template, or None if `data.chat_template` is `auto` or `never`.
+
+    The setting may hold the Jinja template itself or the path of a file. Raises DataError if the file cannot be read.
+    """
+    given = section.chat_template
+    if section.is_template_named:
+        return None
+    if "{{" in given or "{%" in given:
+        return given
+    path = Path(given).expanduser()
+    try:
+        text = read_text(path)
+        return str(json.loads(text)["chat_template"]) if path.suffix == ".json" else text
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise DataError(
+            f"data.chat_template is {given!r}, which cannot be read as a template file ({one_line(error)}). The value "
+            "must be auto, never, a Jinja template or the path of a template file. The keyword 'auto' selects the "
+            "tokenizer's template, and 'never' selects plain text."
+        ) from error
+
+
+class Remark(StrEnum):
+    """A likely problem with a prompt, or an automatic correction made during rendering."""
+
+    CARRIES_TEMPLATE = "carries_template"
+    CARRIES_ANOTHER = "carries_another"
+    NO_HEADER = "no_header"
+    ENDED = "ended"
+    ANSWER_LEFT_OUT = "answer_left_out"
+    ASKED_ALREADY = "asked_already"
+    TWO_FORMATS = "two_formats"
+    TOOLS_IGNORED = "tools_ignored"
+    CALLS_LEFT_OUT = "calls_left_out"
+
+
+class RenderedText(NamedTuple):
+    """A rendered prompt and the chat turns it was built from. `messages` is empty for plain text."""
+
+    text: str
+    messages: tuple[Message, ...]
+    is_whole: bool = False
+    """Whether the text already includes its special tokens, so the tokenizer must not add any."""
+    remarks: frozenset[Remark] = frozenset()
+
+
+class Renderer:
+    """Renders and tokenizes prompts, and detects likely problems with them."""
+
+    def __init__(
+        self, tokenizer: Any, section: DataSection, stop: Sequence[str] = (), source: DataSource | None = None
+    ) -> None:
+        """Create a renderer.
+
+        Args:
+            tokenizer: The model's tokenizer.
+            section: The settings that give the chat template, system prompt and prompt suffix.
+            stop: Stop strings. The IDs of those that are special tokens are added to `end_token_ids`.
+            source: The data set of the prompts, which may have its own system prompt and prompt suffix.
+
+        Raises:
+            DataError: `data.chat_template` is invalid.
+        """
+        self._tokenizer = tokenizer
+        self.template = ChatTemplate(tokenizer, section, source) if uses_chat_template(tokenizer, section) else None
+        self._is_legacy = section.renders_as_first
+        self._suffix, self._system = (text or "" for text in Instructions.of(section, source))
+        self.end_token_ids = () if self._is_legacy else self._ends(stop)
+        self._end_ids = frozenset((*self.end_token_ids, getattr(tokenizer, "eos_token_id", None)))
+
+    def _ends(self, stop: Sequence[str]) -> tuple[int, ...]:
+        found = [self.template.end_token] if self.template else []
+        found += [special_token(self._tokenizer, text) for text in stop]
+        own = getattr(self._tokenizer, "eos_token_id", None)  # EOS always ends a completion
+        return tuple(dict.fromkeys(one for one in found if one is not None and one != own))
+
+    def render(self, asked: ParsedPrompt, where: str, extractor: str | None = None) -> RenderedText:
+        """Render one prompt: append the suffix to the last user turn, then apply the chat template if there is one.
+
+        Without a template, the contents of the turns are joined with blank lines.
+
+        Args:
+            asked: The prompt, as parsed by `data.sources.conversation.read_prompt`.
+            where: Location of the row, for error messages.
+            extractor: Name of the answer extractor, used to avoid requesting two answer formats in one prompt. None
+                always appends the full suffix.
+
+        Raises:
+            DataError: The prompt is not valid text, or the chat template rejects it.
+        """
+        found = {Remark.ANSWER_LEFT_OUT: asked.is_answer_left_out}
+        rendered = None
+        if not self._is_legacy:
+            turns = tuple(replace(one, content=validate_text(one.content, where)) for one in asked.messages)
+            text, begun = asked.text and validate_text(asked.text, where), validate_text(asked.begun, where)
+            asked = asked._replace(text=text, messages=turns, begun=begun)
+            rendered = self._render_pretemplated(asked, extractor, found)
+        rendered = rendered or self._render_turns(asked, where, extractor, found)
+        if any(tool["function"]["name"] not in rendered.text for tool in asked.tools):
+            found[Remark.TOOLS_IGNORED] = True
+        found[Remark.CALLS_LEFT_OUT] = not (asked.tools and self.template) and any(
+            isinstance(one, ToolMessage) and "tool_calls" in one.fields for one in asked.messages
+        )
+        return rendered._replace(remarks=frozenset(remark for remark, applies in found.items() if applies))
+
+    def _render_turns(
+        self, asked: ParsedPrompt, where: str, extractor: str | None, found: dict[Remark, bool]
+    ) -> RenderedText:
+        """Add the system prompt and suffix to a prompt, and apply the chat template if there is one.
+
+        `found` is updated in place to say which warnings apply to the prompt.
+        """
+        messages = asked.turns(self._system)
+        prompt_text = "\n".join(message.content for message in messages if message.role != "assistant")
+        messages = append_suffix(messages, self._suffix_for(prompt_text, extractor, found), where)
+        if self.template is None:
+            text = _append_begun("\n\n".join(message.content for message in messages), asked, "\n\n")
+            beginning = getattr(self._tokenizer, "bos_token", None)
+            is_whole = not self._is_legacy and bool(beginning) and text.startswith(str(beginning))
+            return RenderedText(text, messages if asked.messages else (), is_whole)
+        found[Remark.NO_HEADER] = self.template.signs.lacks_header
+        found[Remark.TOOLS_IGNORED] = bool(asked.tools) and self.template.ignores_tools
+        try:
+            text = self.template.render(messages, tools=asked.tools)
+        except Exception as exc:  # Jinja templates can raise any exception class.
+            raise DataError(
+                f"{where}: the tokenizer's chat template rejected the prompt ({one_line(exc)}). "
+                "Correct this row, or set data.chat_template to another template."
+            ) from exc
+        return RenderedText(_append_begun(text, asked), messages, is_whole=True)
+
+    def _suffix_for(self, prompt: str, extractor: str | None, found: dict[Remark, bool]) -> str:
+        fitting = self._suffix if extractor is None else compatible_suffix(self._suffix, prompt, extractor)
+        found[Remark.ASKED_ALREADY] = fitting != self._suffix
+        found[Remark.TWO_FORMATS] = adds_second_format(fitting, prompt)
+        return fitting
+
+    def _render_pretemplated(
+        self, asked: ParsedPrompt, extractor: str | None, found: dict[Remark, bool]
+    ) -> RenderedText | None:
+        """Add the prompt suffix to a prompt that the data set has already formatted with the chat template.
+
+        Return None if the prompt is not formatted that way. `found` is updated in place to say which warnings apply to
+        the prompt.
+        """
+        if len(asked.messages) > 1:
+            return None
+        text = asked.messages[0].content if asked.messages else asked.text or ""
+        parts = self.template.split_templated(text) if self.template is not None else None
+        if self.template is None or parts is None:
+            found[Remark.CARRIES_ANOTHER] = self._has_foreign_markers(text)
+            return None
+        question, rest = parts
+        header = _THINKING_TAGS.sub("", self.template.signs.header).strip()
+        found[Remark.CARRIES_TEMPLATE] = True
+        found[Remark.ANSWER_LEFT_OUT] |= question + rest != text
+        found[Remark.NO_HEADER] = header not in rest
+        text = append_once(question, self._suffix_for(question, extractor, found)) + rest
+        return RenderedText(text if asked.begins_with_tag_only else _append_begun(text, asked), (), is_whole=True)
+
+    def _has_foreign_markers(self, text: str) -> bool:
+        """Return whether a text contains turn markers, such as "[INST]", from another model's chat template.
+
+        If this run uses no chat template, plain-text markers such as "### Instruction:" do not count.
+        """
+        if (found := _KNOWN_USER_TURN.search(text)) is None:
+            return False
+        sign = found.group()
+        if self.template is not None:
+            return sign not in self.template.text
+        return sign[0] in "<[" and special_token(self._tokenizer, sign, at_start=True) is None
+
+    def ends_with_end_token(self, token_ids: Int32Array) -> bool:
+        """Return whether a tokenized prompt ends with a token that would end a completion."""
+        return len(token_ids) > 0 and int(token_ids[-1]) in self._end_ids
+
+    def tokenize(self, texts: Sequence[RenderedText]) -> list[Int32Array]:
+        """Tokenize rendered prompts, returning one array of shape [T] per prompt.
+
+        A chat template inserts special tokens itself. For plain text, the tokenizer adds them (for example, BOS).
+        """
+        is_fast = getattr(self._tokenizer, "is_fast", False)  # slow tokenizers do not accept the options below
+        left_out = {"return_attention_mask": False, "return_token_type_ids": False} if is_fast else {}
+        tokens: list[Int32Array] = [np.empty(0, np.int32)] * len(texts)
+        for is_whole in (True, False):
+            if places := [place for place, text in enumerate(texts) if text.is_whole is is_whole]:
+                some = [texts[place].text for place in places]
+                found = self._tokenizer(some, add_special_tokens=not is_whole, **left_out)["input_ids"]
+                for place, ids in zip(places, found, strict=True):
+                    tokens[place] = np.asarray(ids, dtype=np.int32)
+        return tokens
+
+
+def uses_chat_template(tokenizer: Any, section: DataSection) -> bool:
+    """Return whether prompts use a chat template, either the tokenizer's or a custom `data.chat_template`."""
+    has_own = section.chat_template.startswith("auto") and bool(getattr(tokenizer, "chat_template", None))
+    return has_own or not section.is_template_named
+
+
+def append_once(text: str, end: str) -> str:
+    """Append `end` to a text unless the text already ends with it.
+
+    For example, the data may already contain the prompt suffix, or the chat template may already have added <think>.
+    """
+    return text if text.rstrip().endswith(end.strip()) else text + end
+
+
+def _append_begun(text: str, asked: ParsedPrompt, separator: str = "") -> str:
+    """Append the prefilled start of the answer, `asked.begun`, to the rendered prompt `text`.
+
+    A tag such as <think> is not repeated if the chat template has already added it. `separator` is inserted before the
+    prefill unless the prefill is only a tag.
+    """
+    if not asked.begun or asked.begins_with_tag_only:
+        return append_once(text, asked.begun)
+    if not separator and (opened := _LAST_TAG.search(text)) and opened[1] in asked.begun:
+        text = text[: opened.start()]
+    return text + separator + asked.begun
+
+
+def append_suffix(messages: tuple[Message, ...], suffix: str, where: str) -> tuple[Message, ...]:
+    """Return the turns with `suffix` appended to the last user turn. Raises DataError if there is no user turn."""
+    if not suffix:
+        return messages
+    users = [index for index, message in enumerate(messages) if message.role == "user"]
+    if not users:
+        raise DataError(
+            f"{where}: the prompt suffix is appended to the last user turn, but the prompt has no user turn. "
+            "Add a user turn, or set data.prompt_suffix to an empty string."
+        )
+    last = messages[users[-1]]
+    changed = Message(role=last.role, content=append_once(last.content, suffix))
+    return (*messages[: users[-1]], changed, *messages[users[-1] + 1 :])

@@ -1,0 +1,1 @@
+"""Reads the rows of data sets, and finds their prompts, IDs and other columns."""

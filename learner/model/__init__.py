@@ -1,0 +1,1 @@
+"""The policy model: sequence packing, attention, the output layer, GPU kernels and LoRA."""

@@ -1,0 +1,1 @@
+"""Exports the policy's weights, and sends them to the samplers."""

@@ -1,0 +1,165 @@
+"""vLLM's trainer-side transfer engines for NCCL and CUDA IPC, extended to survive samplers that fail or are absent.
+
+This module imports vLLM and torch, so a learner rank imports it only to send weights to samplers on GPUs.
+"""
+
+from __future__ import annotations
+
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import torch
+from vllm.distributed.device_communicators.pynccl import PyNcclCommunicator
+from vllm.distributed.utils import StatelessProcessGroup
+from vllm.distributed.weight_transfer.ipc_engine import IPCTrainerWeightTransferEngine
+from vllm.distributed.weight_transfer.nccl_engine import NCCLTrainerWeightTransferEngine
+from vllm.utils.nccl import unpinned_nccl_env
+
+from quorum.errors import first_line
+from quorum.sync.messages import TensorMeta
+from quorum.sync.nccl_group import NcclGroup
+from quorum.sync.wire import REPLY_SECONDS, TransferAborted, listen, open_store
+from quorum.utils.deadline import run_within
+
+from ..model.lora import name_of
+
+# Positions of `ref_counter_handle` and `ref_counter_offset` among the arguments of torch's `rebuild_cuda_tensor`.
+_COUNTER_ARGUMENTS = slice(11, 13)
+
+
+class NcclTrainer(NCCLTrainerWeightTransferEngine):
+    """Broadcasts weights from rank 0 to all sampler workers over one NCCL communicator.
+
+    If the communicator fails, the transfer is aborted and the failure is recorded in the `SamplerClient`. All learner
+    ranks still gather the remaining weights, so that no rank is left waiting in a collective and training can continue.
+    """
+
+    client: Any
+    model_update_group: Any
+
+    def connect(self, host: str, port: int, world_size: int, seconds: float) -> None:
+        """Create the communicator with the samplers. Only rank 0 calls this.
+
+        vLLM's `trainer_init` is not used, because it waits five minutes for a missing worker.
+
+        Args:
+            host: address to listen on.
+            port: port to listen on, or 0 for any free port.
+            world_size: number of sampler workers plus one.
+            seconds: timeout for all workers to connect, and again for NCCL's initialization.
+
+        Raises:
+            WeightSyncError: the port is in use, or NCCL is disabled.
+        """
+        # A tensor that is larger than a bucket is sent whole, which is intended.
+        warnings.filterwarnings("ignore", message="Tensor .* exceeds buffer_size_bytes")
+        listener, port = listen(host, port)
+        options = {
+            "master_address": host,
+            "master_port": port,
+            "packed": True,
+            "packed_buffer_size_bytes": self.packed_buffer_size_bytes,
+            "packed_num_buffers": self.packed_num_buffers,
+        }
+        thread = ThreadPoolExecutor(1)
+        joining = thread.submit(self.client.init_weight_transfer_engine, options)
+        thread.shutdown(wait=False)
+        try:
+            # Start NCCL only after every worker has connected, because its initialization cannot be interrupted.
+            rendezvous = StatelessProcessGroup(
+                0, world_size, open_store(listener, host, world_size, seconds, wait=True)
+            )
+            try:
+                self.model_update_group = run_within(
+                    seconds, lambda: self._create_group(rendezvous), "NCCL's initialization"
+                )
+            finally:
+                rendezvous.store = None  # This frees the port, and releases workers that wait for the store.
+        except (RuntimeError, TimeoutError) as error:
+            self.client.abort(f"The samplers did not all join (sync.join_seconds): {first_line(error)}")
+        joining.result(timeout=2 * (seconds + REPLY_SECONDS))
+
+    def _create_group(self, rendezvous: StatelessProcessGroup) -> NcclGroup:
+        with unpinned_nccl_env():
+            group = NcclGroup(PyNcclCommunicator(rendezvous, device=torch.accelerator.current_device_index()))
+        if self.client.is_aborted:  # `connect` may have stopped waiting, and then nothing else would free the group.
+            group.destroy()
+        return group
+
+    def _broadcast(self, source: Any, meta: list[Any]) -> None:
+        tensors = iter(source)
+        if self.is_sender and self.model_update_group is not None:
+            timeout = self.client.sending.update.timeout_seconds
+            try:
+                with self.model_update_group.watch(timeout, lambda: self.client.is_aborted):
+                    super()._broadcast(tensors, meta)
+            except TransferAborted as error:
+                self.client.abort(str(error))
+        # Finish the same iterator. A new one would repeat gathers that the other ranks have already made.
+        for _ in tensors:
+            pass
+
+
+class IpcTrainer(IPCTrainerWeightTransferEngine):
+    """Passes weights from each learner rank to the sampler worker on the same GPU through a CUDA IPC buffer.
+
+    If no sampler worker runs on a rank's GPU, that rank only takes part in the collective calls and creates no buffer.
+    A buffer without a receiver would leak, because torch frees a shared buffer only after a receiver has closed it.
+    """
+
+    has_receiver = True
+    """Whether a sampler worker on this rank's GPU receives weights in the current transfer."""
+    client: Any
+    # The CUDA IPC handle of the buffer that this rank shared in the current transfer, or None if it shared none. The
+    # handle consists of the arguments of torch's `rebuild_cuda_tensor`.
+    _handle: tuple[Any, ...] | None = None
+
+    def send_weights(self) -> None:
+        """Send the weights, and reclaim this rank's buffer even if a sampler fails. All ranks must call this."""
+        self._handle = None
+        super().send_weights()
+        is_complete = [len(self.client.receipts) == len(self.client.sending.members)]
+        if torch.distributed.is_initialized() and torch.distributed.get_world_size() > 1:
+            torch.distributed.broadcast_object_list(is_complete, src=0)
+        if not is_complete[0] and self._handle is not None:
+            # A sampler that died or refused will never close the buffer, so close it on its behalf. A buffer that was
+            # closed has been freed by now, and torch does not reuse its counter.
+            counter_file, counter_offset = self._handle[_COUNTER_ARGUMENTS]
+            torch.UntypedStorage._release_ipc_counter_cuda(counter_file, counter_offset)
+            torch.cuda.ipc_collect()
+
+    def _all_gather_and_merge_handles(self, handles: list[dict[str, Any]]) -> Any:
+        self._handle = handles[0].get(self.gpu_uuid)
+        return super()._all_gather_and_merge_handles(handles)
+
+    def _send_packed(self, source: Any) -> None:
+        if self.has_receiver:
+            super()._send_packed(source)
+            return
+        # Cut the chunks exactly where vLLM's producer cuts them on the other ranks.
+        chunk: list[TensorMeta] = []
+        used = 0
+        for name, tensor in source:
+            if used and used + tensor.nbytes > self.packed_buffer_size_bytes:
+                self._announce_chunk(chunk)
+                chunk, used = [], 0
+            chunk.append(TensorMeta(name, name_of(tensor.dtype), tuple(tensor.shape)))
+            used += tensor.nbytes
+        if used:
+            self._announce_chunk(chunk)
+
+    def _announce_chunk(self, chunk: list[TensorMeta]) -> None:
+        """Join the other ranks' collective calls for one chunk of weights, without sending any data.
+
+        A rank uses this method if no sampler runs on its GPU. It returns when the samplers have loaded the chunk from
+        the other ranks.
+        """
+        self._do_send(
+            names=[meta.name for meta in chunk],
+            dtype_names=[meta.dtype for meta in chunk],
+            shapes=[list(meta.shape) for meta in chunk],
+            ipc_handles=self._all_gather_and_merge_handles([{}])[0],
+            tensor_sizes=[meta.num_bytes for meta in chunk],
+        )
+        self._post_send_sync()

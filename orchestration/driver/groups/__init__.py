@@ -1,0 +1,1 @@
+"""Takes each group from its prompt to its vote."""

@@ -1,0 +1,1 @@
+"""Computes, stores and shows the results of each step."""

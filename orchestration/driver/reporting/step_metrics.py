@@ -1,0 +1,111 @@
+"""Computes a step's `time/`, `rollout/` and `learn/` metrics."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+
+from quorum.types import RolloutMetadata, UpdateStats
+
+from ...monitoring.trace import Span
+from ...records.group_log import RECOVERED
+
+
+class StepClock:
+    """Measures the wall time of each phase of a step, and of the work between steps."""
+
+    PHASES = ("rollout", "vote", "learn", "sync")
+
+    def __init__(self) -> None:
+        self._between: dict[str, float] = {}
+        self.begin()
+
+    def begin(self) -> None:
+        """Start timing a new step."""
+        self.began = time.monotonic()
+        self.spans: list[Span] = []
+        """The step's phases, in the order in which they ended."""
+
+    @contextmanager
+    def phase(self, name: str) -> Iterator[None]:
+        """Count the time of the block towards the named phase of the current step."""
+        began = time.monotonic()
+        try:
+            yield
+        finally:
+            self.spans.append(Span(name, began, time.monotonic()))
+
+    @contextmanager
+    def between(self, metric: str) -> Iterator[None]:
+        """Time a block that runs between two steps. The next step reports the duration under the name `metric`."""
+        began = time.monotonic()
+        yield
+        self._between[metric] = self._between.get(metric, 0.0) + time.monotonic() - began
+
+    def metrics(self) -> dict[str, float]:
+        """Return the `time/` metrics in seconds.
+
+        Time outside all phases is reported as `time/wait_seconds`, so that the parts add up to the step time.
+        """
+        values = {f"time/{name}_seconds": 0.0 for name in self.PHASES}
+        for span in self.spans:
+            values[f"time/{span.name}_seconds"] += span.ended - span.began
+        step, between, self._between = time.monotonic() - self.began, self._between, {}
+        return {**values, "time/wait_seconds": step - sum(values.values()), "time/step_seconds": step, **between}
+
+
+def count_completions(drawn: Iterable[RolloutMetadata]) -> int:
+    return sum(sum(receipt.finish_counts.values()) for receipt in drawn)
+
+
+def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[str, float]:
+    """Compute the `rollout/` metrics of a step.
+
+    `drawn` holds the generation metadata of each prompt, even if a filter dropped it. `seconds` is the generation time.
+    """
+    if not drawn:
+        return {"rollout/num_groups": 0.0, "rollout/num_generated_tokens": 0.0}
+    num_completions, num_tokens = count_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
+    recovered = [receipt for receipt in drawn if receipt.sampler_id == RECOVERED]
+    fresh = num_tokens - sum(receipt.num_tokens for receipt in recovered)
+    return {
+        "rollout/completion_tokens_mean": num_tokens / num_completions,
+        "rollout/truncated_share": sum(r.finish_counts.get("length", 0) for r in drawn) / num_completions,
+        "rollout/num_groups": float(len(drawn)),
+        "rollout/num_generated_tokens": float(num_tokens),
+        "rollout/num_recovered": float(len(recovered)),
+        "rollout/prefilled_ratio": sum(r.num_prefilled_tokens for r in drawn) / sum(r.num_prompt_tokens for r in drawn),
+        **({"rollout/tokens_per_second": fresh / seconds} if fresh and seconds > 0 else {}),
+    }
+
+
+def tokens_per_second(drawn: Iterable[RolloutMetadata], seconds: float) -> dict[str, float]:
+    """Return each sampler's completion tokens per second, by sampler ID.
+
+    `drawn` holds the generation metadata of each prompt of a step, and `seconds` is the step's generation time.
+    """
+    tokens: Counter[str] = Counter()
+    for receipt in drawn:
+        names = receipt.sampler_id.split("+")  # Samplers that shared a group are credited with equal parts of it.
+        tokens.update(dict.fromkeys(names, receipt.num_tokens // len(names)))
+    return {name: count / seconds for name, count in tokens.items()} if seconds > 0 else {}
+
+
+def learn_metrics(stats: UpdateStats, has_kl: bool) -> dict[str, float]:
+    """Convert the statistics of a policy update to named metrics. The KL divergence is included only if `has_kl`."""
+    if not stats.num_updates:
+        skipped = stats.extra.get("learn/num_skipped_updates", 0.0)
+        return {"learn/num_updates": 0.0, "learn/num_tokens": 0.0, "learn/num_skipped_updates": skipped}
+    return {
+        "learn/loss": stats.loss,
+        "learn/grad_norm": stats.grad_norm,
+        **({"learn/kl_mean": stats.kl} if has_kl else {}),
+        "learn/clip_share": stats.clip_share,
+        "learn/entropy_mean": stats.entropy,
+        "learn/num_updates": float(stats.num_updates),
+        "learn/num_tokens": float(stats.num_tokens),
+        "sync/logprob_gap_mean": stats.logprob_gap,
+        **stats.extra,
+    }

@@ -1,0 +1,122 @@
+"""Loads the prompts of a run, and chooses its teacher model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from quorum.configs.legacy import LATEX_REPAIR_VERSION
+from quorum.configs.schema import DataSource, ModelSection, RunConfig
+from quorum.data.model_files import check_model_dir, load_tokenizer
+from quorum.data.prompts.loading import PromptSet, load_prompts
+from quorum.data.prompts.table import FOLDER
+from quorum.data.sources.json_escapes import latex_repair
+from quorum.data.sources.voting_columns import require_columns
+from quorum.errors import ConfigError
+from quorum.voting.resolve import check as check_voting
+from quorum.voting.resolve import needs_scores
+
+from ...cluster.resources import Teacher, teacher_of
+from ...records.guard_record import GuardRecord
+from ...records.run_config import suffix_reader
+from ...records.run_dir import readers_of
+from ..groups.stored_groups import GroupSource, find_groups
+from ..guard_actions import switched
+from .labels import check_pairs, needs_pairs
+from .model_checks import check_fit
+
+
+def choose_teacher(config: RunConfig) -> Teacher | None:
+    """Return the teacher model that supplies labels, or None if the run has no teacher.
+
+    Raise `ConfigError` if the voting settings need samplers or a learner, but `run.mode` does not start them.
+    """
+    check_pairs(config)
+    teacher, mode, labels = teacher_of(config), config.run.mode, config.voting.labels.name
+    if mode == "train_only" and (teacher is not None or needs_pairs(config)):
+        raise ConfigError(
+            f"voting.labels={labels} needs answers from a teacher model or to paraphrased prompts, but "
+            "run.mode=train_only has no samplers to generate them. Set voting.labels to vote, table or ground_truth."
+        )
+    if mode == "rollout_only" and teacher is not None and teacher.is_average:
+        raise ConfigError(
+            f"voting.labels={labels} needs a moving average of the policy, but run.mode=rollout_only has no learner to "
+            "maintain it. Use voting.labels=teacher or vote."
+        )
+    if mode == "rollout_only" and needs_scores(config):
+        raise ConfigError(
+            "The vote needs scores from the learner (entropy or self-certainty), but run.mode=rollout_only has no "
+            "learner. Use run.mode=train, or remove the setting that needs the scores. It is one of these: "
+            f"voting.rule={config.voting.rule.name}, voting.train.entropy_iqr, or self_certainty in voting.rewards."
+        )
+    may_switch = "switch_vote" in config.guard.actions or GuardRecord(config.run_path).is_vote_switched
+    return _safe_teacher(config, teacher) if may_switch else teacher
+
+
+def _safe_teacher(config: RunConfig, teacher: Teacher | None) -> Teacher:
+    """Return the teacher model that the collapse guard can fall back on for labels (`guard.safe_labels`).
+
+    `teacher` is the run's regular teacher, if any. Raise `ConfigError` if the run cannot switch to the fallback.
+    """
+    labels, safe = config.voting.labels.name, config.guard.safe_labels.name
+    if teacher is not None or needs_pairs(config):
+        raise ConfigError(
+            f"voting.labels={labels} already uses external votes (from a teacher model or a paraphrased prompt), so "
+            "the collapse guard cannot switch to a teacher's labels. Remove switch_vote from guard.on_warning and "
+            "guard.on_alarm."
+        )
+    after, rollout = switched(config), config.rollout
+    found = teacher_of(after)
+    if found is None:
+        raise ConfigError(
+            f"guard.safe_labels={safe} has no teacher. Use anchored, teacher, ema_teacher or momentum, because the "
+            "guard's switch_vote action needs a label source with a teacher model."
+        )
+    k, seconds = rollout.completions_per_prompt, config.deadlines.vote_seconds
+    problems = [*after.voting.problems(k, vote_seconds=seconds, stop_decided=rollout.stop_decided)]
+    if problems := problems + check_voting(after.voting):
+        raise ConfigError([f"After the guard's switch_vote action: {problem}" for problem in problems])
+    return found
+
+
+def load_training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet, GroupSource | None]:
+    """Return the training prompts and an index of the saved completions to train on.
+
+    The index is None unless `run.mode` is `train_only`. In that mode, the prompts also come from the saved completions.
+    """
+    if config.run.mode == "train_only":
+        source = find_groups(config, tokenizer)
+        return source.prompts, source
+    train = load_run_prompts(config, config.data.train, tokenizer)
+    require_columns(config.data.train, config.voting.columns, train.column("columns"))
+    if needs_pairs(config):
+        train.order(config.run.seed, config.data.shuffle, in_pairs=True)
+    return train, None
+
+
+def load_run_prompts(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> PromptSet:
+    with latex_repair(enabled=readers_of(config.run_path) >= LATEX_REPAIR_VERSION):
+        return load_prompts(
+            sources,
+            config.data,
+            tokenizer,
+            max_prompt_tokens=config.data.max_prompt_tokens,
+            stop=config.rollout.stop,
+            folder=config.run_path.absolute().parent / FOLDER,
+            extractor=suffix_reader(config),
+            columns=config.voting.columns,
+        )
+
+
+def with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:
+    """Return the teacher with the training prompts attached, tokenized with the teacher's own tokenizer.
+
+    A teacher that uses the same model as the policy is returned unchanged.
+    """
+    if teacher is None or teacher.model == config.model.path:
+        return teacher
+    section = ModelSection(path=teacher.model, trust_remote_code=config.model.trust_remote_code)
+    check_fit(config.model_copy(update={"model": section}), check_model_dir(section))
+    prompts = load_run_prompts(config, config.data.train, load_tokenizer(section))
+    return replace(teacher, prompts={prompt.prompt_id: prompt for prompt in prompts.prompts})

@@ -1,0 +1,101 @@
+"""Warns before a run about settings that are valid but probably unintended."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from quorum.configs.schema import DataSource, RunConfig
+from quorum.configs.sections import changed
+from quorum.data.sources.columns import ANSWER_COLUMNS, describe, fold, top_level
+from quorum.data.sources.identity import resolved
+from quorum.data.sources.rows import read_rows
+from quorum.learner.model.lora_lag import rounding_warning
+
+from ..evaluation_passes import health_notes
+from .prompt_notes import instruction_notes
+
+_LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
+"""Matches a literal backslash-n that was probably meant as a newline, but not a LaTeX command that starts with n."""
+HIGH_RATE = 0.1
+"""Learning rates at or above this value are assumed to be typing mistakes."""
+
+
+def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
+    """Return warnings about settings that are probably mistakes.
+
+    Examples are a huge learning rate, or more prompts per step than the data contains. There are no warnings if
+    `num_prompts` is 0, as in a standalone evaluation.
+    """
+    if not num_prompts:
+        return []
+    rate, wanted = config.learner.learning_rate, config.rollout.prompts_per_step
+    notes = health_notes(config)
+    is_trained = config.run.mode != "rollout_only"
+    if is_trained and rate >= HIGH_RATE:
+        notes.append(f"learner.learning_rate {rate:g} is likely to destroy the model. Use 1e-6 to 1e-3.")
+    if (warning := rounding_warning(config)) is not None:
+        notes.append(warning)
+    notes += _text_notes(config) + instruction_notes(config)
+    if config.rollout.adaptive and config.run.mode != "train_only":
+        notes.append(
+            "Adaptive sampling is on. The planned numbers of completions and tokens assume that every prompt gets all "
+            "its completions. The run generates fewer, but its steps are not always faster."
+        )
+    if num_prompts < wanted:
+        notes.append(
+            f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step."
+        )
+    updates = config.learner.updates_per_step // config.learner.epochs_per_step
+    if is_trained and updates > wanted:
+        notes.append(
+            f"learner.updates_per_step asks for {updates:,} updates per epoch, but {wanted:,} prompts allow at most "
+            f"{wanted:,}, because a prompt's completions stay in one update."
+        )
+    return notes
+
+
+def _text_notes(config: RunConfig) -> list[str]:
+    """Return warnings about prompt suffixes and stop strings that were probably quoted wrongly."""
+    suffixes = {"data.prompt_suffix": config.data.prompt_suffix}
+    for section, sources in (("data.train", config.data.train), ("evaluation.data", config.evaluation.data)):
+        suffixes |= {f"{section}.{index}.prompt_suffix": one.prompt_suffix or "" for index, one in enumerate(sources)}
+    notes = [
+        f"{name}: {text!r} contains a backslash followed by n, not a line break. For a line break, put the value in "
+        "double quotes in YAML."
+        for name, text in (*suffixes.items(), *(("rollout.stop", stop) for stop in config.rollout.stop))
+        if _LITERAL_BREAK.search(text)
+    ]
+    return notes + [
+        f"{name} does not begin with a space, and Quorum inserts none between the question and the suffix. To add a "
+        f"space, write {name}='\" ...\"'"
+        for name, text in suffixes.items()
+        if text[:1].isalnum()
+    ]
+
+
+def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] = ()) -> list[str]:
+    """Return a warning for each data source that lacks the ground-truth column needed to measure accuracy.
+
+    Only the first row of each source is checked. Ground truth is optional for training, so a training source is checked
+    only if the user has set its `columns.answer`.
+    """
+    notes = []
+    for given, is_evaluated in [*((one, False) for one in trained), *((one, True) for one in evaluated)]:
+        source = resolved(given)
+        name = source.columns.answer
+        if source.references is not None or (name is None and not is_evaluated):
+            continue
+        first = next(iter(read_rows(changed(source, {"part": "all"}), frozenset())), None)
+        wanted = set(map(fold, top_level([name] if name else ANSWER_COLUMNS)))
+        if first is None or wanted & set(map(fold, first.columns)):
+            continue
+        if name is not None:
+            notes.append(f"{first.where}: no column {name!r} (setting columns.answer); {describe(first.columns, name)}")
+        else:
+            notes.append(
+                f"{first.where}: no ground-truth answers were found, so accuracy cannot be measured on this data. "
+                f"Set columns.answer to the column that holds them ({describe(first.columns, 'answer')}), or judge "
+                "the trained model with `quorum review`."
+            )
+    return notes

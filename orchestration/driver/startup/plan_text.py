@@ -1,0 +1,83 @@
+"""Formats the plan that a run prints before it starts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from quorum.configs.schema import RunConfig
+from quorum.data.prompts.preview import PromptSample, describe_requested_format, format_stop_conditions, format_tokens
+from quorum.utils.terminal import escape_control_characters
+
+from ...planning.capacity import disk_lines
+from .preflight import Preflight
+from .reward_trial import trial_notes
+
+
+def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
+    """Yield the lines of the `--dry-run` plan: actors, memory, disk, prompts, step size and notes."""
+    yield from checked.plan.describe()
+    for index, line in enumerate(checked.memory):
+        yield f"{'' if index else 'memory':<16} {line}"
+    for line in disk_lines(config, checked.model):
+        yield f"disk             {line}"
+    yield f"prompts          {len(checked.train.prompts):,} to train on"
+    if checked.sample is not None:
+        yield from sample_lines(checked.sample, config.rollout.max_completion_tokens)
+    prompts, k = config.rollout.prompts_per_step, config.rollout.completions_per_prompt
+    most = prompts * k * config.rollout.max_completion_tokens
+    yield f"per step         {prompts} prompts x {k} = {prompts * k:,} completions, at most {most:,} tokens"
+    steps, num_prompts = config.run.num_steps, len(checked.train.prompts)
+    times = steps * prompts / max(1, num_prompts)
+    often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
+    seen = f"each prompt is seen {often} times" if times >= 1 else f"{times:.0%} of the prompts are seen once"
+    if any(source.share is not None for source in config.data.train):
+        seen = f"a prompt is seen {often} times on average"
+    yield f"total            {steps:,} steps; {seen}"
+    for note in (*checked.notes, *trial_notes(config.voting, checked.train.prompts)):
+        yield f"note             {note}"
+
+
+def sample_lines(sample: PromptSample, most_tokens: int) -> Iterator[str]:
+    """Yield the `--dry-run` lines that show the data sources, the first prompt and when generation stops.
+
+    `most_tokens` is the maximum completion length.
+    """
+    if len(sample.sources) > 1:
+        yield "by source        " + ", ".join(
+            f"{count:,} from {escape_control_characters(path)}" for path, count in sample.sources
+        )
+    yield f"first prompt     {sample.num_tokens:,} tokens, exactly as the model receives them:"
+    yield from (f"  | {line}" for line in escape_control_characters(sample.text).split("\n"))
+    yield f"answer format    {describe_requested_format(sample)}"
+    yield f"last tokens      {format_tokens(sample.last_tokens)}"
+    yield f"generation stops with {format_stop_conditions(sample)}, or after {most_tokens:,} tokens"
+
+
+def dtype_notes(config: RunConfig, device: str, *, has_units: bool) -> list[str]:
+    """Return a note if the samplers use bfloat16 on a CPU that has to emulate it, which is slow.
+
+    `has_units` says whether the CPU has native bfloat16 instructions.
+    """
+    if device != "cpu" or config.rollout.dtype != "bfloat16" or has_units:
+        return []
+    return ["This CPU has to emulate bfloat16. Set rollout.dtype=float32 for faster generation."]
+
+
+def mode_notes(config: RunConfig, checked: Preflight) -> list[str]:
+    """Return notes that tell the user which parts of training the `rollout_only` or `train_only` mode skips."""
+    if config.run.mode == "rollout_only":
+        return ["run.mode=rollout_only: the run does not train, so all groups come from the base model."]
+    if checked.source is None:
+        return []
+    notes = [
+        f"run.mode=train_only: training on {len(checked.source.places):,} stored groups from {checked.source.path}, "
+        "without generating new ones."
+    ]
+    if config.learner.old_source == "current":
+        notes.append(
+            "All stored groups are treated as on-policy (importance ratio 1). After the first step, that holds only "
+            "when repeating the original run. Set learner.old_logprobs=rollout to use the stored log-probabilities."
+        )
+    if config.evaluation.data:
+        notes.append("Evaluation is skipped because the run has no samplers. Run `quorum eval RUN/model` afterwards.")
+    return notes

@@ -1,0 +1,339 @@
+"""Runs all pre-run checks, and reports their errors together."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import refuse_secrets
+from quorum.configs.sections import changed
+from quorum.data.ground_truth.fallback_answers import with_fallback_answers
+from quorum.data.ground_truth.references import Dispenser
+from quorum.data.model_files import ModelFacts, check_model_dir, load_tokenizer
+from quorum.data.prompts.loading import PromptSet
+from quorum.data.prompts.preview import PromptSample, preview_first_prompt
+from quorum.errors import ConfigError, DataError, QuorumError, ResourceError
+from quorum.voting.resolve import check as check_voting
+from quorum.voting.rewards.reward_functions import load_functions
+from quorum.voting.rewards.subset import stop_problems
+
+from ...cluster.diagnostics import Gpu, blocking_problems, cluster_gpus, cuda_devices, detect_device
+from ...cluster.nodes import unneeded_packages
+from ...cluster.resources import ResourcePlan, Teacher, make_plan
+from ...cluster.running_cluster import nodes_at, total_resources
+from ...guard.guard import make_detectors
+from ...monitoring.trackers.registry import SINKS, temporary_store_problems
+from ...planning.capacity import check_disk_space, check_gpu_dtypes, check_memory, fits_in_memory, with_gpu_budget
+from ...planning.fit_suggestions import CHECKPOINTING_NOTE, checkpointing_to_fit
+from ...records.run_dir import already_exists_error, cannot_create_error
+from ..evaluation_passes import evaluation_sources
+from ..groups.adaptive import adaptive_problems
+from ..groups.stored_groups import GroupSource
+from ..groups.votes import load_base_agreements
+from .database_checks import check_databases, sql_notes
+from .engine_checks import check_sampling, early_stop_notes
+from .inputs import choose_teacher, load_run_prompts, load_training_prompts, with_teacher_prompts
+from .labels import make_label_provider
+from .lora_checks import check_lora
+from .model_checks import check_fit, check_tokens, check_torchvision, check_weights
+from .notes import answer_notes, setting_notes
+from .prompt_notes import check_formats, prompt_notes
+from .reward_trial import reward_notes
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Preflight:
+    """The results of the pre-run checks: the resource plan, the loaded prompts and warnings for the user."""
+
+    plan: ResourcePlan
+    model: ModelFacts
+    train: PromptSet
+    evaluation: PromptSet | None
+    dispenser: Dispenser | None = None
+    """Looks up a prompt's training label in the ground truth or a label file. None if the run uses neither."""
+    teacher: Teacher | None = None
+    source: GroupSource | None = None
+    """The completions of another run to train on, if `run.mode` is `train_only`. Otherwise None."""
+    base_agreements: Mapping[str, float] = field(default_factory=dict)
+    """Maps each prompt ID to the fraction of the base model's answers that agreed with their majority.
+
+    The values come from the file `voting.prompts.table`. Prompts with lower agreement get a lower weight in the loss.
+    """
+    notes: tuple[str, ...] = ()
+    """Warnings for the user that do not prevent the run."""
+    memory: tuple[str, ...] = ()
+    """Lines that describe each component's estimated GPU or host memory. Empty if there is no estimate."""
+    sample: PromptSample | None = None
+    """The first prompt, exactly as the model receives it."""
+    gpus: Sequence[Gpu] = ()
+    """The GPUs that the run can use."""
+    overrides: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that the checks changed to make the run fit in memory. Apply them before the run starts."""
+
+    @property
+    def prompts_hash(self) -> str:
+        """The hash of the training prompts, which must be unchanged when the run is resumed."""
+        return self.train.content_hash() if self.source is None else self.source.content_hash
+
+
+@dataclass
+class _Problems:
+    """Collects the errors of all checks, so that they can be reported together."""
+
+    machine: list[QuorumError] = field(default_factory=list)
+    others: list[QuorumError] = field(default_factory=list)
+
+    def attempt(self, check: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T | None:
+        """Run a check and return its result. If it raises a `QuorumError`, record the error and return None.
+
+        If an earlier check found a problem with this machine, an `ImportError` is ignored too. The missing package has
+        then most likely been reported already.
+        """
+        try:
+            return check(*args, **kwargs)
+        except QuorumError as exc:
+            self.others.append(exc)
+        except ImportError:
+            if not self.machine:  # Otherwise the missing package is already reported.
+                raise
+        return None
+
+
+def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is_simulated: bool = False) -> Preflight:
+    """Check the configuration, model, data and resources before any actor starts.
+
+    Args:
+        new_run: whether this is a new run, whose directory must not exist yet.
+        with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
+        is_simulated: True for a benchmark with a simulated learner, which can also train with the fake engine.
+
+    Raises:
+        ConfigError, DataError, ResourceError: one error that lists all problems. Its type is the first of these three
+            that occurred.
+    """
+    problems = _Problems()
+    attempt = problems.attempt
+    mode = config.run.mode if with_learner else "rollout_only"
+
+    _check_settings(config, problems, new_run=new_run)
+    attempt(make_detectors, config.guard.detectors)
+    teacher = attempt(choose_teacher, config) if with_learner else None
+    plan, gpus = attempt(_plan, config, mode, teacher.num_samplers if teacher else 0) or (None, [])
+    problems.machine += _find_machine_problems(config, plan, mode)
+    attempt(_check_engine, config, plan)
+    attempt(check_sampling, config, syncs_weights=mode == "train" and not is_simulated)
+    if plan is not None:
+        attempt(check_gpu_dtypes, config, plan, gpus)
+    model = attempt(check_model_dir, config.model)
+    if model is not None:
+        attempt(check_fit, config, model)
+        attempt(check_weights, config, mode)
+        if mode != "train_only":
+            attempt(check_torchvision, config, model)
+    tokenizer = attempt(load_tokenizer, config.model) if model is not None else None
+    train, evaluation, dispenser, source = PromptSet((), 0), None, None, None
+    base: Mapping[str, float] = {}
+    if model is not None and tokenizer is not None:
+        if with_learner:
+            train, source = attempt(load_training_prompts, config, tokenizer) or (train, None)
+            teacher = attempt(with_teacher_prompts, config, teacher)
+        if train.prompts:
+            dispenser = attempt(make_label_provider, config, train)
+            base = attempt(load_base_agreements, config, train) or {}
+        if config.evaluation.data and mode != "train_only":
+            evaluation = attempt(load_run_prompts, config, evaluation_sources(config), tokenizer)
+        attempt(check_databases, config.voting, [train, evaluation])
+        attempt(check_tokens, [train, evaluation], model, tokenizer)
+    notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
+    evaluated = with_fallback_answers(config.evaluation.data, config.voting.columns)
+    notes += attempt(answer_notes, config.data.train, evaluated) or []
+    notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
+    memory: list[str] = []
+    overrides: dict[str, Any] = {}
+    if plan is not None and model is not None:
+        prompts = train if train.prompts else evaluation
+        longest = (prompts.longest if prompts else 0) or config.data.max_prompt_tokens
+        overrides, memory, memory_notes = attempt(_fit_in_memory, config, plan, model, longest, gpus) or ({}, [], [])
+        notes += memory_notes
+    if found := problems.machine + problems.others:
+        raise _combine_errors(found)
+    assert plan is not None and model is not None
+    plan = with_gpu_budget(changed(config, overrides), plan, gpus)
+    sample, unread = _sample(config, train, evaluation, tokenizer)
+    told = (*notes, *unread, *reward_notes(config.voting))
+    return Preflight(
+        plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, overrides
+    )
+
+
+def _fit_in_memory(
+    config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu]
+) -> tuple[dict[str, Any], list[str], list[str]]:
+    """Check that the run fits in memory, with gradient checkpointing if it needs that.
+
+    Returns:
+        The overrides that make the run fit, lines that describe its memory, and notes for the user.
+    """
+    overrides = checkpointing_to_fit(config, lambda one: fits_in_memory(one, plan, model, longest_prompt, gpus))
+    lines, notes = check_memory(changed(config, overrides), plan, model, longest_prompt, gpus)
+    return overrides, lines, [CHECKPOINTING_NOTE, *notes] if overrides else notes
+
+
+def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -> list[str]:
+    """Check the LoRA settings and the disk space for checkpoints, and return warnings for the user.
+
+    `model` is None if the run has no learner or the model could not be read. Nothing is checked then.
+    """
+    if model is None:
+        return []
+    return check_lora(config, is_resumed=not new_run and config.run_path.exists()) + check_disk_space(config, model)
+
+
+def _check_settings(config: RunConfig, problems: _Problems, *, new_run: bool) -> None:
+    """Run the checks that need neither the model nor the data, and add their errors to `problems`."""
+    if new_run:
+        problems.attempt(_check_run_dir, config)
+    problems.attempt(refuse_secrets, config.model_dump(mode="json"))
+    for check in (_check_port, _check_sinks, _check_voting):
+        problems.attempt(check, config)
+
+
+def _sample(
+    config: RunConfig, train: PromptSet, evaluation: PromptSet | None, tokenizer: Any
+) -> tuple[PromptSample | None, list[str]]:
+    """Return a preview of the first prompt, and a warning for each data source whose answers cannot be extracted."""
+    sample, notes = None, []
+    for name, prompts, sources in (
+        ("data.train", train, config.data.train),
+        ("evaluation.data", evaluation, config.evaluation.data),
+    ):
+        if prompts is None or not prompts.prompts:
+            continue
+        checks = check_formats(config, prompts, sources, name)
+        notes += [check.note for check in checks if check.note]
+        notes += [note for check in checks for note in early_stop_notes(config.rollout.stop, check.prompt)]
+        if sample is None:
+            sample = preview_first_prompt(prompts, sources, config.model, tokenizer, config.rollout.stop)
+            first = checks[0]
+            sample = replace(sample, asks_for=first.formats, is_read=first.is_read, extractor_setting=first.setting)
+    return sample, list(dict.fromkeys(notes))
+
+
+def _combine_errors(problems: list[QuorumError]) -> QuorumError:
+    """Merge errors into one error that lists all their messages.
+
+    The result is a `ConfigError` if any of the errors is one. The next choices are `DataError`, then `ResourceError`.
+    """
+    for kind in (ConfigError, DataError, ResourceError):
+        if any(isinstance(problem, kind) for problem in problems):
+            break
+    if len(problems) == 1:
+        return problems[0]
+    lines: list[str] = []
+    for problem in problems:
+        lines += problem.problems if isinstance(problem, ConfigError) else [str(problem)]
+    if kind is ConfigError:
+        return ConfigError(lines)
+    return kind(f"{len(lines)} problems:\n" + "\n".join(f"  - {line}" for line in lines))
+
+
+def _find_machine_problems(config: RunConfig, plan: ResourcePlan | None, mode: str) -> list[QuorumError]:
+    """Return an error for each requirement of a local run that this machine does not meet.
+
+    The nodes of a Ray cluster are not checked here.
+    """
+    if config.cluster.address != "local":
+        return []
+    without = unneeded_packages(config, draws=mode != "train_only", learns=mode != "rollout_only")
+    found = blocking_problems(detect_device() if plan is None else plan.device, without)
+    return [ResourceError(f"This machine cannot run this configuration: {check}") for check in found]
+
+
+def _check_run_dir(config: RunConfig) -> None:
+    if "://" in config.run.dir:
+        raise ConfigError(
+            f"run.dir={config.run.dir} is a URL, but a run needs file locks and renames, which object stores lack. "
+            "Use a file system path. On a cluster, it must be mounted on all nodes."
+        )
+    path = config.run_path.absolute()
+    if path.exists():
+        raise already_exists_error(path)
+    if path.parent.is_dir() and not os.access(path.parent, os.W_OK | os.X_OK):
+        raise cannot_create_error(path, f"{path.parent} is not writable")
+
+
+def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan, list[Gpu]]:
+    nodes = nodes_at(config.cluster.address)
+    plan = make_plan(
+        config,
+        with_learner=mode != "rollout_only",
+        with_samplers=mode != "train_only",
+        cluster=total_resources(nodes),
+        num_teachers=num_teachers,
+    )
+    if nodes is not None and not config.cluster.can_grow:
+        plan.check_nodes(nodes)
+    if nodes is None or plan.device == "cpu":
+        return plan, list(cuda_devices()[: plan.local_gpus])
+    return plan, cluster_gpus(config.cluster.address, nodes)
+
+
+def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:
+    """Validate the user's vLLM options. Without such options, the check is skipped to avoid importing vLLM."""
+    if config.rollout.engine.name != "vllm" or not config.rollout.engine.options:
+        return
+    from quorum.rollout.engines.vllm_options import validate_engine_options
+
+    devices: list[str | None] = [None]  # The device is unknown if planning failed.
+    if plan is not None:
+        devices = [sampler.device for sampler in plan.samplers] or [plan.device]
+    options, length = config.rollout.engine.options, config.max_model_len
+    problems: list[str] = []
+    for device in dict.fromkeys(devices):
+        problems += validate_engine_options(options, device=device, max_model_len=length)
+    if problems:
+        raise ConfigError(list(dict.fromkeys(problems)))
+
+
+def _check_sinks(config: RunConfig) -> None:
+    needed = [getattr(SINKS[sink.name].target, "package", None) for sink in config.report.sinks]
+    missing = [package for package in needed if package and not find_spec(package)]
+    problems = [
+        f"report.sinks: {name} is not installed. Run `pip install {name}` or remove the sink." for name in missing
+    ]
+    if problems := problems + temporary_store_problems(config.report.sinks, Path.cwd()):
+        raise ConfigError(problems)
+
+
+def _check_voting(config: RunConfig) -> None:
+    problems = check_voting(config.voting)
+    if config.rollout.stop_decided:
+        problems += stop_problems(config.voting)
+    if problems := problems or adaptive_problems(config):
+        raise ConfigError(problems)
+    load_functions(config.voting)
+
+
+def _check_port(config: RunConfig) -> None:
+    if not config.sync.port or config.cluster.address != "local":
+        return
+    for port in range(config.sync.port, config.sync.port + (4 if config.rollout.fleet else 2)):  # see `WeightSync`
+        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Like the learner, accept a just-closed port.
+            try:
+                probe.bind(("127.0.0.1", port))
+            except (OSError, OverflowError) as exc:
+                what = "" if port == config.sync.port else f" also needs port {port} for additional transfers, which"
+                raise ResourceError(
+                    f"sync.port {config.sync.port}{what} cannot be used on 127.0.0.1 "
+                    f"({getattr(exc, 'strerror', None) or exc}). Choose another port, or 0 for any free port."
+                ) from exc

@@ -1,0 +1,180 @@
+"""Resumes a run: resolves its configuration, rejects changes that a resume cannot make and restores its state."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from pydantic_core import to_json
+
+from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
+from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, SINGLE_FORMAT_VERSION
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.data.sources.source_names import with_distinct_names
+from quorum.errors import ConfigError, DataError
+from quorum.learner.checkpoint import read_manifest
+from quorum.types import GroupKey, Role
+from quorum.utils.terminal import shell_quote
+
+from ...cluster.actors import RunActors
+from ...config_loader import load_run_config, registries
+from ...planning.auto_defaults import with_auto_defaults, with_defaults_of_run
+from ...records.checkpoint import LoopState, latest_checkpoint, read_labels
+from ...records.guard_record import GuardRecord
+from ...records.jsonl import quarantined_groups
+from ...records.label_history import LabelHistory
+from ...records.log_client import RecoveredGroup, WriteAheadLog
+from ...records.remote_copy import fetch_run, is_url
+from ...records.run_config import setting_changes, stored_config
+from ...records.run_dir import RunDir, read_info, resolve_run
+from ..groups.votes import label_history
+from ..guard_actions import complete_rollback
+from .preflight import Preflight
+
+_LOG = logging.getLogger(__name__)
+
+
+def config_of_run(
+    config: str | Path | RunConfig | None, overrides: Sequence[str], resume: str | Path | None
+) -> tuple[RunConfig, Path | None]:
+    """Load the configuration of a new or resumed run.
+
+    Args:
+        config: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
+        overrides: settings in the form `section.field=value`.
+        resume: the name, directory or URL of the run to resume, or None for a new run.
+
+    Returns:
+        (the configuration, the directory of the resumed run). The directory is None for a new run.
+    """
+    if resume is None:
+        if config is None and not overrides:
+            raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
+        return with_auto_defaults(load_run_config(config, overrides)), None
+    if is_url(str(resume)):
+        resume, overrides = fetch_run(str(resume), overrides)
+    path = resolve_run(str(resume))
+    old = stored_config(path)
+    given = stored_config(path, overrides, registries(), source=config)
+    _refuse_another_place(path, given, overrides)
+    new = with_defaults_of_run(given, old)
+    different = identity_differences(old, new)
+    if different:
+        source = "the configuration" if isinstance(config, RunConfig) else config
+        way_out = "remove those overrides" if config is None else f"omit {source} to use the run's saved settings"
+        raise ConfigError(
+            f"Cannot resume with different values for {', '.join(different)}, because they affect what the run learns. "
+            f"Start a new run, or {way_out}."
+        )
+    if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
+        new = changed(new, {"run.dir": str(path)})
+    return new, path
+
+
+def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]) -> None:
+    """Raise `ConfigError` if an override sets `run.dir` to a directory other than that of the resumed run."""
+    is_named = any(word.partition("=")[0].strip() == "run.dir" for word in overrides)
+    if is_named and given.run_path.resolve() != path.resolve():
+        raise ConfigError(
+            f"Cannot resume into run.dir={given.run.dir}, because a run continues in its own directory, {path}. To "
+            f"keep the original unchanged, copy it to {given.run.dir} and resume the copy."
+        )
+
+
+def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
+    """Check that the run can be resumed, without modifying it. Return notes for the user on what will change.
+
+    Raises:
+        DataError: the training prompts differ from those that the run started with.
+        ConfigError: the run is already finished.
+    """
+    held = read_info(path).prompts_hash
+    if not held:
+        raise DataError(f"{path} contains an evaluation, not a training run, so there is nothing to resume.")
+    if held != checked.prompts_hash:
+        where = "data.train" if checked.source is None else "data.groups"
+        raise DataError(
+            f"The training prompts in {where} differ from those that run {path} started with, so its saved groups "
+            "would not match them. Restore the original data, or start a new run from this run's model/ directory."
+        )
+    found = latest_checkpoint(path)
+    notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
+    if read_info(path).readers < SINGLE_FORMAT_VERSION:
+        notes.append(
+            "This run keeps the prompt rendering, stop conditions and answer extraction of its original release."
+        )
+    sets = new.evaluation.data
+    if read_info(path).readers < DISTINCT_SOURCES_VERSION and with_distinct_names(sets) != list(sets):
+        notes.append("This run keeps scoring evaluation sets with the same name as one set, as its first release did.")
+    old = stored_config(path)
+    if different := bit_differences(old, new):
+        notes.append(f"Changing {', '.join(different)} ends bitwise reproducibility with the original run.")
+    if found is not None and new.run.mode != "rollout_only":
+        manifest = read_manifest(found[0])
+        layout = (manifest["num_ranks"], manifest["zero_stage"])
+        if layout != (new.learner.num_ranks, new.learner.stage):
+            notes.append(
+                f"Converting checkpoint {found[0].name} from {layout[0]} ranks at ZeRO stage {layout[1]} to "
+                f"{new.learner.num_ranks} ranks at stage {new.learner.stage}. Later updates will round differently."
+            )
+    return notes + [
+        f"This resume changes {change.name} from {to_json(change.old).decode()} to {to_json(change.new).decode()}."
+        for change in setting_changes(old, new)
+        if change.name != "run.dir"
+    ]
+
+
+def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]:
+    """Raise `ConfigError` if the run to be resumed has already finished. `step` is the step of its last checkpoint.
+
+    A run that completed all `num_steps` steps but did not export its model may still be resumed. The result is then a
+    note that tells the user so. Otherwise the result is empty.
+    """
+    if step < num_steps:
+        return []
+    if step > num_steps or read_info(path).state == "done":
+        raise ConfigError(
+            f"Run {path} has completed {step} steps and run.num_steps is {num_steps}, so there is nothing to train. "
+            f"To continue, set run.num_steps to more than {step}. To rebuild the report, run "
+            f"`quorum report {shell_quote(path)}`. To export a checkpoint, run `quorum export {shell_quote(path)} OUT`."
+        )
+    return [f"All {step} steps are complete. Only model/ and the report remain to be written."]
+
+
+def checkpoint_to_load(run_dir: RunDir) -> Path | None:
+    """Complete any interrupted rollback, then return the checkpoint to start from, or None for the base model."""
+    complete_rollback(run_dir.path)
+    found = latest_checkpoint(run_dir.path) if run_dir.info.incarnation else None
+    return None if found is None else found[0]
+
+
+def restore(
+    config: RunConfig, run_dir: RunDir, actors: RunActors, log: WriteAheadLog
+) -> tuple[LoopState, LabelHistory, Mapping[GroupKey, RecoveredGroup | None]]:
+    """Restore the training loop's state from the latest checkpoint, or create the initial state.
+
+    Returns:
+        (the step counters, each prompt's earlier pseudo-labels, the saved completions that are not yet trained on). In
+        the last item, None marks a prompt that was dropped after repeated sampler failures.
+    """
+    made_of = config_identity_hash(config)
+    state = LoopState(
+        step=0, next_group_id=0, version=0, branch=0, num_empty_steps=0, num_updates=0, identity_hash=made_of
+    )
+    history = label_history(config.voting)
+    if run_dir.info.incarnation == 0:
+        return state, history, {}
+    if (found := latest_checkpoint(run_dir.path)) is not None:
+        path, state = found
+        history = label_history(config.voting, read_labels(path))
+    record = GuardRecord(run_dir.path)
+    state = replace(state, branch=record.branch)
+    roles = [Role.TRAIN] if actors.teachers is None else [Role.TRAIN, Role.TEACHER]
+    given_up = quarantined_groups(run_dir.path, state.branch, config.rollout.prompts_per_step)
+    recovered = log.recover(state.branch, roles, state.step, record.first_reusable_attempt(state.branch), given_up)
+    num_own = sum(key.role is Role.TRAIN for key in recovered.keys() - set(given_up))
+    _LOG.info(f"Resumed after step {state.step}. The saved completions of {num_own} prompts were recovered.")
+    return state, history, recovered

@@ -1,0 +1,180 @@
+"""Handles Ctrl-C, SIGTERM and SIGHUP. A run stops immediately during startup, and at a safe point during training."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from types import FrameType, TracebackType
+from typing import Any
+
+from ..errors import Interrupted
+
+HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_STOPPED_MESSAGE = "quorum: stopped by {}\n"
+_STOPPING_MESSAGE = (
+    b"\nquorum: stopping at the next safe point to save a checkpoint; a second signal stops now without saving\n"
+)
+
+
+@contextmanager
+def _handled_by(handler: Any) -> Iterator[None]:
+    """Install a handler for the stop signals within the context. SIGHUP stays ignored if `nohup` ignored it."""
+    ignores_sighup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    handled = [number for number in HANDLED if number != signal.SIGHUP or not ignores_sighup]
+    before = {number: signal.signal(number, handler) for number in handled}
+    try:
+        yield
+    finally:
+        for number, usual in before.items():
+            signal.signal(number, usual)
+
+
+@contextmanager
+def exit_on_signal() -> Iterator[None]:
+    """Exit the process immediately if Ctrl-C, SIGTERM or SIGHUP arrives inside the `with` block.
+
+    Commands use this while they import libraries, when there is nothing to save yet. Raising an exception during an
+    import would produce a misleading error or a traceback.
+    """
+    owner = os.getpid()
+
+    def end(signum: int, frame: FrameType | None) -> None:
+        if os.getpid() == owner:
+            with contextlib.suppress(OSError):
+                os.write(2, _STOPPED_MESSAGE.format(signal.Signals(signum).name).encode())
+        os._exit(128 + signum)
+
+    with _handled_by(end):
+        yield
+
+
+@contextmanager
+def signals_postponed() -> Iterator[None]:
+    """Hold back Ctrl-C, SIGTERM and SIGHUP until the `with` block ends, and then handle them as usual.
+
+    Even a repeated signal does not interrupt the block.
+    """
+    came: list[int] = []
+
+    def handle() -> None:
+        for signum in came:
+            signal.raise_signal(signum)
+
+    try:
+        with _handled_by(lambda signum, _: came.append(signum)):
+            yield
+    except BaseException:
+        with contextlib.suppress(Interrupted):  # report the original failure, not the signal
+            handle()
+        raise
+    handle()
+
+
+@contextmanager
+def signals_blocked_in_children() -> Iterator[None]:
+    """Make processes that are started in the `with` block, and their descendants, immune to stop signals.
+
+    The stop signals are Ctrl-C, SIGTERM and SIGHUP. systemd, `timeout` and Slurm send such a signal to every process of
+    a run. The workers must survive it, because the driver needs them to save a checkpoint. SIGKILL still ends them.
+
+    The calling thread receives its own signals only after the block ends.
+    """
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+DUPLICATE_SECONDS = 5.0
+"""A second SIGTERM within this interval is ignored as a duplicate.
+
+The driver can receive one SIGTERM twice: once directly, when all processes of a run are signalled, and once forwarded
+by its parent process.
+"""
+
+
+class StopSignals:
+    """A context manager that turns Ctrl-C, SIGTERM and SIGHUP into the exception `Interrupted`.
+
+    The exception is normally raised immediately. Inside a `deferred` block, it is postponed until the next call of
+    `check`.
+
+    A second signal is not postponed, so pressing Ctrl-C twice forces a stop. However, if the learner ranks are writing
+    a checkpoint, they finish it first.
+    """
+
+    def __init__(self) -> None:
+        self.signum: int | None = None
+        self._deferring = False
+        # Whether the last signal raised `Interrupted` immediately, instead of being postponed until `check`.
+        self._was_raised = False
+        self._installed = _handled_by(self._handle)
+        # Monotonic time of the last SIGTERM that was handled.
+        self._last_sigterm_at = -math.inf
+
+    def __enter__(self) -> StopSignals:
+        self._installed.__enter__()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None) -> None:
+        self._installed.__exit__(None, None, None)
+        self._raise_if_interrupted(exc)
+
+    @contextmanager
+    def translate_errors(self) -> Iterator[None]:
+        """Raise `Interrupted` if a library converted a stop signal into another exception, such as an ImportError.
+
+        The same conversion is applied to an exception that leaves the `StopSignals` context.
+        """
+        try:
+            yield
+        except Exception as exc:
+            self._raise_if_interrupted(exc)
+            raise
+
+    def _raise_if_interrupted(self, exc: BaseException | None) -> None:
+        is_other = isinstance(exc, Exception) and not isinstance(exc, Interrupted)
+        if is_other and self.signum is not None and self._was_raised:
+            raise Interrupted(self.signum) from None
+
+    def _handle(self, signum: int, frame: FrameType | None) -> None:
+        if signum == signal.SIGTERM:
+            if time.monotonic() - self._last_sigterm_at < DUPLICATE_SECONDS:
+                return
+            self._last_sigterm_at = time.monotonic()
+        repeated = self.signum is not None
+        self.signum = signum
+        self._was_raised = not self._deferring or repeated
+        if self._was_raised:
+            raise Interrupted(signum)
+        with contextlib.suppress(OSError):
+            os.write(
+                2, _STOPPING_MESSAGE
+            )  # sys.stderr is not reentrant, and the signal may have interrupted a write to it
+
+    def check(self) -> None:
+        """Raise `Interrupted` if a stop signal has arrived. The training loop calls this at safe points."""
+        if self.signum is not None:
+            raise Interrupted(self.signum)
+
+    @contextmanager
+    def deferred(self) -> Iterator[None]:
+        """Inside the `with` block, make Ctrl-C or SIGTERM raise `Interrupted` only at the next call of `check`.
+
+        The caller should call `check` wherever it can stop without losing work.
+        """
+        self._deferring = True
+        try:
+            yield
+        finally:
+            self._deferring = False
+
+    def ignored(self) -> AbstractContextManager[None]:
+        """Return a context that ignores stop signals, for saving and shutting down after the first signal."""
+        return _handled_by(signal.SIG_IGN)

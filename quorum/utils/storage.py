@@ -1,0 +1,89 @@
+"""Atomic and durable file writes, with failures reported as StorageError."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from io import FileIO
+from pathlib import Path
+
+from ..errors import StorageError
+
+DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+
+
+@contextmanager
+def storage_errors(path: Path) -> Iterator[None]:
+    """Translate a failed write into a StorageError that names the path and the fix."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in DISK_FULL:
+            raise StorageError(
+                f"disk full while writing {path}: free some space, then continue with `quorum train --resume RUN`; "
+                "everything written before is kept"
+            ) from error
+        raise StorageError(
+            f"cannot write {path}: {error.strerror or error}; everything written before is kept. Check that the "
+            "directory exists and is writable."
+        ) from error
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[Path]:
+    """Yield a temporary path that atomically and durably replaces `path` on exit. Raises StorageError on failure.
+
+    Example:
+        >>> with replacing(Path("labels.parquet")) as beside:  # doctest: +SKIP
+        ...     pq.write_table(table, beside)
+    """
+    beside = path.with_name(f".{path.name}.tmp")
+    with storage_errors(path):
+        beside.unlink(missing_ok=True)  # a leftover symlink would redirect the write
+        try:
+            yield beside
+            with open(beside, "rb+") as file:
+                os.fsync(file.fileno())
+            os.replace(beside, path)
+        finally:
+            beside.unlink(missing_ok=True)
+        fsync_dir(path.parent)
+
+
+def write_atomic(path: Path, text: str) -> None:
+    """Write a text file atomically. On failure, keep the old file and raise StorageError."""
+    with replacing(path) as beside:
+        beside.write_text(text, encoding="utf-8")
+
+
+def append(file: FileIO, data: bytes) -> None:
+    """Append to an unbuffered file and fsync it. A partial write is rolled back by truncating the file.
+
+    Raises:
+        OSError: The write failed, and the file is unchanged.
+    """
+    end = file.seek(0, os.SEEK_END)
+    try:
+        rest = memoryview(data)
+        while rest:
+            rest = rest[file.write(rest) :]
+        os.fsync(file.fileno())
+    except OSError:
+        file.truncate(end)
+        raise
+
+
+def nearest_folder(path: Path) -> Path:
+    """Return `path` or its nearest existing ancestor, to find the file system on which `path` would be created."""
+    return next(folder for folder in (path, *path.parents) if folder.exists())
+
+
+def fsync_dir(path: Path) -> None:
+    """Flush a directory to disk, so that files created or renamed in it survive a crash."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

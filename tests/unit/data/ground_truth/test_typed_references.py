@@ -1,0 +1,152 @@
+"""Tests loading ground truth and LaTeX as people type them."""
+
+from __future__ import annotations
+
+import io
+import json
+from pathlib import Path
+
+import pytest
+
+from quorum.configs.schema import ColumnNames, DataSource
+from quorum.data.ground_truth.answer_forms import accepted_answers
+from quorum.data.ground_truth.references import load_label_table, load_references
+from quorum.data.sources.identity import row_ids
+from quorum.data.sources.json_escapes import latex_repair
+from quorum.data.sources.rows import json_rows, read_rows
+from quorum.errors import DataError
+from tests.unit.data.sample_data import write_jsonl, write_parquet
+
+
+def loaded(tmp_path, cells):
+    path = write_jsonl(tmp_path / "a.jsonl", [{"prompt": "?", "answer": cell} for cell in cells])
+    source = DataSource(path=str(path), columns=ColumnNames(answer="answer"))
+    references = load_references([source])
+    return [references.get(row_ids(row, source, "a.jsonl")[0]) for row in read_rows(source, None)]
+
+
+@pytest.mark.parametrize(
+    ("solution", "answer"),
+    [
+        ("6 * 7 + 1 = 43.\nFinal Answer: The final answer is $43$. I hope it is correct.", "$43$"),
+        ("The final answer is 43. I hope it is correct.", "43"),
+        ("The final answer is $\\frac{1}{2}$. I hope it is correct.\n", "$\\frac{1}{2}$"),
+        ("The answer is Paris. Hope this helps!", "Paris"),
+        ("The answer is B.\n\nLet me know if you have questions.", "B"),
+        ("The answer is 3.5. That was easy.", "3.5"),
+        ("So she has 8 + 12 = 20 apples. I hope it is correct.", "20"),
+        ("Thus 5 - 12 = \u22127.", "\u22127"),
+        ("8 + 12 = 20\n#### 20\nI hope it is correct.", "20"),
+        ("43. I hope it is correct.", "43."),
+        ("The answer is St. Louis.", "St. Louis"),
+        ("The answer is J. K. Rowling.", "J. K. Rowling"),
+        ("It was fine. Thank you.", "It was fine. Thank you."),
+    ],
+)
+def test_closing_remark_is_not_part_of_the_answer(solution, answer):
+    assert accepted_answers(solution) == (answer,)
+
+
+def test_none_is_an_answer(tmp_path, caplog):
+    assert loaded(tmp_path, ["None", "none", "Paris", None, "", ["N/A"]]) == [
+        "None",
+        "none",
+        "Paris",
+        None,
+        None,
+        "N/A",
+    ]
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("cells", "answers", "warning"),
+    [
+        (["7", "None"], None, "line 2: the ground truth is a word for a missing value"),
+        (["None", "None"], [None, None], "Rows affected: 2."),
+        (["N/A", "7"], [None, "7"], "line 1: the ground truth is a placeholder"),
+        (["#DIV/0!", "7"], [None, "7"], "is a placeholder"),
+        (["(7)", "7-", "$ -", "($1,200)", "(1,200)", "(1, 2)"], None, "zero as 0. Rows affected: 4."),
+        (["1.23457E+11", "3-Apr"], None, "export the file. Rows affected: 2."),
+        (["3,5", "12.500"], None, "line 2: the ground truth is read as a decimal"),
+        (["We get 2 + 2 = 4. So there are 4 hens in 2 pens."], None, "without a clear final answer"),
+    ],
+)
+def test_doubtful_ground_truth_gives_a_warning(tmp_path, caplog, cells, answers, warning):
+    assert loaded(tmp_path, cells) == (answers or cells)
+    [message] = caplog.messages
+    assert warning in message
+
+
+def test_label_table_may_store_numbers(tmp_path):
+    labels = {"a": 43.0, "b": 0.5, "c": float("nan"), "d": None}
+    rows = [{"prompt_id": key, "label": label, "agreement": 1.0} for key, label in labels.items()]
+    table = load_label_table(str(write_parquet(tmp_path / "labels.parquet", rows)))
+    assert [table.get(key) for key in labels] == ["43", "0.5", None, None]
+
+
+def parse(text):
+    return [row for _, row in json_rows(io.StringIO(text), Path("a.jsonl"), "train")]
+
+
+@pytest.mark.parametrize(
+    "latex",
+    [
+        *(
+            r"x \neq 0",
+            r"x\neq0",
+            r"\neq",
+            r"\rho",
+            r"2\rho",
+            r"\nu",
+            r"$h\nu$",
+            r"\(a\ne b\)",
+            r"x \ne 0",
+            r"\nabla f",
+        ),
+        *(r"\frac{1}{2}", r"3 \times 4", r"\boxed{7}", r"\theta", r"\beta", r"\text{ cm}", r"\textbf{A}", r"\tau"),
+        *(
+            r"\left(\sqrt{2}\right)",
+            r"\tan x",
+            r"\tan(x)",
+            r"x \to 0",
+            r"x \notin A",
+            r"\underline{3}",
+            r"\{1\}",
+            r"5\%",
+        ),
+        *(r"\begin{pmatrix}1\\2\end{pmatrix}", r"\begin{array}{c}a \\ b\\\hline n\\\end{array}"),
+        *(r"\pi", r"$\neg p$", r"\triangle ABC", r"a \rightarrow b", r"\binom{4}{2}", r"\forall x"),
+    ],
+)
+def test_single_backslashes_in_json_are_latex(latex):
+    row = {"prompt": f"First\nthen {latex}" if latex != r"\nu" else latex, "answer": latex}
+    for indent in (None, 2):
+        assert parse(json.dumps(row, indent=indent)) == [row]
+        assert parse(json.dumps(row, indent=indent).replace("\\\\", "\\")) == [row]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("a\nequal b", "Solve:\neq1: x = 2\neq2: y = 3", "see\neq. 3", "x = 1\nu = 2\ne = 3", "a\ne) 5", "a\nequação"),
+        *("it is\nnot so", "a\r\nhow", "one\ttwo\tto\tan apple", "$$\nu = 5\n$$", "$5 or\ne) $6", "$a$,\ne.g. $b$"),
+        *("$z = 1 +\ni$", "$y =\ne^x$", "\\(w = 2 +\nu\\)", "$\\pi +\nu$", "d) 5$\ne) 6$"),
+        *("id\ttext\ttime", "page\fracing", "a \\\\\nb", "C:\\new", "é\u2212/", 'a "b"', "x\neq = 5", "a\neqé"),
+    ],
+)
+def test_real_line_breaks_and_tabs_stay(text):
+    assert parse(json.dumps({"prompt": text})) == [{"prompt": text}]
+
+
+def test_older_run_keeps_its_unrepaired_prompts():
+    line = r'{"prompt": "x \neq 0"}'
+    with latex_repair(enabled=False):
+        assert parse(line) == [{"prompt": "x \neq 0"}]
+    assert parse(line) == [{"prompt": r"x \neq 0"}]
+
+
+@pytest.mark.parametrize("path", [r"C:\data\new", r".\src\new", r"src\data\new.txt", r"%HOME%\data\temp"])
+def test_unescaped_windows_path_is_refused(path):
+    with pytest.raises(DataError, match="write each backslash twice"):
+        parse(f'{{"prompt": "Open {path}"}}')

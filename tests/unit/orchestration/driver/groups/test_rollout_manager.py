@@ -1,0 +1,172 @@
+"""Tests how the rollout manager logs groups, handles lost ones and caches drafts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from quorum.configs.load import load_config
+from quorum.errors import DataError, StageError, StorageError, storage_error
+from quorum.orchestration.driver.groups import rollout_manager
+from quorum.orchestration.driver.groups.group_state import Group
+from quorum.orchestration.driver.groups.rollout_manager import DraftCache, RolloutManager
+from quorum.orchestration.driver.sampling import train_key, train_sampling
+from quorum.orchestration.records.log_client import WriteAheadLog, is_lost
+from quorum.rollout.pool import FinishedGroup
+from quorum.types import EndState, GroupKey, Role
+from tests.builders import make_prompt
+from tests.captured_log import CapturedLog
+from tests.rollouts import make_request
+
+exceptions = pytest.importorskip("ray.exceptions")
+
+
+def failed_call(cause: Exception) -> Exception:
+    """Return the error that Ray reports for a remote call that raised `cause`."""
+    made: Exception = exceptions.RayTaskError("append", "the traceback", cause).as_instanceof_cause()
+    return made
+
+
+def test_object_loss_errors_are_recognized() -> None:
+    for kind in (exceptions.ObjectLostError, exceptions.OwnerDiedError, exceptions.ObjectReconstructionFailedError):
+        assert is_lost(kind("ab" * 28, None, ""))
+        assert is_lost(failed_call(kind("ab" * 28, None, "")))
+
+
+def test_full_disk_and_dead_writer_are_reported_as_storage_errors() -> None:
+    full, dead = failed_call(StorageError("disk full")), exceptions.ActorDiedError()
+    assert not is_lost(full) and not is_lost(dead)
+    assert str(storage_error(full, "append")) == "disk full"
+    assert str(storage_error(dead, "append")).startswith("could not append: ")
+    not_made = exceptions.RayTaskError("__init__", "  File log.py\nDataError: step-3 is damaged", DataError("step-3"))
+    assert "step-3 is damaged" in str(storage_error(exceptions.ActorDiedError(not_made), "append"))
+
+
+class Pool:
+    """A fake sampler pool that finishes every group immediately."""
+
+    def __init__(self) -> None:
+        self.finished: list[FinishedGroup] = []
+
+    def submit(self, request: Any) -> None:
+        self.finished.append(FinishedGroup(request, SimpleNamespace(), "the group"))  # type: ignore[arg-type]
+
+    @property
+    def num_unfinished(self) -> int:
+        return len(self.finished)
+
+    def poll(self, seconds: float) -> list[FinishedGroup]:
+        finished, self.finished = self.finished, []
+        return finished
+
+    def take_finished(self) -> list[FinishedGroup]:
+        return self.poll(0.0)
+
+    def describe(self) -> list[str]:
+        return ["sampler-0 is idle"]
+
+
+KEY = train_key(0, 0)
+
+
+@pytest.fixture
+def make_manager(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RolloutManager]:
+    """Return a factory for a manager with one submitted group, whose log write resolves with `written`."""
+    monkeypatch.setattr("ray.get", lambda refs, timeout: refs)  # There are no recovered groups to fetch.
+
+    def make(
+        pool: Pool | None, written: Future[Any], recovered: Any = None, save_seconds: float = 60.0
+    ) -> RolloutManager:
+        config = load_config("demo", [f"deadlines.save_seconds={save_seconds}", "run.dir=runs/mine"])
+        append = SimpleNamespace(remote=lambda *_: SimpleNamespace(future=lambda: written))
+        actors = SimpleNamespace(
+            plan=SimpleNamespace(device="cuda"),
+            pools=[pool] if pool else [],
+            pool_of=lambda role: pool,
+            voting=SimpleNamespace(poll=lambda: None),
+        )
+        log = WriteAheadLog(SimpleNamespace(append_all=append), 1)
+        manager = RolloutManager(config, actors, log, lambda: None)  # type: ignore[arg-type]
+        manager.submit([manager.request(KEY, make_prompt(), train_sampling(config), 0)], 0, recovered)
+        return manager
+
+    return make
+
+
+def test_group_dropped_by_an_earlier_attempt_is_not_regenerated(make_manager) -> None:
+    manager = make_manager(pool := Pool(), Future(), {KEY: None})
+    assert manager.groups[KEY].end_state is EndState.QUARANTINED and pool.finished == []
+
+
+def test_dropped_group_waits_for_its_teacher_group(make_manager) -> None:
+    manager, own = make_manager(Pool(), Future()), make_request(1)
+    manager.submit([own, replace(own, key=own.key._replace(role=Role.TEACHER))], 0, {own.key: None})
+    assert (manager.groups[own.key].end_state, manager.groups[own.key].place) == (EndState.QUARANTINED, None)
+
+
+def test_exhausted_stored_groups_error_names_the_setting(make_manager) -> None:
+    with pytest.raises(StageError, match="voting.batch.max_rounds above 1, a step uses extra prompts"):
+        make_manager(None, Future())
+
+
+def test_hanging_log_write_raises_an_error_with_the_path(make_manager, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rollout_manager, "STALL_SECONDS", 0.0)
+    said, manager = CapturedLog(), make_manager(Pool(), Future(), save_seconds=0.2)
+    with pytest.raises(StorageError, match=r"runs/mine/groups .*deadlines\.save_seconds.*--resume"):
+        manager.wait(lambda: [KEY])
+    assert "train 0. Status: 1 generated groups are waiting to be written to the log; sampler-0 is idle" in said[0]
+
+
+def test_group_lost_during_shutdown_is_not_resubmitted(make_manager) -> None:
+    manager = make_manager(pool := Pool(), written := Future())
+    manager.poll(0.0)
+    written.set_exception(exceptions.ObjectLostError("ab" * 28, None, ""))
+    manager.flush_finished_groups()
+    assert pool.finished == [], "the group must not be resubmitted to an abandoned pool"
+
+
+def test_groups_that_finish_during_shutdown_are_logged(make_manager) -> None:
+    manager = make_manager(pool := Pool(), Future(), save_seconds=0.1)
+    manager.flush_finished_groups()
+    assert pool.finished == [] and manager.num_on_the_way == 1, "the group is being written to the log"
+
+
+def drawn(number: int, prompt: str, ref: str, role: Role = Role.TRAIN, prompt_tokens: int = 4) -> Group:
+    request = make_request(number, prompt=prompt)
+    receipt = SimpleNamespace(num_tokens=6, num_prompt_tokens=prompt_tokens)
+    return Group(GroupKey(0, role, number), request=request, receipt=receipt, ref=ref)
+
+
+def test_request_carries_the_latest_group_of_its_prompt() -> None:
+    earlier = DraftCache(is_enabled=True)
+    assert earlier.with_past(make_request(1, prompt="a")).past == ()
+    earlier.add(drawn(1, "a", "first"))
+    earlier.add(drawn(2, "a", "second"))
+    earlier.add(drawn(3, "b", "of a teacher", Role.TEACHER))
+    assert earlier.with_past(make_request(4, prompt="a")).past == ("second",)
+    assert earlier.with_past(make_request(4, prompt="b")).past == ()
+
+
+def test_draft_cache_is_bounded_and_empty_when_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rollout_manager, "MAX_DRAFT_TOKENS", 25)
+    earlier, off = DraftCache(is_enabled=True), DraftCache(is_enabled=False)
+    for number, prompt in enumerate("abc"):
+        earlier.add(drawn(number, prompt, prompt))
+        off.add(drawn(number, prompt, prompt))
+    assert [earlier.with_past(make_request(9, prompt=prompt)).past for prompt in "abc"] == [(), ("b",), ("c",)]
+    assert off.with_past(make_request(9, prompt="c")).past == ()
+    earlier.add(drawn(4, "d", "long", prompt_tokens=12))
+    assert [earlier.with_past(make_request(9, prompt=prompt)).past for prompt in "cd"] == [(), ("long",)]
+
+
+def test_requests_keep_the_end_of_the_answer_that_the_extractor_needs() -> None:
+    extractor = "voting.extractor={name: regex, options: {pattern: '(.+) END'}}"
+    config = load_config("demo", ["rollout.stop=[END]", extractor])
+    actors = SimpleNamespace(plan=SimpleNamespace(device="cuda"), pools=[], voting=None)
+    manager = RolloutManager(config, actors, WriteAheadLog(SimpleNamespace(), 1), lambda: None)  # type: ignore[arg-type]
+    assert manager.request(KEY, make_prompt(), train_sampling(config), 0).sampling.answer_endings == (" END",)

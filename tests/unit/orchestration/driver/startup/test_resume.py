@@ -1,0 +1,159 @@
+"""Tests of resuming a run with its original configuration file."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from pathlib import Path
+
+import pytest
+import yaml
+
+from quorum.configs import trust
+from quorum.data.prompts.loading import PromptSet
+from quorum.errors import ConfigError
+from quorum.offline.replay import read_step, replay_config, vote_on
+from quorum.offline.revote import find_rollouts, make_step_record, parse_rules
+from quorum.orchestration.driver.startup.preflight import Preflight
+from quorum.orchestration.driver.startup.resume import config_of_run, resume_notes
+from quorum.orchestration.records.group_log import GroupLogWriter
+from quorum.orchestration.records.run_config import stored_config
+from quorum.orchestration.records.run_dir import RunDir
+from quorum.types import Outcome, Role
+from quorum.voting import Voting, as_groups, vote
+
+CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]
+
+
+@pytest.fixture(autouse=True)
+def no_approvals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setenv(trust.TRUSTED, "")
+
+
+def start(folder: Path, readers: int, *overrides: str) -> tuple[Path, Path]:
+    """Create a run that did not record its overrides. Return its configuration file and its directory."""
+    file, run = folder / "mine.yaml", folder / "run"
+    file.write_text(
+        f"run: {{dir: {run}, num_steps: 100}}\nmodel: {{path: m}}\ndata: {{train: [{{path: p}}]}}\n"
+        "evaluation: {data: [{path: e}], every_steps: 5}\n"
+    )
+    RunDir.create(config_of_run(file, overrides, None)[0], CHECKED.prompts_hash).close()
+    info = json.loads((run / "run.json").read_text()) | {"readers": readers}
+    del info["overrides"]
+    (run / "run.json").write_text(json.dumps(info))
+    if readers < 5:
+        saved = yaml.safe_load((run / "config.yaml").read_text())
+        del saved["learner"]["skip"]
+        (run / "config.yaml").write_text(yaml.safe_dump(saved))
+    return file, run
+
+
+def changes(run: Path, file: Path, *overrides: str) -> list[str]:
+    notes = resume_notes(run, config_of_run(file, overrides, run)[0], CHECKED)
+    return [note.removeprefix("This resume changes ") for note in notes if note.startswith("This resume changes")]
+
+
+@pytest.mark.parametrize("readers", [1, 2, 3])
+def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, readers: int) -> None:
+    first = ["checkpoint.keep_best=2", "guard.on_alarm=[rollback]", "report.sinks=[wandb]", "voting.extractor=boxed"]
+    file, run = start(tmp_path, readers, *first, "learner.kl.coefficient=0.1")
+    for _ in range(2):  # The first resume adds an empty list of overrides to run.json.
+        resumed, _ = config_of_run(file, [], run)
+        assert resumed == stored_config(run) and resumed.checkpoint.keep_best == 2 and changes(run, file) == []
+        RunDir.resume(run, resumed).close()
+    assert changes(run, file, "checkpoint.keep_best=1") == ["checkpoint.keep_best from 2 to 1."]
+
+
+@pytest.mark.parametrize("readers", [5, 6])
+def test_only_runs_of_earlier_releases_keep_rewarding_an_outnumbered_answer(tmp_path: Path, readers: int) -> None:
+    file, run = start(tmp_path, readers)
+    groups = as_groups([[r"\boxed{12}" * 17, '{"total": 12}', r"\boxed{7}"]])
+    expected = ([0, 0, 1], Outcome.UNPARSED) if readers == 5 else ([0, 0, 0], Outcome.INELIGIBLE)
+    for _ in range(2):  # The first resume rewrites config.yaml.
+        for config in (config_of_run(None, [], run)[0], config_of_run(file, [], run)[0]):
+            [made] = vote(groups, pickle.loads(pickle.dumps(config.voting)))  # Ray pickles it for the voting workers.
+            assert (made.rewards.tolist(), made.outcomes[0]) == expected
+        RunDir.resume(run, config).close()
+    GroupLogWriter(str(run), 0).close_step(0, 0, Role.TRAIN, [make_step_record(groups[0], made)], *groups)
+    stored = read_step(run, 0)
+    with Voting(replay_config(run, [])[0].voting) as voting:
+        [again] = vote_on(stored, voting, {})
+    assert (again.rewards.tolist(), again.outcomes[0]) == expected and stored.tallies == (made.tally,) == (again.tally,)
+    choices = parse_rules(["majority", "majority,extractor=auto"], find_rollouts([run]).section)
+    assert [vote(groups, one.section)[0].rewards.tolist() for one in choices] == [expected[0], [0, 0, 0]]
+
+
+@pytest.mark.parametrize("readers", [1, 4, 5])
+def test_only_runs_of_earlier_releases_replay_and_resume_without_skipping(tmp_path: Path, readers: int) -> None:
+    file, run = start(tmp_path, readers)
+    for _ in range(2):  # The first resume rewrites config.yaml.
+        configs = [replay_config(run, [])[0], config_of_run(None, [], run)[0], config_of_run(file, [], run)[0]]
+        assert [config.learner.skip.enabled for config in configs] == [readers == 5] * 3
+        assert config_of_run(None, ["learner.skip.enabled=true"], run)[0].learner.skip.enabled
+        RunDir.resume(run, configs[1]).close()
+    with pytest.raises(ConfigError, match=r"different values for learner\.skip\.waive_regularizers"):
+        config_of_run(None, ["learner.skip.enabled=true", "learner.skip.waive_regularizers=true"], run)
+
+
+def test_file_that_contradicts_the_saved_settings_is_reported_or_refused(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 3, "run.num_steps=7", "evaluation.every_steps=1")
+    assert changes(run, file) == ["run.num_steps from 7 to 100.", "evaluation.every_steps from 1 to 5."]
+    file.write_text(file.read_text() + "learner: {learning_rate: 0.01}\n")
+    with pytest.raises(ConfigError, match=r"different values for learner\.learning_rate"):
+        config_of_run(file, [], run)
+
+
+def test_setting_that_was_removed_from_the_file_of_a_current_run_is_reported(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 4, "checkpoint.keep_best=2")
+    assert changes(run, file) == ["checkpoint.keep_best from 2 to 0."]
+
+
+def test_saved_settings_of_an_old_run_still_need_approval(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 3)
+    saved = run / "config.yaml"
+    saved.write_text(saved.read_text().replace("copy_to: ''", f"copy_to: file://{tmp_path}/elsewhere"))
+    with pytest.raises(ConfigError, match="quorum trust"):
+        config_of_run(file, [], run)
+
+
+@pytest.mark.parametrize("override", ["learner.learning_rate=1e-3", "learner.schedule=cosine"])
+def test_new_learning_rate_or_schedule_is_refused_by_name(tmp_path: Path, override: str) -> None:
+    file, run = start(tmp_path, 3, "learner.decay_updates=100", "learner.schedule=linear")
+    for config in (None, file):
+        with pytest.raises(ConfigError, match=f"different values for {override.partition('=')[0]}"):
+            config_of_run(config, ["learner.decay_updates=100", override], run)
+
+
+def store_overrides(run: Path, *overrides: str) -> None:
+    """Put overrides into run.json, as if the run had been started with them on another machine."""
+    (run / "run.json").write_text(json.dumps(json.loads((run / "run.json").read_text()) | {"overrides": overrides}))
+
+
+@pytest.mark.parametrize("source", ["file", "saved file", "object"])
+@pytest.mark.parametrize("override", ["run.copy_to=file://{}/elsewhere", "model.trust_remote_code=true"])
+def test_stored_overrides_need_approval(tmp_path: Path, source: str, override: str) -> None:
+    file, run = start(tmp_path, 5)
+    config = {"file": file, "saved file": run / "config.yaml", "object": stored_config(run)}[source]
+    store_overrides(run, override.format(tmp_path))
+    approved = trust.consents()
+    with pytest.raises(ConfigError, match="quorum trust"):
+        config_of_run(config, [], run)
+    assert trust.consents() == approved
+
+
+def test_stored_overrides_apply_once_they_are_typed_or_approved(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 5)
+    url = f"file://{tmp_path}/elsewhere"
+    store_overrides(run, f"run.copy_to={url}")
+    assert not config_of_run(file, ["run.copy_to="], run)[0].run.copy_to
+    for typed in ([f"run.copy_to={url}"], []):
+        assert config_of_run(file, typed, run)[0].run.copy_to == url
+
+
+def test_file_that_relies_on_stored_overrides_needs_no_approval_itself(tmp_path: Path) -> None:
+    file, run = start(tmp_path, 5)
+    url = f"file://{tmp_path}/elsewhere"
+    store_overrides(run, "model.path=m")
+    file.write_text(file.read_text().replace("model: {path: m}", "").replace("run: {", f"run: {{copy_to: '{url}', "))
+    assert config_of_run(file, [], run)[0].run.copy_to == url

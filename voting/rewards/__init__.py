@@ -1,0 +1,1 @@
+"""Computes rewards from votes and reward functions, and chooses the completions to train on."""

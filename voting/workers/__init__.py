@@ -1,0 +1,1 @@
+"""Runs operations that might hang in processes that can be killed."""
