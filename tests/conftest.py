@@ -52,8 +52,8 @@ _GRACE_SECONDS = 15.0
 
 @pytest.fixture(scope="session")
 def warm_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """Provide the shared engine of `tests.integration.warm_engine`. Call its `renew` before use."""
-    from tests.integration.warm_engine import WarmEngine
+    """Provide the shared engine of `tests.support.integration.warm_engine`. Call its `renew` before use."""
+    from tests.support.integration.warm_engine import WarmEngine
 
     made = WarmEngine.start(tmp_path_factory.mktemp("engine"))
     yield made
@@ -99,7 +99,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def _end_ray() -> None:
-    if (kept := sys.modules.get("tests.integration.local_ray")) is not None:
+    if (kept := sys.modules.get("tests.support.integration.local_ray")) is not None:
         kept.end()
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from quorum.benchmarks.harness import folder
 from quorum.benchmarks.models import write_prompts
 from quorum.utils.result_line import print_result_line
-from tests.integration.cluster import let_in, ray_nodes
+from tests.support.integration.cluster import let_in, ray_nodes
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"
 SAMPLERS = (1, 2, 4)

@@ -11,7 +11,7 @@ from quorum.data.ground_truth.references import load_references
 from quorum.data.prompts.loading import load_prompts
 from quorum.data.sources.rows import READERS, source_format
 from quorum.errors import DataError
-from tests.unit.data.sample_data import (
+from tests.support.sample_data import (
     ROWS,
     VERL_ROWS,
     ChatTokenizer,

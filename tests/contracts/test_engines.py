@@ -16,8 +16,8 @@ from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines import ENGINES
 from quorum.sync.messages import TensorMeta, TransferInit, WeightManifest, WeightUpdate
 from quorum.types import Completion, GroupKey, GroupRequest, Role, RolloutGroup, SamplingSettings, VersionSpan
-from tests.integration.engine_weights import EngineSender
-from tests.rollouts import make_request
+from tests.support.integration.engine_weights import EngineSender
+from tests.support.rollouts import make_request
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 MARKS = {"vllm": (pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("engine"))}

@@ -13,7 +13,7 @@ from quorum.types import Outcome, Tally
 from quorum.voting.equivalence import EQUIVALENCES, Equivalence, make_equivalence
 from quorum.voting.tally import cluster
 from quorum.voting.workers.job_runner import Asker, Steps
-from tests.votes import Pool, pool_of
+from tests.support.votes import Pool, pool_of
 
 _ANSWERS = ["7", " 7.", "$7$", "8", "1/2", "0.5", "50%", "50", "Paris", "x+1", "", r"\{1,2\}", "}{", "7", None]
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorum.voting.extract import EXTRACTORS, extract_with
-from tests.votes import default_extractor
+from tests.support.votes import default_extractor
 
 _MAY_BE_EMPTY_OR_PADDED = {"boxed_raw"}
 _CHOICES = {"choice", "choice_1"}

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from quorum.configs.schema import Plugin
 from quorum.types import EndState, Resolution
 from quorum.voting.sources import LABEL_SOURCES, LabelSource, make_source
-from tests.votes import decide, tally_of
+from tests.support.votes import decide, tally_of
 
 NEEDED_OPTIONS: dict[str, dict[str, Any]] = {"table": {"path": "labels.parquet"}}
 """Values for required options that have no default."""

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.source_rules import ROOT, sources
+from tests.support.source_rules import ROOT, sources
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 

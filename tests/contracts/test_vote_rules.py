@@ -14,7 +14,7 @@ from quorum.configs.schema import Plugin
 from quorum.types import EndState, Resolution, ScoredGroup
 from quorum.voting.resolve import check, resolve
 from quorum.voting.rules import VOTE_RULES, make_rule
-from tests.votes import boxed_group, section_of, tally_of, vote_on
+from tests.support.votes import boxed_group, section_of, tally_of, vote_on
 
 FEW = settings(max_examples=25)
 """Few examples are used because there are many rules. The unit tests cover each rule in more depth."""

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.chaos import Chaos
-from tests.integration.exact_runs import assert_same
-from tests.integration.run_helpers import finish, start
+from tests.support.integration.chaos import Chaos
+from tests.support.integration.exact_runs import assert_same
+from tests.support.integration.run_helpers import finish, start
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(460)]
 

@@ -10,7 +10,7 @@ import pytest
 
 from quorum.orchestration.cluster.diagnostics import cuda_devices
 from quorum.orchestration.monitoring.metrics import read_metrics
-from tests.integration.run_helpers import Finished, quorum
+from tests.support.integration.run_helpers import Finished, quorum
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(450)]
 

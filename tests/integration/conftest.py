@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.integration.exact_runs import STEPS, plain_arguments
-from tests.integration.run_helpers import Finished, quorum
-from tests.network_guard import guarded
+from tests.support.integration.exact_runs import STEPS, plain_arguments
+from tests.support.integration.run_helpers import Finished, quorum
+from tests.support.network_guard import guarded
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ def main_run(tmp_path_factory: pytest.TempPathFactory) -> MainRun:
 @pytest.fixture(scope="session")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a tiny model for learner tests."""
-    from tests.integration.learner_processes import make_model
+    from tests.support.integration.learner_processes import make_model
 
     return make_model(tmp_path_factory.mktemp("model"))
 
@@ -57,8 +57,8 @@ def trained(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[.
     """Return a cached function that trains some steps with given learner settings and returns weights and
     statistics.
     """
-    from tests.integration.learner_processes import Ranks, make_config
-    from tests.integration.test_learner_stack import batches
+    from tests.support.integration.learner_batches import batches
+    from tests.support.integration.learner_processes import Ranks, make_config
 
     @cache
     def of(num_steps: int, settings: str) -> Any:

@@ -23,9 +23,9 @@ import psutil
 
 from quorum.types import EndState
 from quorum.utils.result_line import result_line
-from tests.integration.chaos import Chaos, ownerless_memory, processes
-from tests.integration.exact_runs import arguments, environment
-from tests.integration.run_helpers import descendants, finish, history, quorum, seconds_until_gone, start
+from tests.support.integration.chaos import Chaos, ownerless_memory, processes
+from tests.support.integration.exact_runs import arguments, environment
+from tests.support.integration.run_helpers import descendants, finish, history, quorum, seconds_until_gone, start
 
 STEPS_PER_MINUTE = 6
 SECONDS_PER_BLOW = 40.0

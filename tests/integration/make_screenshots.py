@@ -10,7 +10,7 @@ from pathlib import Path
 from quorum.analysis.inspect.server import InspectServer
 from quorum.analysis.report.report import write_report
 from quorum.types import Role
-from tests.integration.browser import picture
+from tests.support.integration.browser import picture
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 

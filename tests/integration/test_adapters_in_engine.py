@@ -10,9 +10,9 @@ import pytest
 
 from quorum.learner.rank import Rank
 from quorum.sync.messages import WeightManifest
-from tests.integration.learner_processes import Ranks, make_config
-from tests.integration.test_learner_stack import batches
-from tests.integration.warm_engine import PROBE, WarmEngine
+from tests.support.integration.learner_batches import batches
+from tests.support.integration.learner_processes import Ranks, make_config
+from tests.support.integration.warm_engine import PROBE, WarmEngine
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 

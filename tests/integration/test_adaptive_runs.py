@@ -35,8 +35,8 @@ from quorum.rollout.engines.fake import FakeOptions
 from quorum.rollout.pool import SamplerPool
 from quorum.types import EndState, Role
 from quorum.voting import Voting
-from tests.integration.test_simulated_gpu import NO_GUARD, SMALL, AlarmOptions, node_of, overrides_for
 from tests.simulation.gpu_node import SimulatedEngine, SimulatedModels, SimulatedRank, SimulatedSampler
+from tests.simulation.settings import NO_GUARD, SMALL, AlarmOptions, node_of, overrides_for
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 

@@ -13,9 +13,9 @@ from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.engines.vllm_options import VllmOptions
 from quorum.sync.messages import WeightReceipt
 from quorum.sync.wire import checksum, raw_bytes
-from tests.integration.engine_weights import EngineSender
-from tests.integration.tiny_models import load_weights, save_models
-from tests.integration.warm_engine import PROBE, request
+from tests.support.integration.engine_weights import EngineSender
+from tests.support.integration.tiny_models import load_weights, save_models
+from tests.support.integration.warm_engine import PROBE, request
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1200)]
 

@@ -8,10 +8,10 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from tests.integration.learner_probes import AveragingRank  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.integration.test_learner_stack import batches, read_weights  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.integration.learner_batches import batches, read_weights  # noqa: E402
+from tests.support.integration.learner_probes import AveragingRank  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

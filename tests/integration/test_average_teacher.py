@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from quorum.types import Role
-from tests.integration.demo_data import write_data
-from tests.integration.run_helpers import Finished, quorum
-from tests.integration.test_label_sources import PROMPTS, K, arguments, rows_of
+from tests.support.integration.demo_data import write_data
+from tests.support.integration.exact_runs import K
+from tests.support.integration.label_runs import PROMPTS, arguments, rows_of
+from tests.support.integration.run_helpers import Finished, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]
 

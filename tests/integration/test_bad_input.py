@@ -11,7 +11,7 @@ import pytest
 
 from quorum.cli.doctor import FIRST_RUN
 from quorum.cli.main import run
-from tests.own_gpu import own_gpu
+from tests.support.own_gpu import own_gpu
 
 pytestmark = [pytest.mark.timeout(120)]
 

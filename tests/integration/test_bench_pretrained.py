@@ -12,7 +12,7 @@ import pytest
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import require_hub
 from quorum.errors import DataError
-from tests.integration.run_helpers import ROOT
+from tests.support.integration.run_helpers import ROOT
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
 

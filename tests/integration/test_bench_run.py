@@ -9,8 +9,8 @@ import pytest
 
 from quorum.benchmarks.models import write_prompts
 from quorum.orchestration.records.jsonl import read_rows
-from tests.integration.job_cluster import job_cluster
-from tests.integration.run_helpers import ROOT, quorum
+from tests.support.integration.job_cluster import job_cluster
+from tests.support.integration.run_helpers import ROOT, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
 

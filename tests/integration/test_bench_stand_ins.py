@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.integration.run_helpers import ROOT
+from tests.support.integration.run_helpers import ROOT
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(400)]
 

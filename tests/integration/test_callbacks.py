@@ -6,7 +6,7 @@ from quorum import load_config, read_groups, train
 from quorum.errors import Interrupted
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.types import Role
-from tests.integration.test_simulated_gpu import NO_GUARD, SMALL, Faults, node_of, overrides_for
+from tests.simulation.settings import NO_GUARD, SMALL, Faults, node_of, overrides_for
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 

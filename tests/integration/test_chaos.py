@@ -18,14 +18,14 @@ import pytest
 
 from quorum.orchestration.records.jsonl import read_ledger, read_rows
 from quorum.types import EndState
-from tests.integration.chaos import Chaos, ownerless_memory, processes
-from tests.integration.exact_runs import FAST, PROMPTS, STEPS, arguments, assert_same, environment
-from tests.integration.run_helpers import Finished, descendants, finish, quorum, seconds_until_gone, start
+from tests.support.integration.chaos import Chaos, ownerless_memory, processes
+from tests.support.integration.exact_runs import FAST, PROMPTS, STEPS, arguments, assert_same, environment
+from tests.support.integration.run_helpers import Finished, descendants, finish, quorum, seconds_until_gone, start
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
 
 WHO, PHASES = ("sampler", "rank0", "rank1"), ("init", "start", "update", "finish")
-"""These mirror tests.integration.transfer_saboteur, which must not be imported here."""
+"""These mirror tests.support.integration.transfer_saboteur, which must not be imported here."""
 SEED = int(os.environ["CHAOS_SEED"])
 GONE_SECONDS = 15.0
 MOST_SECONDS = 600.0
@@ -107,7 +107,7 @@ def test_run_with_too_few_samplers_saves_a_checkpoint_and_can_resume(undisturbed
 def directed(run: Path, folder: Path, kills: tuple[str, ...], wait_rows: int) -> Finished:
     """Train a run in which each listed process is killed in turn, at its given phase of a weight transfer."""
     words = arguments(run, "rollout.num_samplers=2", "sync.bucket_mib=1", "sync.join_seconds=10", *FAST)
-    plugins = "run.plugins=[tests.integration.saboteur,tests.integration.transfer_saboteur]"
+    plugins = "run.plugins=[tests.support.integration.saboteur,tests.support.integration.transfer_saboteur]"
     env = environment(folder)
     if not wait_rows:
         for kill in kills:

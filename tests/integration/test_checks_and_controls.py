@@ -13,10 +13,10 @@ from quorum.configs.load import dump_config, load_config
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.rollout.engines.fake import FakeOptions
-from tests.integration.test_simulated_gpu import SMALL, node_of, overrides_for
-from tests.kinds import others
 from tests.simulation import gpu_node
-from tests.sql_databases import create_staff
+from tests.simulation.settings import SMALL, node_of, overrides_for
+from tests.support.kinds import others
+from tests.support.sql_databases import create_staff
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]
 

@@ -9,12 +9,12 @@ import pytest
 from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
-from tests.integration.device_faults import VARIABLE
-from tests.integration.run_helpers import ROOT, quorum
+from tests.support.integration.device_faults import VARIABLE
+from tests.support.integration.run_helpers import ROOT, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
 
-PLUGIN = "tests.integration.device_faults"
+PLUGIN = "tests.support.integration.device_faults"
 SHORT = (
     *("run.num_steps=2", "rollout.num_samplers=1", "rollout.prompts_per_step=8", "data.train.0.size=16"),
     *("evaluation.data=[]", "cluster.device=cpu", "report.audit=false", f"run.plugins=[{PLUGIN}]"),

@@ -11,8 +11,8 @@ import pytest
 
 from quorum.errors import DataError
 from quorum.orchestration.cluster import downloads
-from tests.integration.local_ray import local_ray
-from tests.own_hub import NAME, own_hub
+from tests.support.integration.local_ray import local_ray
+from tests.support.own_hub import NAME, own_hub
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 

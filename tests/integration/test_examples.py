@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.integration.run_helpers import ROOT, RUN_SECONDS, descendants, history, seconds_until_gone
+from tests.support.integration.run_helpers import ROOT, RUN_SECONDS, descendants, history, seconds_until_gone
 
 
 def run_example(name, folder):

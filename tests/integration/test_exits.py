@@ -19,9 +19,9 @@ from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_che
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.orchestration.records.run_dir import read_info
-from tests.integration.chaos import processes
-from tests.integration.exact_runs import PROMPTS, STEPS, plain_arguments
-from tests.integration.run_helpers import (
+from tests.support.integration.chaos import processes
+from tests.support.integration.exact_runs import PROMPTS, STEPS, plain_arguments
+from tests.support.integration.run_helpers import (
     SIMULATED,
     Finished,
     descendants,

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from quorum.configs.load import load_config, write_yaml
-from tests.integration.exact_runs import assert_same
-from tests.integration.run_helpers import history, quorum
+from tests.support.integration.exact_runs import assert_same
+from tests.support.integration.run_helpers import history, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
 

@@ -15,7 +15,7 @@ from quorum.learner.sync.export import write_model  # noqa: E402
 from quorum.rollout.engine import SamplerSettings  # noqa: E402
 from quorum.rollout.engines.vllm import VllmEngine  # noqa: E402
 from quorum.rollout.engines.vllm_options import VllmOptions  # noqa: E402
-from tests.integration.tiny_models import VOCABULARY, make_tokenizer  # noqa: E402
+from tests.support.integration.tiny_models import VOCABULARY, make_tokenizer  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
 

@@ -13,8 +13,8 @@ from quorum.errors import ResourceError
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.engines.vllm_options import VllmOptions
-from tests.integration.run_helpers import ROOT, SIMULATED, quorum
-from tests.kinds import others
+from tests.support.integration.run_helpers import ROOT, SIMULATED, quorum
+from tests.support.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300)]
 ODD_HEADS = {"hidden_size": 96, "num_attention_heads": 4, "num_key_value_heads": 4, "head_dim": 24}

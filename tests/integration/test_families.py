@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 
 from quorum.learner.sync.export import published_parts
-from tests.families import FAMILIES, save_family
-from tests.integration.engine_weights import EngineSender
-from tests.integration.forked_engines import start_engine
-from tests.integration.warm_engine import PROBE
-from tests.kinds import others
+from tests.support.families import FAMILIES, save_family
+from tests.support.integration.engine_weights import EngineSender
+from tests.support.integration.forked_engines import start_engine
+from tests.support.integration.warm_engine import PROBE
+from tests.support.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 

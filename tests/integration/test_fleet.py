@@ -8,8 +8,8 @@ import pytest
 
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.jsonl import read_ledger
-from tests.integration.exact_runs import PROMPTS, plain_arguments
-from tests.integration.run_helpers import quorum
+from tests.support.integration.exact_runs import PROMPTS, plain_arguments
+from tests.support.integration.run_helpers import quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]
 

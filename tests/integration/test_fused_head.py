@@ -12,9 +12,9 @@ pytest.importorskip("transformers")
 
 from quorum.benchmarks.gpu.kernels import count_prefetch_resets
 from quorum.learner.model.head import FusedHead
-from tests.integration.learner_probes import ChunkingRank
-from tests.integration.learner_processes import Ranks, make_config, make_model
-from tests.integration.test_learner_stack import batches, distance, read_weights
+from tests.support.integration.learner_batches import batches, distance, read_weights
+from tests.support.integration.learner_probes import ChunkingRank
+from tests.support.integration.learner_processes import Ranks, make_config, make_model
 
 pytestmark = [pytest.mark.all, pytest.mark.stack, pytest.mark.timeout(240)]
 

@@ -16,7 +16,7 @@ from quorum.orchestration.cluster.fleet import Places, reserve_places, sampler_f
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.rollout.sampler import gpus_of
-from tests.integration.cluster import RayNodes, let_in, ray_nodes
+from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(180)]
 

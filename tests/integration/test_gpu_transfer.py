@@ -17,8 +17,8 @@ from torch.utils._pytree import tree_leaves
 
 from quorum.errors import EngineTimeout, WeightSyncError
 from quorum.learner.sync.transfer import PolicyWeights
-from tests.integration import fake_cuda
-from tests.integration.fake_cuda import PROCESS
+from tests.support.integration import fake_cuda
+from tests.support.integration.fake_cuda import PROCESS
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
@@ -31,7 +31,7 @@ MARGIN_SECONDS = 6.0
 
 @pytest.fixture
 def make_rig(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeRig]:
-    from tests.integration.transfer_rig import Rig  # It imports vLLM, which would slow down test collection.
+    from tests.support.integration.transfer_rig import Rig  # It imports vLLM, which would slow down test collection.
 
     with contextlib.ExitStack() as stack:
         gc.freeze()  # A full collection after importing vLLM can pause all threads for longer than the short timeouts.

@@ -12,7 +12,7 @@ from quorum.api import train
 from quorum.configs.load import load_config
 from quorum.orchestration.records.jsonl import is_evaluation, read_rows
 from quorum.types import Role
-from tests.integration.test_simulated_gpu import SMALL, node_of, overrides_for
+from tests.simulation.settings import SMALL, node_of, overrides_for
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 

@@ -15,7 +15,7 @@ from quorum.orchestration.records.evaluation_identity import current_evaluation_
 from quorum.orchestration.records.guard_record import FILE_NAME, GuardRecord
 from quorum.orchestration.records.jsonl import read_ledger, read_rows
 from quorum.orchestration.records.run_dir import read_info
-from tests.integration.run_helpers import quorum
+from tests.support.integration.run_helpers import quorum
 
 pytestmark = [
     pytest.mark.stack,

@@ -21,8 +21,8 @@ import pytest
 from quorum.errors import EngineDied, EngineTimeout, WeightSyncError
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.types import GroupRequest, RolloutGroup
-from tests.integration.engine_weights import EngineSender
-from tests.integration.warm_engine import PROBE, WarmEngine, request, transformers_scores
+from tests.support.integration.engine_weights import EngineSender
+from tests.support.integration.warm_engine import PROBE, WarmEngine, request, transformers_scores
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 

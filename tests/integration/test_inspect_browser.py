@@ -11,8 +11,8 @@ import pytest
 from quorum.analysis.inspect.server import InspectServer
 from quorum.analysis.report.report import write_report
 from quorum.types import Role
-from tests.integration.browser import chromium, picture
-from tests.unit.run_builder import audited_run
+from tests.support.integration.browser import chromium, picture
+from tests.support.run_builder import audited_run
 
 EVIL = "</pre><script>document.title='taken'</script><img src=x onerror=\"document.title='taken'\">"
 

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.reference_gap import assert_gap_is_only_rounding
-from tests.integration.run_helpers import ROOT, SIMULATED
-from tests.own_hub import NAME, own_hub
-from tests.source_rules import PACKAGES
+from tests.support.integration.reference_gap import assert_gap_is_only_rounding
+from tests.support.integration.run_helpers import ROOT, SIMULATED
+from tests.support.own_hub import NAME, own_hub
+from tests.support.source_rules import PACKAGES
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(400)]
 SMALL = (

@@ -13,8 +13,8 @@ import pytest
 
 from quorum.orchestration.records.checkpoint import latest_checkpoint
 from quorum.orchestration.records.run_dir import read_info
-from tests.integration.job_cluster import RAY, JobCluster, job_cluster, repository
-from tests.integration.run_helpers import ROOT, SIMULATED, history, wait_for_ledger
+from tests.support.integration.job_cluster import RAY, JobCluster, job_cluster, repository
+from tests.support.integration.run_helpers import ROOT, SIMULATED, history, wait_for_ledger
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
 

@@ -5,27 +5,18 @@ from __future__ import annotations
 import json
 from collections import Counter
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from quorum.orchestration.monitoring.metrics import read_metrics
-from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.types import Role
-from tests.integration.demo_data import write_data
-from tests.integration.exact_runs import K, plain_arguments
-from tests.integration.run_helpers import Finished, history, quorum
+from tests.support.integration.demo_data import write_data
+from tests.support.integration.exact_runs import K
+from tests.support.integration.label_runs import PROMPTS, ROUNDS, TEACHER_K, TRAINED, arguments, rows_of
+from tests.support.integration.run_helpers import Finished, history, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
-
-PROMPTS, TEACHER_K, TRAINED, ROUNDS = 16, 8, 4, 6
-
-
-def arguments(run: Path, data: Path, steps: int, *overrides: str) -> list[str]:
-    sizes = (f"run.num_steps={steps}", f"rollout.prompts_per_step={PROMPTS}", "rollout.num_samplers=1")
-    own = (f"data.train=[{{path: {data / 'train.jsonl'}}}]", "evaluation.data=[]", "learner.learning_rate=1e-4")
-    return plain_arguments(run, *sizes, *own, *overrides)
 
 
 def taught(run: Path, data: Path, steps: int, *overrides: str) -> list[str]:
@@ -40,10 +31,6 @@ def taught(run: Path, data: Path, steps: int, *overrides: str) -> list[str]:
         f"voting.train={{num_completions: {TRAINED}, choose: stratified}}",
         *overrides,
     )
-
-
-def rows_of(run: Path, role: Role = Role.TRAIN) -> list[dict[str, Any]]:
-    return read_groups(run, role=role).to_pylist()
 
 
 @pytest.fixture(scope="module")

@@ -17,40 +17,15 @@ from quorum.learner import devices  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
 from quorum.sync.wire import checksum, raw_bytes  # noqa: E402
 from quorum.utils.machine import trim_heap  # noqa: E402
-from tests.builders import make_group, make_scored  # noqa: E402
-from tests.families import save_family  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_batch, make_config, make_model  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.builders import make_group, make_scored  # noqa: E402
+from tests.support.families import save_family  # noqa: E402
+from tests.support.integration.learner_batches import STEPS, batches, distance, make_groups, read_weights  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_batch, make_config, make_model  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
-
-STEPS = 3
 ALONE = {"num_ranks": 1, "zero_stage": 0}
 """The single-rank baseline that every other layout must match."""
-
-
-def make_groups(seed=0, num_groups=5, k=4):
-    rng = np.random.default_rng(seed)
-    groups = []
-    for group_id in range(num_groups):
-        completions = [rng.integers(3, 60, int(rng.integers(2, 40))).tolist() for _ in range(k)]
-        rewards = rng.integers(0, 2, k).astype(float)
-        rewards[:2] = (1, 0)
-        groups.append(make_scored(make_group(completions, group_id=group_id), rewards.tolist()))
-    return groups
-
-
-def batches(num=STEPS):
-    return [make_batch(make_groups(seed), seed) for seed in range(num)]
-
-
-def read_weights(directory):
-    state = load_file(directory / "model.safetensors")
-    return torch.cat([state[name].reshape(-1) for name in sorted(state)])
-
-
-def distance(weights, other, start):
-    return float((weights - other).norm() / (weights - start).norm())
 
 
 @pytest.mark.parametrize(

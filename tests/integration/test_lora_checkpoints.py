@@ -18,9 +18,9 @@ from quorum.learner.checkpoint import read_manifest  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
 from quorum.orchestration.planning.memory import checkpoint_bytes  # noqa: E402
 from quorum.orchestration.planning.shape import read_shape  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.integration.test_learner_stack import batches, distance  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.integration.learner_batches import batches, distance  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

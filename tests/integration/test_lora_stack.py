@@ -9,10 +9,10 @@ pytest.importorskip("peft")
 pytest.importorskip("transformers")
 
 from quorum.learner.rank import Rank  # noqa: E402
-from tests.integration.learner_probes import FrozenBaseRank  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.integration.test_learner_stack import batches, distance, read_weights  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.integration.learner_batches import batches, distance, read_weights  # noqa: E402
+from tests.support.integration.learner_probes import FrozenBaseRank  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

@@ -22,9 +22,9 @@ from quorum.errors import DataError
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.telemetry import RAY_START_ENVIRONMENT
-from tests.integration import update_gate
-from tests.integration.hosts import Host, Network, child_of, network, why_unavailable
-from tests.integration.run_helpers import ROOT, history, quorum
+from tests.support.integration import update_gate
+from tests.support.integration.hosts import Host, Network, child_of, network, why_unavailable
+from tests.support.integration.run_helpers import ROOT, history, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1800)]
 

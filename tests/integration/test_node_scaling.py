@@ -19,10 +19,10 @@ from quorum.orchestration.cluster.fleet import Fleet, reserve_places, sampler_fl
 from quorum.orchestration.cluster.nodes import NodePreparer, check_cluster
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.rollout.pool import SamplerPool
-from tests.integration.cluster import RayNodes, let_in, ray_nodes
-from tests.integration.run_helpers import ROOT
-from tests.own_hub import NAME, own_hub
-from tests.rollouts import make_request
+from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
+from tests.support.integration.run_helpers import ROOT
+from tests.support.own_hub import NAME, own_hub
+from tests.support.rollouts import make_request
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
 

@@ -15,8 +15,8 @@ from quorum.errors import EngineDied, RolloutError, translate
 from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.rollout.pool import SamplerPool
-from tests.integration.cluster import RayNodes, let_in, ray_nodes
-from tests.rollouts import ListedPlacements, fake_sampler, make_request
+from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
+from tests.support.rollouts import ListedPlacements, fake_sampler, make_request
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300)]
 

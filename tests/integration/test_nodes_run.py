@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from quorum.orchestration.records.run_dir import read_info
-from tests.integration.cluster import RayNodes, let_in, ray_nodes
-from tests.integration.exact_runs import PROMPTS, plain_arguments
-from tests.integration.run_helpers import Finished, finish, history, quorum, start, wait_for_ledger
+from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
+from tests.support.integration.exact_runs import PROMPTS, plain_arguments
+from tests.support.integration.run_helpers import Finished, finish, history, quorum, start, wait_for_ledger
 
 pytestmark = [
     pytest.mark.stack,

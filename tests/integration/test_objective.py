@@ -12,11 +12,11 @@ pytest.importorskip("deepspeed")
 pytest.importorskip("transformers")
 
 from quorum.errors import LearnerError, NonFiniteLoss  # noqa: E402
-from tests.builders import make_completion, make_group, make_prompt, make_scored  # noqa: E402
-from tests.integration.learner_probes import BadGradientRank  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
-from tests.integration.plain_learner import PlainLearner  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.builders import make_completion, make_group, make_prompt, make_scored  # noqa: E402
+from tests.support.integration.learner_probes import BadGradientRank  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
+from tests.support.integration.plain_learner import PlainLearner  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

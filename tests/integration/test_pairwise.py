@@ -25,13 +25,13 @@ from quorum.orchestration.driver.startup.preflight import Preflight, preflight
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.types import Completion, GroupRequest, RolloutGroup, SamplingSettings, ScoredGroup, group_seed
 from quorum.voting.api import VotedGroup, Voting
-from tests.integration.engine_weights import EngineSender
-from tests.integration.forked_engines import start_engine
-from tests.integration.learner_processes import Ranks, make_batch
-from tests.integration.tagging_models import COMPLETION, PROMPTS, save_tagging_model
 from tests.integration.test_adapters_in_engine import BothWaysRank
-from tests.kinds import others
-from tests.pairwise import cover, pairs_in
+from tests.support.integration.engine_weights import EngineSender
+from tests.support.integration.forked_engines import start_engine
+from tests.support.integration.learner_processes import Ranks, make_batch
+from tests.support.integration.tagging_models import COMPLETION, PROMPTS, save_tagging_model
+from tests.support.kinds import others
+from tests.support.pairwise import cover, pairs_in
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("engine")]
 

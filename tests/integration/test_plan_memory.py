@@ -6,7 +6,7 @@ import pytest
 
 from quorum.benchmarks.memory import CASES, Case, compare
 from quorum.orchestration.planning.shape import make_shape
-from tests.kinds import others
+from tests.support.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300)]
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.run_helpers import ROOT
 from tests.planted_faults import FAULTS, Fault
+from tests.support.integration.run_helpers import ROOT
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
 

@@ -15,8 +15,8 @@ from quorum.data.prepare.write import read_prepared
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
 from quorum.types import Role
-from tests.integration.demo_data import demo_rows
-from tests.integration.run_helpers import quorum
+from tests.support.integration.demo_data import demo_rows
+from tests.support.integration.run_helpers import quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.all]
 

@@ -13,8 +13,8 @@ from quorum.data.model_files import require_hub
 from quorum.errors import DataError
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
-from tests.integration.reference_gap import assert_gap_is_only_rounding
-from tests.integration.run_helpers import quorum
+from tests.support.integration.reference_gap import assert_gap_is_only_rounding
+from tests.support.integration.run_helpers import quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600)]
 

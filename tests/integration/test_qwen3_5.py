@@ -17,10 +17,10 @@ from quorum.configs.schema import ModelSection  # noqa: E402
 from quorum.learner.model.policy import load_policy_model  # noqa: E402
 from quorum.orchestration.monitoring.metrics import read_metrics  # noqa: E402
 from quorum.sync.wire import checksum, raw_bytes  # noqa: E402
-from tests.families import save_qwen3_5  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.integration.run_helpers import quorum  # noqa: E402
-from tests.integration.test_learner_stack import batches, distance  # noqa: E402
+from tests.support.families import save_qwen3_5  # noqa: E402
+from tests.support.integration.learner_batches import batches, distance  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
+from tests.support.integration.run_helpers import quorum  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1200)]
 

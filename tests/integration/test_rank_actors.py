@@ -23,11 +23,11 @@ from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.sync.transfer import TransferRequest
 from quorum.sync.messages import WeightUpdate
 from quorum.sync.wire import checksum, raw_bytes
-from tests.integration.learner_processes import make_batch, make_config, make_model
-from tests.integration.local_ray import local_ray
-from tests.integration.plain_receiver import start_receivers
-from tests.integration.test_learner_stack import batches
-from tests.kinds import others
+from tests.support.integration.learner_batches import batches
+from tests.support.integration.learner_processes import make_batch, make_config, make_model
+from tests.support.integration.local_ray import local_ray
+from tests.support.integration.plain_receiver import start_receivers
+from tests.support.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 

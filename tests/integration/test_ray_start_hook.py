@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from tests.integration.job_cluster import job_cluster
-from tests.integration.run_helpers import ROOT
-from tests.network_guard import RAY_IS_MOCKED, guarded, recorded
+from tests.support.integration.job_cluster import job_cluster
+from tests.support.integration.run_helpers import ROOT
+from tests.support.network_guard import RAY_IS_MOCKED, guarded, recorded
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
 

@@ -13,9 +13,9 @@ pytest.importorskip("transformers")
 
 from quorum.errors import LearnerError  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.integration.test_learner_stack import batches, distance, read_weights  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.integration.learner_batches import batches, distance, read_weights  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

@@ -12,8 +12,9 @@ import pytest
 from quorum.cli.main import load_command
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.checkpoint import latest_checkpoint, read_labels
-from tests.integration.demo_data import write_data
-from tests.integration.run_helpers import (
+from tests.support.integration.demo_data import write_data
+from tests.support.integration.label_runs import arguments, rows_of
+from tests.support.integration.run_helpers import (
     Finished,
     descendants,
     history,
@@ -22,7 +23,6 @@ from tests.integration.run_helpers import (
     start,
     wait_for_ledger,
 )
-from tests.integration.test_label_sources import arguments, rows_of
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
 

@@ -16,10 +16,10 @@ pytest.importorskip("transformers")
 from quorum.learner.memory import CpuOffloader
 from quorum.orchestration.planning.memory import learner_memory, offloadable_bytes
 from quorum.orchestration.planning.shape import read_shape
-from tests.integration.learner_probes import ResidentRank
-from tests.integration.learner_processes import Ranks, make_config, make_model
-from tests.integration.test_learner_stack import batches
 from tests.simulation import gpu_node
+from tests.support.integration.learner_batches import batches
+from tests.support.integration.learner_probes import ResidentRank
+from tests.support.integration.learner_processes import Ranks, make_config, make_model
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400), pytest.mark.xdist_group("engine")]
 

@@ -29,9 +29,17 @@ from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.orchestration.records.run_dir import read_info
 from quorum.types import Role
-from tests.integration.chaos import Chaos
-from tests.integration.exact_runs import FAST, PROMPTS, arguments, assert_same, data, environment
-from tests.integration.run_helpers import Finished, alive, descendants, finish, quorum, seconds_until_gone, start
+from tests.support.integration.chaos import Chaos
+from tests.support.integration.exact_runs import FAST, PROMPTS, arguments, assert_same, data, environment
+from tests.support.integration.run_helpers import (
+    Finished,
+    alive,
+    descendants,
+    finish,
+    quorum,
+    seconds_until_gone,
+    start,
+)
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("main")]
 

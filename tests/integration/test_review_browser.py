@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.browser import Tab, open_tab
-from tests.integration.run_helpers import finish, start
-from tests.unit.review_builder import RIGHT, greedy_run
+from tests.support.integration.browser import Tab, open_tab
+from tests.support.integration.run_helpers import finish, start
+from tests.support.review_builder import RIGHT, greedy_run
 
 HOSTILE = [
     "</code></label><script>window.taken = 1</script>",

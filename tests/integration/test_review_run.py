@@ -10,8 +10,8 @@ import pytest
 
 import quorum
 from quorum.offline import review as reviews
-from tests.integration import run_helpers
-from tests.integration.exact_runs import SAVED_EVERY, STEPS, data_folder
+from tests.support.integration import run_helpers
+from tests.support.integration.exact_runs import SAVED_EVERY, STEPS, data_folder
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.xdist_group("main"), pytest.mark.timeout(1200)]
 

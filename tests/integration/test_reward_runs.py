@@ -21,10 +21,10 @@ from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
 from quorum.voting import Voting
-from tests.builders import run_config
-from tests.integration.test_simulated_gpu import NO_GUARD, NUM_STEPS, SMALL, node_of, overrides_for
-from tests.reward_examples import reward_server
 from tests.simulation.gpu_node import SimulatedRank
+from tests.simulation.settings import NO_GUARD, NUM_STEPS, SMALL, node_of, overrides_for
+from tests.support.builders import run_config
+from tests.support.reward_examples import reward_server
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
@@ -48,7 +48,7 @@ def run(folder: Path, rewards: list, *overrides: str, node=None, answer: str = "
 
 def server_terms(url: str) -> list:
     names = ("ask_server", "ask_server_with_label")
-    return ["vote", *({"function": f"tests.reward_examples:{name}", "options": {"url": url}} for name in names)]
+    return ["vote", *({"function": f"tests.support.reward_examples:{name}", "options": {"url": url}} for name in names)]
 
 
 def results(folder: Path) -> list[dict]:
@@ -93,7 +93,9 @@ def test_slow_and_failing_server_changes_no_result(tmp_path):
     with reward_server(answer) as url:
         run(tmp_path / "healthy", server_terms(url))
         mode[0] = "faulty"  # One request never returns, and later all requests fail.
-        with pytest.raises(VotingError, match=r"tests.reward_examples:ask_server\w* raised HTTPError.*attempt 2 of 2"):
+        with pytest.raises(
+            VotingError, match=r"tests.support.reward_examples:ask_server\w* raised HTTPError.*attempt 2 of 2"
+        ):
             run(tmp_path / "faulty", server_terms(url), "voting.service={reward_seconds: 5, reward_retries: 1}")
         assert 0 < len(results(tmp_path / "faulty")) < NUM_STEPS * NUM_PROMPTS
         mode[0] = "healthy"
@@ -105,14 +107,14 @@ def test_slow_and_failing_server_changes_no_result(tmp_path):
 
 def test_corrupted_references_change_no_reward(tmp_path):
     for name, answer in (("right", "1"), ("corrupted", "987")):
-        run(tmp_path / name, ["tests.reward_examples:hash_of_arguments"], answer=answer)
+        run(tmp_path / name, ["tests.support.reward_examples:hash_of_arguments"], answer=answer)
     assert results(tmp_path / "right") == results(tmp_path / "corrupted")
     assert len({tuple(row["rewards"]) for row in results(tmp_path / "right") if row["rewards"]}) > NUM_PROMPTS
 
 
 def test_terms_are_summed_and_logged(tmp_path):
     """The simulated learner gives each completion its index as its self-certainty."""
-    scorer = {"function": "tests.reward_examples:compute_score", "name": "points"}
+    scorer = {"function": "tests.support.reward_examples:compute_score", "name": "points"}
     run(tmp_path, ["vote", {"function": "self_certainty", "weight": 0.5}, scorer])
     rows, metrics = read_groups(tmp_path / "run", 0).to_pylist(), read_metrics(tmp_path / "run").to_pylist()[0]
     labeled = [row for row in rows if row["pseudo_label"]]
@@ -140,7 +142,7 @@ def test_output_and_misread_label_reach_the_log(tmp_path):
 
 def test_verifier_decides_the_labels_of_a_run(tmp_path):
     with reward_server(lambda prompt, completions: [float("{2}" in str(one)) for one in completions]) as url:
-        verifier = {"function": "tests.reward_examples:ask_server", "options": {"url": url}}
+        verifier = {"function": "tests.support.reward_examples:ask_server", "options": {"url": url}}
         run(tmp_path, [], f"voting.verifier={json.dumps(verifier)}")
     rows = read_groups(tmp_path / "run").to_pylist()
     assert [row["pseudo_label"] for row in rows] == ["2" if "2" in row["answers"] else None for row in rows]
@@ -149,4 +151,4 @@ def test_verifier_decides_the_labels_of_a_run(tmp_path):
 
 def test_checks_before_a_run_import_the_functions():
     with pytest.raises(ConfigError, match="ask_server requires the argument 'url'"):
-        _check_voting(run_config(voting={"rewards": ["tests.reward_examples:ask_server"]}))
+        _check_voting(run_config(voting={"rewards": ["tests.support.reward_examples:ask_server"]}))

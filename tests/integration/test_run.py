@@ -16,9 +16,9 @@ from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.start_times import read_start
 from tests.integration.conftest import MainRun
-from tests.integration.exact_runs import PROMPTS, STEPS, data_folder
-from tests.integration.run_helpers import quorum
-from tests.network_guard import RAY_IS_MOCKED, recorded
+from tests.support.integration.exact_runs import PROMPTS, STEPS, data_folder
+from tests.support.integration.run_helpers import quorum
+from tests.support.network_guard import RAY_IS_MOCKED, recorded
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("main")]
 

@@ -16,8 +16,8 @@ from quorum.learner.zero import deepspeed_config
 from quorum.orchestration.driver.fallbacks import FIRST_STEPS
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
-from tests.integration.test_simulated_gpu import NO_GUARD, SEVEN_B, SMALL, node_of, overrides_for
 from tests.simulation.gpu_node import GpuNode, SimulatedConnection, SimulatedRank, SimulatedSampler, SimulatedVllm
+from tests.simulation.settings import NO_GUARD, SEVEN_B, SMALL, node_of, overrides_for
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 

@@ -10,7 +10,7 @@ import pytest
 
 from quorum.errors import RolloutError
 from quorum.types import GroupRequest, RolloutGroup
-from tests.integration.warm_engine import WarmEngine, request
+from tests.support.integration.warm_engine import WarmEngine, request
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 

@@ -9,9 +9,9 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from tests.integration.learner_probes import ScoringRank  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.integration.test_learner_stack import make_groups  # noqa: E402
+from tests.support.integration.learner_batches import make_groups  # noqa: E402
+from tests.support.integration.learner_probes import ScoringRank  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

@@ -7,8 +7,8 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from tests.integration.test_learner_stack import distance, read_weights  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.integration.learner_batches import distance, read_weights  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

@@ -12,9 +12,9 @@ pytest.importorskip("transformers")
 
 from quorum.learner.batching import plan_step  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
-from tests.builders import make_group, make_scored  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.builders import make_group, make_scored  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

@@ -13,8 +13,8 @@ pytest.importorskip("ray")
 from quorum.errors import StorageError  # noqa: E402
 from quorum.learner.rank import Progress  # noqa: E402
 from quorum.learner.rank_group import LearnerRanks  # noqa: E402
-from tests.integration.learner_processes import make_config  # noqa: E402
-from tests.integration.local_ray import local_ray  # noqa: E402
+from tests.support.integration.learner_processes import make_config  # noqa: E402
+from tests.support.integration.local_ray import local_ray  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(120), pytest.mark.xdist_group("ray")]
 

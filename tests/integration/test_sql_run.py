@@ -9,7 +9,7 @@ import pytest
 
 from quorum.orchestration.records.group_table import closed_files, read_file
 from quorum.orchestration.records.jsonl import read_rows
-from tests.integration.run_helpers import ROOT, quorum
+from tests.support.integration.run_helpers import ROOT, quorum
 from tests.unit.docs.pages import blocks, read_page
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]

@@ -11,9 +11,9 @@ transformers = pytest.importorskip("transformers")
 from quorum.configs.sections import changed  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
 from quorum.sync.dither import dither_key, dithered  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_config, make_model  # noqa: E402
 from tests.integration.test_skipping import make_batches  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_config, make_model  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 

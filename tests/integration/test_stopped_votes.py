@@ -16,8 +16,8 @@ from quorum.types import Outcome, Resolution, RolloutGroup, ScoreReceipt, Tally
 from quorum.voting.resolve import resolve
 from quorum.voting.rewards.subset import vote_only_indices
 from quorum.voting.service import VotingService
-from tests.integration.local_ray import local_ray
-from tests.rollouts import ListedPlacements
+from tests.support.integration.local_ray import local_ray
+from tests.support.rollouts import ListedPlacements
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
 

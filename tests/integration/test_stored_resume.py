@@ -14,10 +14,10 @@ import pytest
 from quorum import read_ledger, read_metrics
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.run_dir import read_info
-from tests.integration.exact_runs import assert_same, plain_arguments
-from tests.integration.run_helpers import RUN_SECONDS, Finished, finish, quorum, start, wait_for_ledger
 from tests.integration.test_exits import terminate_all_processes
-from tests.stored_run import unpack
+from tests.support.integration.exact_runs import assert_same, plain_arguments
+from tests.support.integration.run_helpers import RUN_SECONDS, Finished, finish, quorum, start, wait_for_ledger
+from tests.support.stored_run import unpack
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
 

@@ -15,8 +15,8 @@ from quorum.orchestration.guard.guard import rows_of_run
 from quorum.orchestration.records.group_table import read_groups
 from quorum.rollout.engines.fake import FakeOptions
 from quorum.types import Role
-from tests.integration.test_simulated_gpu import NO_GUARD, SMALL, node_of, overrides_for
 from tests.simulation import gpu_node
+from tests.simulation.settings import NO_GUARD, SMALL, node_of, overrides_for
 
 pytestmark = [pytest.mark.all, pytest.mark.stack, pytest.mark.timeout(400), pytest.mark.xdist_group("engine")]
 

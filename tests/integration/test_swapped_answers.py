@@ -13,7 +13,7 @@ from quorum.reasoning_gym_tasks import has_pycosat, load_tasks
 from quorum.voting.answers.reasoning_gym_scorers import FAIR_TASKS, UNFAIR_TASKS
 from quorum.voting.workers.job_runner import JobStatus
 from quorum.voting.workers.pool import WorkerPool
-from tests.unit.voting.swapped_answers import verdict
+from tests.support.swapped_answers import verdict
 
 pytestmark = pytest.mark.all
 pytest.importorskip("cellpylib", reason="reasoning-gym is part of the full stack")

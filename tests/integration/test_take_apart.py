@@ -13,9 +13,9 @@ from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.orchestration.records.run_dir import read_info
 from quorum.types import EndState
-from tests.integration.demo_data import write_data
-from tests.integration.exact_runs import plain_arguments
-from tests.integration.run_helpers import Finished, history, quorum
+from tests.support.integration.demo_data import write_data
+from tests.support.integration.exact_runs import plain_arguments
+from tests.support.integration.run_helpers import Finished, history, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
 

@@ -22,9 +22,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from tests.builders import make_group, make_prompt, make_scored  # noqa: E402
-from tests.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
-from tests.kinds import others  # noqa: E402
+from tests.support.builders import make_group, make_prompt, make_scored  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [
     pytest.mark.stack,

@@ -11,7 +11,7 @@ from quorum.errors import WeightSyncError
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines import ENGINES
 from quorum.sync.messages import TensorMeta, WeightManifest, WeightUpdate
-from tests.integration.tiny_models import save_models
+from tests.support.integration.tiny_models import save_models
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]
 

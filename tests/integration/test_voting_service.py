@@ -14,11 +14,11 @@ from quorum.configs.schema import DeadlineSection, Plugin, VotingSection
 from quorum.errors import ResourceError, VotingError
 from quorum.voting.resolve import resolve
 from quorum.voting.service import VotingService
-from tests.builders import make_group
-from tests.captured_log import CapturedLog
-from tests.integration.local_ray import local_ray
-from tests.votes import CATASTROPHE
-from tests.worker_processes import left_after
+from tests.support.builders import make_group
+from tests.support.captured_log import CapturedLog
+from tests.support.integration.local_ray import local_ray
+from tests.support.votes import CATASTROPHE
+from tests.support.worker_processes import left_after
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
 

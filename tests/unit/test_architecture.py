@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import source_rules as rules
-from tests.source_rules import ROOT, Finding
+from tests.support import source_rules as rules
+from tests.support.source_rules import ROOT, Finding
 
 LAYERS = (
     ("quorum",),
@@ -161,7 +161,7 @@ assert all(registries().values())
 
 def test_base_install_tests_are_collected_without_heavy_libraries() -> None:
     """`make test-312` runs these tests without heavy libraries. A test that needs one uses `pytest.importorskip`."""
-    helpers = list((ROOT / "tests").glob("*.py"))
+    helpers = [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/support/*.py")]
     parts = ("unit/quorum", "unit/configs", "unit/data", "unit/voting", "contracts")
     eager = [
         f"{name(path)}:{line}: {module}"

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.planted_faults import FAULTS, Fault
-from tests.source_rules import ROOT
+from tests.support.source_rules import ROOT
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=[fault.kind for fault in FAULTS])

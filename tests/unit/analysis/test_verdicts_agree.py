@@ -29,7 +29,7 @@ from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.orchestration.records.rollbacks import Rollbacks
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
-from tests.unit.run_builder import audit, close_step, evaluate, make_run
+from tests.support.run_builder import audit, close_step, evaluate, make_run
 
 SIZE = 20
 

@@ -32,7 +32,7 @@ from quorum.learner.rank import RankSettings
 from quorum.orchestration.cluster.diagnostics import Gpu
 from quorum.orchestration.planning.gpu_budget import sampler_memory
 from quorum.orchestration.planning.shape import PUBLISHED, make_shape, model_sizes
-from tests.worker_processes import left_after
+from tests.support.worker_processes import left_after
 
 FAKE = """
 import os, subprocess, sys, time

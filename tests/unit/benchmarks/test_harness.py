@@ -20,7 +20,7 @@ from quorum.benchmarks.harness import (
     showing_activity,
 )
 from quorum.errors import StageError
-from tests.worker_processes import left_after
+from tests.support.worker_processes import left_after
 
 TOY = """
 import subprocess, sys, time

@@ -9,7 +9,7 @@ import pytest
 
 from quorum.cli.main import run
 from quorum.data.prepare.write import read_prepared
-from tests.unit.data.sample_data import write_jsonl
+from tests.support.sample_data import write_jsonl
 
 
 def call(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str, str]:

@@ -18,8 +18,8 @@ from quorum.orchestration.cluster.diagnostics import Check
 from quorum.orchestration.cluster.running_cluster import nodes_at
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.fake import FakeEngine
-from tests.builders import make_completion, make_group
-from tests.own_gpu import own_gpu
+from tests.support.builders import make_completion, make_group
+from tests.support.own_gpu import own_gpu
 
 
 def test_every_check_has_a_detail_and_every_failure_has_a_fix() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from quorum.types import Role
-from tests.unit.run_builder import close_step, make_run
+from tests.support.run_builder import close_step, make_run
 
 COMMAND = [sys.executable, "-m", "quorum", "inspect"]
 

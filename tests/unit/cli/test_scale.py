@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from quorum.cli.main import app
 from quorum.cli.scale import describe_samplers, is_reached, new_events
 from quorum.orchestration.records.run_dir import RunDir
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 
 def status(wanted: int, **states: str) -> dict[str, object]:

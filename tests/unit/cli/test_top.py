@@ -15,7 +15,7 @@ from quorum.cli import top as top_view
 from quorum.cli.main import app
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.run_dir import RunDir
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 STATUS = {
     "phase": "rollout step 7: 3/16 groups",

@@ -14,7 +14,7 @@ import yaml
 
 from quorum.cli.main import run
 from quorum.types import Role
-from tests.unit.run_builder import close_step, make_run
+from tests.support.run_builder import close_step, make_run
 
 RULES = ["majority", "majority,min_agreement=0.6", "soft"]
 GIVEN = [word for rule in RULES for word in ("--rule", rule)]
@@ -149,7 +149,7 @@ def test_verifier_applies_only_from_a_preset(tmp_path: Path, capsys: pytest.Capt
     config = make_run(folder, references=["3"])
     close_step(folder, config, 0, {0: ["7", "7", "7", "3"]}, Role.TRAIN)
     settings = yaml.safe_load((folder / "config.yaml").read_text())
-    settings.setdefault("voting", {})["verifier"] = "tests.reward_examples:is_three"
+    settings.setdefault("voting", {})["verifier"] = "tests.support.reward_examples:is_three"
     for path in (folder / "config.yaml", tmp_path / "mine.yaml"):
         path.write_text(yaml.safe_dump(settings))
     verified = f"majority,preset={tmp_path / 'mine.yaml'}"

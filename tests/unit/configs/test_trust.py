@@ -16,7 +16,7 @@ from quorum.data.sources.rows import read_rows
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.records.run_config import stored_config
-from tests.stored_run import unpack
+from tests.support.stored_run import unpack
 
 PLUGIN = "from pathlib import Path\nPath({mark!r}).write_text('executed')\n"
 

@@ -12,8 +12,8 @@ from quorum.configs.load import load_config  # noqa: E402
 from quorum.data.model_files import load_tokenizer, write_prompt_format  # noqa: E402
 from quorum.data.prompts.render import Renderer  # noqa: E402
 from quorum.data.sources.conversation import ParsedPrompt  # noqa: E402
-from tests.unit.data.prompts.test_template import CHATML  # noqa: E402
-from tests.unit.data.renderings import made_up_tokenizer  # noqa: E402
+from tests.support.renderings import made_up_tokenizer  # noqa: E402
+from tests.support.templates import CHATML  # noqa: E402
 
 
 def ends(tmp_path, *overrides, template=CHATML, named=None):

@@ -16,8 +16,8 @@ from quorum.data.prepare.write import Example, content_keys, write_prepared
 from quorum.data.prompts.loading import load_prompts
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.errors import DataError
-from tests.rows import rows
-from tests.unit.data.sample_data import ROWS, LetterTokenizer, data_section, write_jsonl, write_parquet, write_set
+from tests.support.rows import rows
+from tests.support.sample_data import ROWS, LetterTokenizer, data_section, write_jsonl, write_parquet, write_set
 
 
 def load(source):

@@ -25,7 +25,7 @@ from quorum.experiments.runner import ArmRun, arm_runs
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.records.jsonl import append_rows
 from quorum.types import Role
-from tests.unit.run_builder import close_step, make_run
+from tests.support.run_builder import close_step, make_run
 
 FUNCTION = "quorum.data.prepare.tasks:is_grounded"
 ROLLBACK = ["guard.on_alarm=[rollback, switch_vote]", "guard.on_warning=[lower_lr]"]

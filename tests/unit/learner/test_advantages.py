@@ -11,7 +11,7 @@ from quorum.configs.learner_sections import OverlongSection
 from quorum.configs.schema import LearnerSection
 from quorum.learner.batching import StepTable
 from quorum.types import ScoreReceipt
-from tests.builders import make_completion, make_group, make_receipt, make_scored
+from tests.support.builders import make_completion, make_group, make_receipt, make_scored
 
 torch = pytest.importorskip("torch")
 

@@ -22,8 +22,8 @@ from quorum.learner.batching import (
 )
 from quorum.learner.model.packed import collate
 from quorum.types import TrainingBatch
-from tests.builders import make_group, make_prompt, make_receipt, make_scored
-from tests.integration.learner_processes import make_config
+from tests.support.builders import make_group, make_prompt, make_receipt, make_scored
+from tests.support.integration.learner_processes import make_config
 
 NO_MODEL = Path("unused")
 

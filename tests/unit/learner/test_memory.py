@@ -7,7 +7,7 @@ import pytest
 from quorum.errors import LearnerError, LearnerOutOfMemory
 from quorum.learner.devices import trim_heap_if_short
 from quorum.learner.memory import CpuOffloader, Recomputation, translate_out_of_memory
-from tests.families import make_family
+from tests.support.families import make_family
 
 torch = pytest.importorskip("torch")
 

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorum.configs.schema import LearnerSection
-from tests.unit.learner.objective_reference import (
+from tests.support.learner.objective_reference import (
     Point,
     Sampled,
     World,
@@ -29,7 +29,7 @@ import torch.distributed as dist  # noqa: E402
 
 from quorum.learner.algorithms import ALGORITHMS  # noqa: E402
 from quorum.learner.batching import StepSums  # noqa: E402
-from tests.unit.learner.table_learner import RATE, TableLearner  # noqa: E402
+from tests.support.learner.table_learner import RATE, TableLearner  # noqa: E402
 
 
 @pytest.fixture(scope="module", autouse=True)

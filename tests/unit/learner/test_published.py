@@ -13,7 +13,7 @@ from quorum.errors import DataError  # noqa: E402
 from quorum.learner.model.lora import add_adapters  # noqa: E402
 from quorum.learner.sync.export import adapter_matrices, plan_merges, published_parts  # noqa: E402
 from quorum.learner.sync.transfer import PolicyWeights  # noqa: E402
-from tests.families import FAMILIES, make_family  # noqa: E402
+from tests.support.families import FAMILIES, make_family  # noqa: E402
 
 JOINED = "hrm_text"
 """A model family whose checkpoints fuse weights that the model holds separately."""

@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("ray")
 
 from quorum.learner.rank_group import LearnerRanks  # noqa: E402
-from tests.integration.learner_processes import make_config  # noqa: E402
+from tests.support.integration.learner_processes import make_config  # noqa: E402
 
 
 def test_a_stopped_process_is_killed_too(tmp_path: Path) -> None:

@@ -11,16 +11,16 @@ import pytest
 from quorum.configs.identity import bit_differences, result_hash
 from quorum.configs.schema import LearnerSection
 from quorum.learner.batching import plan_step
-from tests.builders import make_group, make_scored
-from tests.integration import learner_processes
-from tests.integration.learner_processes import make_config
-from tests.unit.learner.objective_reference import Sampled, World
+from tests.support.builders import make_group, make_scored
+from tests.support.integration import learner_processes
+from tests.support.integration.learner_processes import make_config
+from tests.support.learner.objective_reference import Sampled, World
 
 torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
 
-from tests.unit.learner.table_learner import TableLearner, batch_of  # noqa: E402
+from tests.support.learner.table_learner import TableLearner, batch_of  # noqa: E402
 
 MIXED, UNANIMOUS = (1.0, 0.0, 1.0, 0.0), (1.0,) * 4
 REWARDS = (MIXED, *[UNANIMOUS] * 4, (0.0, 0.5, 1.0, 0.5), *[UNANIMOUS] * 4)

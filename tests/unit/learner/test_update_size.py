@@ -13,9 +13,9 @@ torch = pytest.importorskip("torch")
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.learner.batching import computed_tokens, plan_step  # noqa: E402
 from quorum.learner.update_size import MIN_RATE_FACTOR, next_rate_factor  # noqa: E402
-from tests.builders import make_group, make_scored  # noqa: E402
-from tests.integration.learner_processes import make_batch, make_config  # noqa: E402
-from tests.unit.learner.table_learner import RATE, TableLearner  # noqa: E402
+from tests.support.builders import make_group, make_scored  # noqa: E402
+from tests.support.integration.learner_processes import make_batch, make_config  # noqa: E402
+from tests.support.learner.table_learner import RATE, TableLearner  # noqa: E402
 from tests.unit.learner.test_objective import alone, make_world, section_of  # noqa: E402, F401
 
 

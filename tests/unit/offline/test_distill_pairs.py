@@ -23,11 +23,7 @@ from quorum.offline.distill import (
 )
 from quorum.offline.evaluate_model import evaluate
 from quorum.offline.label_model import label
-from quorum.offline.revote import make_step_record
-from quorum.orchestration.records.group_log import GroupLogWriter
-from quorum.types import EndState, Role
-from quorum.voting.api import VotedGroup, vote
-from tests.builders import make_completion, make_group
+from tests.support.voted_run import write_run
 
 
 def voted(clusters: Sequence[int], label: int, *, group_id: int = 0, cut: Sequence[int] = ()) -> dict[str, Any]:
@@ -87,19 +83,6 @@ def test_pairs_depend_only_on_seed_and_group() -> None:
     assert len({pair.chosen_ids for pair in first}) > 4 and len({pair.rejected_ids for pair in first}) > 3, (
         "chosen and rejected completions are both picked at random"
     )
-
-
-def write_run(path: Path, texts: Sequence[Sequence[str]]) -> list[VotedGroup]:
-    """Write one completed step whose groups have been voted on as in a real run."""
-    groups = [
-        make_group([make_completion(i, [5 + i, 1], text=text) for i, text in enumerate(one)], group_id=number)
-        for number, one in enumerate(texts)
-    ]
-    votes = vote(groups)
-    log = GroupLogWriter(str(path), incarnation=0)
-    records = [make_step_record(group, made, EndState.TRAINED) for group, made in zip(groups, votes, strict=True)]
-    log.close_step(0, 0, Role.TRAIN, records, *groups)
-    return votes
 
 
 def test_stored_groups_are_read_with_their_tokens_and_votes(tmp_path: Path) -> None:

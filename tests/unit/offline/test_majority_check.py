@@ -19,8 +19,8 @@ from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.run_config import stored_config
 from quorum.stats import Interval
 from quorum.types import Role
-from tests.builders import make_prompt
-from tests.unit.run_builder import audit, close_step, make_run, prompt_id
+from tests.support.builders import make_prompt
+from tests.support.run_builder import audit, close_step, make_run, prompt_id
 
 SAMPLED = [
     ["7", "7", "7", "1"],  # Confident and right.

@@ -31,7 +31,7 @@ from quorum.offline.revote import make_step_record
 from quorum.orchestration.records.group_table import closed_files, to_batch
 from quorum.types import EndState, GroupScores, UpdateStats
 from quorum.voting.api import Voting
-from tests.unit.offline.test_distill_pairs import write_run
+from tests.support.voted_run import write_run
 
 SEVEN, THREE = r"\boxed{7}", r"\boxed{3}"
 TEXTS = [[SEVEN, SEVEN, THREE, "none"], [SEVEN, THREE], [THREE, THREE, SEVEN]]

@@ -30,10 +30,10 @@ from quorum.registry import Entry
 from quorum.types import Role
 from quorum.voting.inputs import as_groups
 from quorum.voting.rules import VOTE_RULES, VoteRule, pay_members
-from tests.builders import make_completion, make_group
-from tests.sql_databases import create_staff
-from tests.unit.run_builder import close_step, make_run, prompt_id
-from tests.worker_processes import servers
+from tests.support.builders import make_completion, make_group
+from tests.support.run_builder import close_step, make_run, prompt_id
+from tests.support.sql_databases import create_staff
+from tests.support.worker_processes import servers
 
 ROWS = [
     {"prompt_id": "b", "completions": ["I say 7", "I say 8"], "answer": 7},

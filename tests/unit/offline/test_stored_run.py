@@ -15,7 +15,7 @@ from quorum.data.ground_truth.references import load_agreements
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
 from quorum.types import Role
-from tests.stored_run import unpack
+from tests.support.stored_run import unpack
 
 RUN = "runs/old"
 

@@ -13,7 +13,7 @@ import pytest
 from quorum._compat.importer import LOCATION_OF, resolve
 from quorum._compat.names import COMMANDS, RENAMED_METHODS
 from quorum._compat.released import OFFERED_NAMES
-from tests.source_rules import PACKAGES
+from tests.support.source_rules import PACKAGES
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -172,8 +172,8 @@ def test_peak_loss_keeps_its_released_field():
 def test_learner_group_rebuilds_for_another_run(tmp_path):
     from learner.group import LearnerGroup
 
-    from tests.integration.learner_processes import make_config, make_model
-    from tests.integration.local_ray import local_ray
+    from tests.support.integration.learner_processes import make_config, make_model
+    from tests.support.integration.local_ray import local_ray
 
     local_ray()
     first, second = (make_config(make_model(tmp_path / f"{size}", hidden_size=size)) for size in (32, 64))

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from quorum.telemetry import OPT_OUTS, RAY_START_ENVIRONMENT, _through_launcher, disable_in_ray
-from tests.network_guard import guarded, outside_host, recorded
+from tests.support.network_guard import guarded, outside_host, recorded
 
 ROOT = Path(__file__).parents[3]
 TCP, UDP = SimpleNamespace(type=socket.SOCK_STREAM), SimpleNamespace(type=socket.SOCK_DGRAM)

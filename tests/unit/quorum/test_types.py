@@ -12,7 +12,7 @@ from quorum.rollout.packed_request import packed_request, unpacked_request
 from quorum.sync import messages
 from quorum.sync.messages import WeightManifest
 from quorum.types import COMPLETION_INDEX_BITS, GroupKey, Role, RolloutGroup, VersionSpan, group_seed, prompt_id_of
-from tests.builders import make_completion, make_group
+from tests.support.builders import make_completion, make_group
 
 
 def test_a_prompts_id_depends_on_source_and_row_and_nothing_else() -> None:

@@ -20,9 +20,9 @@ from quorum.rollout.handle import SamplerHandle, SamplerState, Work
 from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, FinishedGroup, SamplerPool, quarantine_reason
 from quorum.rollout.supervisor import SamplerSupervisor, stragglers
 from quorum.types import RolloutGroup, RolloutMetadata
-from tests.builders import make_completion, make_group
-from tests.captured_log import CapturedLog
-from tests.rollouts import ListedPlacements, fake_sampler, make_request
+from tests.support.builders import make_completion, make_group
+from tests.support.captured_log import CapturedLog
+from tests.support.rollouts import ListedPlacements, fake_sampler, make_request
 
 
 def receipt(group_id: int, tokens_per_completion: int, k: int = 4) -> RolloutMetadata:

@@ -11,7 +11,7 @@ import pytest
 from quorum.rollout import sampler as module
 from quorum.rollout.sampler import Sampler
 from quorum.types import RolloutGroup
-from tests.rollouts import fake_sampler, make_request
+from tests.support.rollouts import fake_sampler, make_request
 
 NUM_COMPLETIONS = 16
 VOTE_ONLY = tuple(range(8, 16))

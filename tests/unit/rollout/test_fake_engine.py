@@ -7,8 +7,8 @@ from quorum.errors import RolloutError
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.sync.messages import TensorMeta, TransferInit, WeightManifest, WeightUpdate
 from quorum.types import RolloutGroup, VersionSpan
-from tests import virtual_time
-from tests.rollouts import fake_sampler, make_request
+from tests.support import virtual_time
+from tests.support.rollouts import fake_sampler, make_request
 
 JOIN = TransferInit(backend="gloo", epoch=1, host="", port=1, world_size=2, rank_offset=1, timeout_seconds=5)
 

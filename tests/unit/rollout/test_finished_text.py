@@ -11,7 +11,7 @@ import pytest
 
 from quorum.data.prompts.render import special_token
 from quorum.rollout.engines.vllm_completions import finished_text, sampling_params
-from tests.rollouts import make_request
+from tests.support.rollouts import make_request
 from tests.unit.rollout.test_completion_text import byte_level
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]

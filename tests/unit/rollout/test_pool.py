@@ -19,10 +19,10 @@ from quorum.rollout import watchdog
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.rollout.pool import FinishedGroup, SamplerPool
 from quorum.types import GroupRequest
-from tests.captured_log import CapturedLog
-from tests.integration.local_ray import local_ray
-from tests.integration.run_helpers import seconds_until_gone
-from tests.rollouts import ListedPlacements, fake_sampler, make_request
+from tests.support.captured_log import CapturedLog
+from tests.support.integration.local_ray import local_ray
+from tests.support.integration.run_helpers import seconds_until_gone
+from tests.support.rollouts import ListedPlacements, fake_sampler, make_request
 
 LOG = CapturedLog()
 

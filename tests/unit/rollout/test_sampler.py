@@ -18,7 +18,7 @@ from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.sampler import Sampler
 from quorum.sync.messages import TensorMeta, TransferInit, WeightManifest, WeightUpdate
 from quorum.types import GroupRequest, RolloutMetadata
-from tests.rollouts import fake_sampler, make_request
+from tests.support.rollouts import fake_sampler, make_request
 
 JOIN = TransferInit(backend="gloo", epoch=1, host="", port=1, world_size=2, rank_offset=1, timeout_seconds=5)
 

@@ -14,7 +14,7 @@ from quorum.orchestration.driver.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.types import Completion
 from quorum.voting.extract import make_extractor
-from tests.rollouts import fake_sampler, make_request
+from tests.support.rollouts import fake_sampler, make_request
 
 
 def regex(pattern: str, **options: object) -> dict[str, object]:

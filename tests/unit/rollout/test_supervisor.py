@@ -24,7 +24,7 @@ from quorum.rollout.supervisor import (
     SamplerSupervisor,
     choose_to_remove,
 )
-from tests.rollouts import ListedPlacements, fake_sampler, make_request
+from tests.support.rollouts import ListedPlacements, fake_sampler, make_request
 
 
 def test_sampler_that_did_work_is_replaced_immediately() -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from quorum.rollout import watchdog
-from tests.source_rules import ROOT
-from tests.worker_processes import is_running, left_after
+from tests.support.source_rules import ROOT
+from tests.support.worker_processes import is_running, left_after
 
 PARENT = textwrap.dedent(
     """

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from scripts import test_all as runner
-from tests.source_rules import ROOT
+from tests.support.source_rules import ROOT
 
 
 def test_every_file_with_slow_tests_is_in_one_part() -> None:

@@ -24,9 +24,9 @@ from quorum.voting import EQUIVALENCES, VOTE_RULES, Jury, VoteRule, Voting, as_g
 from quorum.voting.rules import pay_members
 from quorum.voting.workers import pool as warm
 from quorum.voting.workers.pool import end_all
-from tests.builders import make_completion, make_group
-from tests.same_value import same_value
-from tests.worker_processes import left_after, servers
+from tests.support.builders import make_completion, make_group
+from tests.support.same_value import same_value
+from tests.support.worker_processes import left_after, servers
 
 ROOT = Path(__file__).parents[3]
 SEVENS = [r"so \boxed{7}", r"\boxed{7.}", r"\boxed{3}", "no idea"]
@@ -131,7 +131,7 @@ def test_kept_workers_stop_when_idle_or_when_their_owner_is_killed(monkeypatch: 
     kept = servers() - before
     assert kept and left_after([*kept]) == []
     code = (
-        "import os, signal; from quorum import vote; from tests.worker_processes import servers\n"
+        "import os, signal; from quorum import vote; from tests.support.worker_processes import servers\n"
         "vote([['\\\\boxed{1/2}', '\\\\boxed{0.5}']], equivalence='math_verify')\n"
         "print(*servers(), flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )

@@ -25,8 +25,8 @@ from quorum.voting.resolve import resolve
 from quorum.voting.rewards.rewards import reward
 from quorum.voting.tally import tally
 from quorum.voting.workers.job_runner import Asker, JobStatus, Steps, finish
-from tests.builders import make_completion, make_group
-from tests.votes import RAW, answer_all, pool_of, section_of, tally_of
+from tests.support.builders import make_completion, make_group
+from tests.support.votes import RAW, answer_all, pool_of, section_of, tally_of
 
 Verify = Callable[[str, str], Any]
 """A function that returns whether a label matches an answer or a response text."""

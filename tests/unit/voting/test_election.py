@@ -22,7 +22,7 @@ from quorum.voting.rewards.subset import choose_trained, low_entropy_outliers
 from quorum.voting.sources import make_source
 from quorum.voting.tally import cluster
 from quorum.voting.workers.job_runner import finish
-from tests.votes import RAW, decide, section_of, tally_of
+from tests.support.votes import RAW, decide, section_of, tally_of
 
 
 def _elect(

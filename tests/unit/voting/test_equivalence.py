@@ -16,8 +16,8 @@ from quorum.voting.answers.wording import normalize
 from quorum.voting.equivalence import Pairwise, Relation, make_equivalence
 from quorum.voting.tally import cluster
 from quorum.voting.workers.job_runner import Asker, JobStatus, finish
-from tests.rows import rows
-from tests.votes import Pool, answer_all, pool_of, tally_of
+from tests.support.rows import rows
+from tests.support.votes import Pool, answer_all, pool_of, tally_of
 
 ANSWERED, TIMED_OUT, ERROR = Outcome.ANSWERED, Outcome.TIMED_OUT, Outcome.ERROR
 

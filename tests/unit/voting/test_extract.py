@@ -14,7 +14,7 @@ from quorum.errors import ConfigError
 from quorum.registry import Entry, Options
 from quorum.voting import extractors
 from quorum.voting.extract import EXTRACTORS, VERBATIM, ExtractorEntry, extract_with, make_extractor
-from tests.votes import default_extractor
+from tests.support.votes import default_extractor
 
 _LINEAR = [
     "answer_tags",

@@ -13,8 +13,8 @@ from quorum.types import Outcome, RolloutGroup
 from quorum.utils.coroutines import map_concurrently
 from quorum.voting.inputs import group_of_texts
 from quorum.voting.phases import Phases
-from tests.hostile import hostile_texts
-from tests.votes import section_of
+from tests.support.hostile import hostile_texts
+from tests.support.votes import section_of
 
 pytestmark = [pytest.mark.all, pytest.mark.timeout(200)]
 

@@ -26,7 +26,7 @@ from quorum.voting.rewards.rewards import apply_verifier
 from quorum.voting.rewards.subset import is_decided
 from quorum.voting.tally import Finished, tally
 from quorum.voting.workers.job_runner import finish
-from tests.builders import make_completion, make_group
+from tests.support.builders import make_completion, make_group
 
 EMPTY, BOB, ANN = '{"people": []}', '{"people":["Bob"]}', '{"people":["Ann"]}'
 LOOP, TOTAL, SEVEN, TWELVE = r"\boxed{12}" * 17, '{"total": 12}', r"\boxed{7}", r"\boxed{12}"

@@ -19,9 +19,9 @@ from quorum.voting.extract import EXTRACTORS
 from quorum.voting.phases import Phases
 from quorum.voting.resolve import resolve
 from quorum.voting.service import Voter
-from tests.builders import make_group
-from tests.votes import boxed_group, section_of
-from tests.worker_processes import is_running, left_after
+from tests.support.builders import make_group
+from tests.support.votes import boxed_group, section_of
+from tests.support.worker_processes import is_running, left_after
 
 HANGING = r"\int \frac{1}{x^5+x+1} dx"
 """An expression whose evaluation never finishes."""

@@ -12,8 +12,8 @@ from quorum.types import EndState, Resolution
 from quorum.voting.resolve import PromptPast, StepContext, add_past_votes, check, is_relocked, resolve
 from quorum.voting.rewards.rewards import reward, summarize_scores
 from quorum.voting.workers.job_runner import finish
-from tests.builders import make_group
-from tests.votes import decide, section_of, tally_of
+from tests.support.builders import make_group
+from tests.support.votes import decide, section_of, tally_of
 
 BELOW, ABOVE = EndState.BELOW_THRESHOLD, EndState.ABOVE_THRESHOLD
 

@@ -23,7 +23,7 @@ from quorum.voting.inputs import group_of_texts
 from quorum.voting.similarity import field_overlap
 from quorum.voting.tally import tally
 from quorum.voting.workers.job_runner import JobStatus, finish
-from tests.votes import EXACT, default_extractor, pool_of
+from tests.support.votes import EXACT, default_extractor, pool_of
 
 TEXT = st.text(max_size=6) | st.text("{}[]()\"'\\ .$`:,\n", max_size=6)
 PLAIN = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | TEXT

@@ -22,9 +22,9 @@ from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import canonical_json
 from quorum.voting.extractors.response_templates import CALL_TOKENS
 from quorum.voting.inputs import with_columns
-from tests.rollouts import make_request
+from tests.support.rollouts import make_request
+from tests.support.votes import section_of
 from tests.unit.rollout.test_completion_text import byte_level
-from tests.votes import section_of
 
 transformers = pytest.importorskip("transformers")
 

@@ -33,8 +33,8 @@ from quorum.voting.rules import (
 )
 from quorum.voting.sources import make_source
 from quorum.voting.workers.job_runner import finish
-from tests.builders import make_completion, make_group
-from tests.votes import decide, section_of, tally_of
+from tests.support.builders import make_completion, make_group
+from tests.support.votes import decide, section_of, tally_of
 
 ANSWERS = st.lists(st.sampled_from(["7", "8", "9", "10", None]), min_size=1, max_size=12)
 

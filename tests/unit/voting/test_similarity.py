@@ -26,7 +26,7 @@ from quorum.voting.tally import Jury
 from quorum.voting.variants import variant
 from quorum.voting.workers.job_runner import JobStatus
 from quorum.voting.workers.pool import Server
-from tests.votes import answer_all, section_of, tally_of
+from tests.support.votes import answer_all, section_of, tally_of
 
 GROUP = ['{"a": 1, "b": 2}', '{"a": 1, "b": 3}', '{"a": 4, "b": 2}', "{}"]
 REWARDS = pytest.approx([1 / 3, 1 / 6, 1 / 6, 0])

@@ -26,9 +26,9 @@ from quorum.voting.rules import VOTE_RULES
 from quorum.voting.service import Voter
 from quorum.voting.tally import Finished, tally
 from quorum.voting.workers.job_runner import finish
-from tests.builders import make_completion, make_group
-from tests.same_value import same_value
-from tests.votes import BOXED, CATASTROPHE, EXACT, boxed, section_of, tally_of, vote_on
+from tests.support.builders import make_completion, make_group
+from tests.support.same_value import same_value
+from tests.support.votes import BOXED, CATASTROPHE, EXACT, boxed, section_of, tally_of, vote_on
 
 ANSWERS = st.sampled_from(["7", "8", "9", None])
 TIES = st.sampled_from(["nobody", "first", "seeded"])

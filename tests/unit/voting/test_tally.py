@@ -21,8 +21,8 @@ from quorum.voting.resolve import resolve
 from quorum.voting.rewards.rewards import reward, reward_hash, summarize_scores
 from quorum.voting.tally import Jury, cluster, tally
 from quorum.voting.workers.job_runner import Steps, finish
-from tests.builders import make_completion, make_group
-from tests.votes import BOXED, EXACT, RAW, answer_all, boxed, boxed_group, section_of, tally_of
+from tests.support.builders import make_completion, make_group
+from tests.support.votes import BOXED, EXACT, RAW, answer_all, boxed, boxed_group, section_of, tally_of
 
 SLOW_READER = BoundExtractor("slow_reader", Options(), False, lambda text, options: None)
 """An extractor that is not marked as linear and therefore runs in workers."""

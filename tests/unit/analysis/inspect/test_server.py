@@ -16,7 +16,7 @@ from quorum.analysis.inspect.server import InspectServer
 from quorum.analysis.report.report_page import page
 from quorum.errors import DataError
 from quorum.types import Role, VersionSpan
-from tests.unit.run_builder import audited_run, close_step, make_run
+from tests.support.run_builder import audited_run, close_step, make_run
 
 EVIL = "</pre><script>document.title='taken'</script>"
 

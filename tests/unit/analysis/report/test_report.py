@@ -20,8 +20,8 @@ from quorum.errors import DataError
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.types import Role
-from tests.builders import make_prompt
-from tests.unit.run_builder import audit, close_step, make_run
+from tests.support.builders import make_prompt
+from tests.support.run_builder import audit, close_step, make_run
 
 ROOT = Path(__file__).parents[4]
 

@@ -15,9 +15,9 @@ from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
 from quorum.orchestration.records.remote_copy import fetch_records
 from quorum.types import EndState, Role, TermValues
+from tests.support.run_builder import group_on, make_run, make_tally
+from tests.support.votes import decide
 from tests.unit.analysis.report.test_report import checked
-from tests.unit.run_builder import group_on, make_run, make_tally
-from tests.votes import decide
 
 
 @pytest.fixture

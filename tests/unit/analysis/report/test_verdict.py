@@ -21,8 +21,8 @@ from quorum.orchestration.monitoring.audit.transitions import chance_of_turning_
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.types import Role
-from tests.builders import make_prompt
-from tests.unit.run_builder import ANSWERS, close_step, evaluate, make_run
+from tests.support.builders import make_prompt
+from tests.support.run_builder import ANSWERS, close_step, evaluate, make_run
 
 NUM_PROMPTS = 40
 

@@ -12,7 +12,7 @@ import quorum
 from quorum.analysis.report.report import story
 from quorum.analysis.review.page import ReviewServer
 from quorum.analysis.review.prompt_text import readable_prompt
-from tests.unit.review_builder import RIGHT, changes, greedy_run, serving
+from tests.support.review_builder import RIGHT, changes, greedy_run, serving
 
 
 def request(server: ReviewServer, path: str, form: dict | None = None, host: str = "localhost") -> tuple[int, str]:

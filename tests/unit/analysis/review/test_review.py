@@ -29,8 +29,8 @@ from quorum.orchestration.records.run_reader import RunReader
 from quorum.types import Role
 from quorum.voting.api import Voting
 from scripts.benchmarks import review_coverage
-from tests.unit.review_builder import RIGHT, changes, greedy_run, texts
-from tests.unit.run_builder import close_step, group_on
+from tests.support.review_builder import RIGHT, changes, greedy_run, texts
+from tests.support.run_builder import close_step, group_on
 
 
 def judge(opened: Review, items) -> None:

@@ -12,7 +12,7 @@ import pytest
 import quorum
 from quorum.analysis.review.session import Review
 from quorum.errors import ConfigError, DataError
-from tests.unit.review_builder import RIGHT, changes, greedy_run
+from tests.support.review_builder import RIGHT, changes, greedy_run
 
 ANSWER, CORRECT, ID = 1, 2, 3
 

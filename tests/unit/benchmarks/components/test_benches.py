@@ -37,7 +37,7 @@ from quorum.rollout.packed_request import packed_request
 from quorum.types import EndState
 from quorum.voting import vote
 from scripts.benchmarks.growth import PAGE, SPAN
-from tests import virtual_time
+from tests.support import virtual_time
 
 PUBLISHED = {
     "qwen2.5-0.5b": 494_032_768,

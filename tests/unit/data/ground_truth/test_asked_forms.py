@@ -7,7 +7,7 @@ import pytest
 from quorum.configs.schema import DataSource
 from quorum.data.ground_truth.answer_forms import compatible_suffix, requested_formats
 from quorum.data.prompts.loading import load_prompts
-from tests.unit.data.sample_data import ChatTokenizer, data_section, write_jsonl
+from tests.support.sample_data import ChatTokenizer, data_section, write_jsonl
 
 BOX = " Let's think step by step and output the final answer within \\boxed{}."
 GSM8K = 'How many? Let\'s think step by step and output the final answer after "####".'

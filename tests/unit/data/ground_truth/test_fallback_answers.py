@@ -7,7 +7,7 @@ import pytest
 from quorum.configs.schema import DataSource, VotingSection
 from quorum.data.ground_truth.references import load_references
 from quorum.types import prompt_id_of
-from tests.unit.data.sample_data import write_jsonl
+from tests.support.sample_data import write_jsonl
 
 
 def source(path, name, values, **columns):

@@ -15,7 +15,7 @@ from quorum.data.sources.identity import row_ids
 from quorum.data.sources.json_escapes import latex_repair
 from quorum.data.sources.rows import json_rows, read_rows
 from quorum.errors import DataError
-from tests.unit.data.sample_data import write_jsonl, write_parquet
+from tests.support.sample_data import write_jsonl, write_parquet
 
 
 def loaded(tmp_path, cells):

@@ -14,7 +14,7 @@ from quorum.data.prepare.overlap import normalized
 from quorum.data.prepare.write import read_prepared
 from quorum.data.sources.reasoning_gym_source import generate_rows
 from quorum.errors import DataError
-from tests.unit.data.sample_data import write_jsonl, write_parquet
+from tests.support.sample_data import write_jsonl, write_parquet
 
 
 def made(tmp_path, name, local, **changes):

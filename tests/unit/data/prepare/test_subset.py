@@ -18,7 +18,7 @@ from quorum.data.prepare.subset import SubsetOptions, id_of, labels_path, make_l
 from quorum.data.prepare.write import prepared_paths, read_prepared
 from quorum.data.prompts.loading import load_prompts
 from quorum.errors import ConfigError, DataError
-from tests.unit.data.sample_data import ChatTokenizer, LetterTokenizer, data_section, write_jsonl, write_set
+from tests.support.sample_data import ChatTokenizer, LetterTokenizer, data_section, write_jsonl, write_set
 
 N = 60
 

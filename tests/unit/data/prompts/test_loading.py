@@ -13,7 +13,7 @@ from quorum.data.prompts.render import Renderer
 from quorum.data.sources.conversation import ParsedPrompt
 from quorum.errors import DataError
 from quorum.types import Message, Prompt
-from tests.unit.data.sample_data import (
+from tests.support.sample_data import (
     ROWS,
     VERL_ROWS,
     ChatTokenizer,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorum.data.prompts.loading import PromptSet
-from tests.builders import make_prompt
+from tests.support.builders import make_prompt
 
 PROMPTS = PromptSet(tuple(make_prompt(n) for n in range(7)))
 

@@ -15,9 +15,9 @@ from quorum.data.model_files import load_tokenizer, write_prompt_format  # noqa:
 from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.data.prompts.render import EXPORT_MARKER, ChatTemplate  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
-from tests.unit.data.prompts.test_template import CHATML  # noqa: E402
-from tests.unit.data.renderings import made_up_tokenizer, trl_templates  # noqa: E402
-from tests.unit.data.sample_data import data_section, write_csv, write_jsonl, write_parquet  # noqa: E402
+from tests.support.renderings import made_up_tokenizer, trl_templates  # noqa: E402
+from tests.support.sample_data import data_section, write_csv, write_jsonl, write_parquet  # noqa: E402
+from tests.support.templates import CHATML  # noqa: E402
 
 BOX = " Put the answer within \\boxed{}."
 QUESTION = {"role": "user", "content": "Q?"}

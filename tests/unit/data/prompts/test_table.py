@@ -14,9 +14,9 @@ from quorum.data.prompts import loading as prompts
 from quorum.data.prompts import table
 from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
+from tests.support.renderings import made_up_tokenizer  # noqa: E402
+from tests.support.sample_data import data_section, write_jsonl  # noqa: E402
 from tests.unit.data.prompts.test_loading import fingerprint, source  # noqa: E402
-from tests.unit.data.renderings import made_up_tokenizer  # noqa: E402
-from tests.unit.data.sample_data import data_section, write_jsonl  # noqa: E402
 
 CHAT = "{% for m in messages %}<|im_start|>{{ m.content }}<|im_end|>{% endfor %}"
 

@@ -14,17 +14,13 @@ from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.data.prompts.preview import preview_first_prompt  # noqa: E402
 from quorum.data.prompts.render import ChatTemplate  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
+from tests.support.renderings import made_up_tokenizer, renderings  # noqa: E402
+from tests.support.sample_data import data_section, write_jsonl  # noqa: E402
+from tests.support.templates import CHATML  # noqa: E402
 from tests.unit.data.prompts.test_loading import source  # noqa: E402
-from tests.unit.data.renderings import made_up_tokenizer, renderings  # noqa: E402
-from tests.unit.data.sample_data import data_section, write_jsonl  # noqa: E402
 
 GOLDEN = Path(__file__).parents[3] / "data/first_renderings.json"
 """Stored renderings by commit 5283677 of the templates that TRL 1.16 ships."""
-CHATML = (
-    "{% for m in messages %}{{ '<|im_start|>' + m.role + '\n' + m.content + '<|im_end|>\n' }}{% endfor %}"
-    "{% if add_generation_prompt %}{{ '<|im_start|>assistant\n' }}{% if enable_thinking is defined and not "
-    "enable_thinking %}{{ '<think>\n\n</think>\n\n' }}{% endif %}{% endif %}"
-)
 ASKED = "<|im_start|>user\n1 + 1?<|im_end|>\n<|im_start|>assistant\n"
 
 

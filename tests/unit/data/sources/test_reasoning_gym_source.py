@@ -10,7 +10,7 @@ from quorum.configs.schema import ColumnNames, DataSource
 from quorum.data.prompts.loading import load_prompts
 from quorum.data.sources.reasoning_gym_source import generate_rows
 from quorum.errors import DataError
-from tests.unit.data.sample_data import LetterTokenizer, data_section
+from tests.support.sample_data import LetterTokenizer, data_section
 
 pytest.importorskip("cellpylib", reason="reasoning-gym is part of the full stack")
 

@@ -10,8 +10,8 @@ from quorum.data.prompts.loading import load_prompts
 from quorum.data.sources.voting_columns import columns_by_prompt, require_columns
 from quorum.errors import DataError
 from quorum.voting.inputs import with_columns
-from tests.builders import run_config
-from tests.unit.data.sample_data import LetterTokenizer, data_section, write_jsonl
+from tests.support.builders import run_config
+from tests.support.sample_data import LetterTokenizer, data_section, write_jsonl
 
 ROWS = [
     {"prompt": "a?", "db": ["x.db"], "gold": "1", "extra_info": {"index": 0, "answer": "1"}},

@@ -11,6 +11,7 @@ transformers = pytest.importorskip("transformers")
 
 from quorum.learner.model.attention import PACKED, Packing, packed_attention, variable_length_attention  # noqa: E402
 from quorum.learner.model.packed import choose_attention, run_model  # noqa: E402
+from tests.support.learner.fast_kernels import variable_lengths_by_hand  # noqa: E402
 
 SHAPE = {
     "vocab_size": 40,
@@ -130,19 +131,6 @@ def test_a_completion_sees_its_prompt_and_no_other_completion():
 def test_nested_shared_prefix_is_rejected():
     with pytest.raises(AssertionError, match="cannot have a prefix itself"):
         Packing((3, 2, 2), torch.device("cpu"), (-1, 0, 1))
-
-
-def variable_lengths_by_hand(query, key, value, cu_q, cu_k, max_q, max_k, *, scale, window_size, enable_gqa=False):
-    """Emulate torch's variable-length kernel as documented, aligning each sequence's queries with its last keys."""
-    assert (max_q, max_k) == (max(cu_q.diff()), max(cu_k.diff()))
-    made = []
-    for q, start, end in zip(query.split(cu_q.diff().tolist()), cu_k, cu_k[1:], strict=False):
-        mask = torch.ones(len(q), end - start, dtype=torch.bool).tril(end - start - len(q))
-        mask = mask.triu(end - start - len(q) - window_size[0]) if window_size[0] >= 0 else mask
-        states = (states.transpose(0, 1) for states in (q, key[start:end], value[start:end]))
-        out = torch.nn.functional.scaled_dot_product_attention(*states, mask, scale=scale, enable_gqa=enable_gqa)
-        made.append(out.transpose(0, 1))
-    return torch.cat(made)
 
 
 @pytest.mark.parametrize("window", [0, 3])

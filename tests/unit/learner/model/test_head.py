@@ -13,7 +13,7 @@ from quorum.learner.model.head import FusedHead, compile_rowwise, logit_gradient
 from quorum.learner.model.kernels import check_head  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
 from tests.gpu.rehearsal.update import LogitTraffic  # noqa: E402
-from tests.unit.learner.model.test_policy import BATCH, tiny_model  # noqa: E402
+from tests.support.learner.tiny_policy import BATCH, tiny_model  # noqa: E402
 
 WEIGHTS = torch.tensor([1.0, -2.0, 3.0, 0.5])
 

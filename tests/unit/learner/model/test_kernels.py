@@ -17,11 +17,14 @@ from quorum.learner.model import attention, kernels  # noqa: E402
 from quorum.learner.model.attention import Packing  # noqa: E402
 from quorum.learner.model.lora import add_adapters  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
-from tests.families import FAMILIES, make_family  # noqa: E402
-from tests.unit.learner import fast_kernels  # noqa: E402
-from tests.unit.learner.fast_kernels import FAULTS, KERNELS  # noqa: E402
-from tests.unit.learner.model.test_attention import variable_lengths_by_hand  # noqa: E402
-from tests.unit.learner.model.test_policy import BATCH, tiny_model  # noqa: E402
+from tests.support.families import FAMILIES, make_family  # noqa: E402
+from tests.support.learner import fast_kernels  # noqa: E402
+from tests.support.learner.fast_kernels import (  # noqa: E402
+    FAULTS,
+    KERNELS,
+    variable_lengths_by_hand,  # noqa: E402
+)
+from tests.support.learner.tiny_policy import BATCH, tiny_model  # noqa: E402
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from quorum.errors import DataError  # noqa: E402
 from quorum.learner.model.lora import add_adapters, collect_adapter, published_weights, write_adapter  # noqa: E402
 from quorum.learner.sync.export import collect_state  # noqa: E402
 from quorum.learner.sync.transfer import PolicyWeights  # noqa: E402
-from tests.families import FAMILIES, make_family  # noqa: E402
+from tests.support.families import FAMILIES, make_family  # noqa: E402
 
 TOKENS = torch.tensor([[3, 7, 11, 2, 9]])
 UNSHARDED = SimpleNamespace(device=torch.device("cpu"), gathered=lambda sources: contextlib.nullcontext())

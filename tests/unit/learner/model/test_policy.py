@@ -12,23 +12,12 @@ from quorum.learner.model.attention import PACKED
 from quorum.learner.model.packed import collate
 from quorum.learner.model.policy import Forward, Policy, load_policy_model, score
 from quorum.learner.models import ValueModel
-from tests.builders import make_group, make_prompt
-from tests.families import save_qwen3_5
+from tests.support.builders import make_group, make_prompt
+from tests.support.families import save_qwen3_5
+from tests.support.learner.tiny_policy import BATCH, IDS, tiny_model
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
-
-
-def tiny_model(kind=transformers.Qwen2Config, **settings):
-    torch.manual_seed(0)
-    sizes = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1}
-    config = kind(**{**sizes, "num_attention_heads": 2, "num_key_value_heads": 1, **settings})
-    return transformers.AutoModelForCausalLM.from_config(config).float()
-
-
-IDS = torch.tensor([[3, 4, 5, 6, 7, 8, 9, 10]])
-BATCH = (IDS, (5, 3), torch.tensor([1, 2, 3, 6]), torch.tensor([5, 6, 7, 10]))
-"""The policy inputs (token IDs, lengths, positions, targets)."""
 
 
 def reference(model, temperature=1.0):

@@ -12,8 +12,8 @@ from transformers import AutoConfig, GenerationConfig, LlamaConfig, LlamaForCaus
 from quorum.configs.schema import ModelSection
 from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.sync.export import keep_valid_defaults, with_older_rope, with_older_tokenizer, write_model
-from tests.integration.learner_processes import make_config
-from tests.unit.data.renderings import made_up_tokenizer
+from tests.support.integration.learner_processes import make_config
+from tests.support.renderings import made_up_tokenizer
 
 pytest.importorskip("torch")
 

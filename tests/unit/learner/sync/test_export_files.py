@@ -10,8 +10,8 @@ import transformers
 
 from quorum.configs.schema import ModelSection
 from quorum.learner.sync.export import write_model
-from tests.unit.data.prompts.test_template import CHATML
-from tests.unit.data.renderings import made_up_tokenizer
+from tests.support.renderings import made_up_tokenizer
+from tests.support.templates import CHATML
 
 
 @pytest.mark.parametrize("processor_template", [CHATML, "{{ messages }}"])

@@ -13,7 +13,7 @@ from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RolloutSection
 from quorum.errors import ResourceError
 from quorum.orchestration.cluster.scaling import Autoscaler, Control, Scaling, StepWait, refusal
-from tests.captured_log import CapturedLog
+from tests.support.captured_log import CapturedLog
 
 
 class Pool:

@@ -13,8 +13,8 @@ from quorum.errors import ResourceError
 from quorum.orchestration.cluster import nodes as node_check
 from quorum.orchestration.cluster.nodes import find_node_problems
 from quorum.orchestration.cluster.resources import NodeResources, ResourcePlan, make_plan
-from tests.builders import run_config
-from tests.own_gpu import own_gpu
+from tests.support.builders import run_config
+from tests.support.own_gpu import own_gpu
 
 
 @pytest.fixture

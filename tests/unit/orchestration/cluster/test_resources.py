@@ -18,7 +18,7 @@ from quorum.orchestration.cluster.resources import (
     never_fits,
     shortfall,
 )
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 
 def test_cpu_plan_notes_that_actors_outnumber_cores() -> None:

@@ -33,9 +33,9 @@ from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.run_dir import RunDir, read_info
 from quorum.utils.signals import StopSignals
-from tests.builders import run_config
+from tests.support.builders import run_config
+from tests.support.checkpoints import state
 from tests.unit.orchestration.driver.test_guard_actions import checkpoint
-from tests.unit.orchestration.records.test_checkpoint import state
 
 DIED = RankFailure("learner rank 1 (pid 12) died during the update of step 3: killed.")
 OUT = LearnerOutOfMemory("learner rank 0 ran out of memory in the update of step 3")

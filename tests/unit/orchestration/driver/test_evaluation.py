@@ -33,9 +33,9 @@ from quorum.orchestration.records.evaluation_identity import (
 )
 from quorum.orchestration.records.jsonl import append_rows, needs_reference
 from quorum.types import Role
-from tests.builders import make_prompt
-from tests.published_models import shape_of
-from tests.unit.run_builder import make_tally
+from tests.support.builders import make_prompt
+from tests.support.published_models import shape_of
+from tests.support.run_builder import make_tally
 
 PROMPTS = [make_prompt(index) for index in range(100)]
 KEEP_BEST = ("checkpoint.keep_best=1", "evaluation.every_steps=10")

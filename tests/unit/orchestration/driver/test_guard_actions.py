@@ -16,8 +16,8 @@ from quorum.orchestration.driver.guard_actions import GuardActions, RollbackOrde
 from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_checkpoint, roll_back_checkpoints
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.jsonl import append_rows
-from tests.captured_log import CapturedLog
-from tests.unit.orchestration.records.test_checkpoint import state
+from tests.support.captured_log import CapturedLog
+from tests.support.checkpoints import state
 
 ONLY = {"detectors": [{"name": "health", "options": {"loss": 0.1}}]}
 

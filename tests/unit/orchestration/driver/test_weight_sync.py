@@ -23,9 +23,9 @@ from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import SamplerState
 from quorum.rollout.pool import SamplerPool
 from quorum.sync.messages import TensorMeta
-from tests.captured_log import CapturedLog
-from tests.integration.local_ray import local_ray
-from tests.rollouts import ListedPlacements, fake_sampler, make_request
+from tests.support.captured_log import CapturedLog
+from tests.support.integration.local_ray import local_ray
+from tests.support.rollouts import ListedPlacements, fake_sampler, make_request
 
 LOG = CapturedLog()
 

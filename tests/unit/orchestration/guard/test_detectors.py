@@ -25,8 +25,8 @@ from quorum.orchestration.guard.guard import (
 )
 from quorum.orchestration.guard.probe_set import answered, probe_metrics
 from quorum.types import Tally
-from tests.kinds import others
-from tests.unit.run_builder import make_tally
+from tests.support.kinds import others
+from tests.support.run_builder import make_tally
 
 SHARE = "eval/health"
 

@@ -26,8 +26,8 @@ from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.types import Tally
-from tests.builders import make_prompt
-from tests.unit.run_builder import make_score, make_tally
+from tests.support.builders import make_prompt
+from tests.support.run_builder import make_score, make_tally
 
 NOBODY: dict[str, frozenset[str]] = {}
 NO_ANCHOR = Answered()

@@ -14,7 +14,7 @@ from quorum.orchestration.jobs import fetch_copy
 from quorum.orchestration.records.copy_process import PENDING_FILE
 from quorum.orchestration.records.remote_copy import RemoteCopy, Store
 from quorum.orchestration.records.run_dir import RunDir
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 
 @pytest.fixture(autouse=True)

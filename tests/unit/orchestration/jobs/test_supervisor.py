@@ -16,7 +16,7 @@ from quorum.orchestration.jobs import prestop, supervisor
 from quorum.orchestration.jobs.supervisor import ancestors
 from quorum.orchestration.records.remote_copy import RemoteCopy, Store
 from quorum.orchestration.records.run_dir import RunDir, read_info
-from tests.worker_processes import left_after
+from tests.support.worker_processes import left_after
 
 ROOT = Path(__file__).parents[4]
 SECONDS = 30.0

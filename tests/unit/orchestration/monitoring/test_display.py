@@ -14,7 +14,7 @@ import pytest
 from quorum.errors import Interrupted, RolloutError
 from quorum.orchestration.monitoring.display import PLAIN, SHOWN, Display, format_value
 from quorum.orchestration.monitoring.metrics import METRICS
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 CONFIG = run_config(run={"num_steps": 4})
 

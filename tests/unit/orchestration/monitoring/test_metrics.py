@@ -18,9 +18,9 @@ from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.vote_metrics import OUTCOME_METRICS, vote_metrics
 from quorum.orchestration.records.jsonl import append_rows
 from quorum.types import Outcome, ScoreReceipt, Tally
-from tests.builders import make_group, make_receipt, make_scored
-from tests.unit.run_builder import make_tally
-from tests.votes import decide
+from tests.support.builders import make_group, make_receipt, make_scored
+from tests.support.run_builder import make_tally
+from tests.support.votes import decide
 
 ROOT = Path(__file__).parents[4]
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from quorum.orchestration.monitoring.trace import Span, StepSpan, Tracer, step_trace
 from quorum.types import GroupKey, Role, RolloutMetadata
-from tests.builders import make_group
+from tests.support.builders import make_group
 
 STEP = StepSpan(
     step=3,

@@ -33,7 +33,7 @@ from quorum.orchestration.planning.memory import learner_memory
 from quorum.orchestration.planning.operations import learner_flops_per_token
 from quorum.orchestration.planning.scale_study import fit_of_file, study
 from quorum.orchestration.planning.shape import PUBLISHED, find_device, make_shape
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 RATES = Rates(sampler_tokens_per_second=1000.0, learner_tokens_per_second=500.0, mean_completion_tokens=100.0)
 

@@ -24,8 +24,8 @@ from quorum.orchestration.planning.capacity import (
     total_bytes,
 )
 from quorum.orchestration.planning.shape import PUBLISHED, make_shape
-from tests.builders import run_config
-from tests.own_gpu import own_gpu
+from tests.support.builders import run_config
+from tests.support.own_gpu import own_gpu
 
 SEVEN = 7_600_000_000
 

@@ -20,7 +20,7 @@ from quorum.orchestration.planning.fit_suggestions import Hardware, explain_memo
 from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, sampler_memory
 from quorum.orchestration.planning.memory import MicroBatchSize, activations, learner_memory
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 SIZES = model_sizes(256, 768, 4, 8, 4, 512)
 LOAD = MicroBatchSize(1000, 800)

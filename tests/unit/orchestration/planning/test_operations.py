@@ -31,7 +31,7 @@ def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, promp
     from quorum.learner.model.head import FusedHead
     from quorum.learner.model.packed import collate
     from quorum.learner.model.policy import Forward, Policy
-    from tests.builders import make_group, make_prompt
+    from tests.support.builders import make_group, make_prompt
 
     length, count, sizes = 40, 32, model_sizes(32, 96, 4, 2, 1, 256)
     limit = 256 if prompt == 24 else 4 * 42

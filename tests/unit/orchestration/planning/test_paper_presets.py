@@ -11,7 +11,7 @@ from quorum.orchestration.planning.auto_defaults import with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner, make_estimate
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.shape import find_device
-from tests.published_models import shape_of
+from tests.support.published_models import shape_of
 
 PRESETS = [name for name in preset_names() if name.startswith("paper/")]
 

@@ -9,62 +9,17 @@ from typing import Any
 
 import pytest
 
-from quorum.configs.schema import CheckpointSection
 from quorum.errors import DataError, Interrupted, RankFailure, StorageError
-from quorum.learner.checkpoint import MANIFEST, clear_staging, hash_share, publish_checkpoint, staging_directory
+from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.records.checkpoint import (
-    Checkpoints,
-    LoopState,
     checkpoint_of_step,
     latest_checkpoint,
     read_labels,
 )
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings
 from quorum.utils.signals import StopSignals
-from tests.builders import make_prompt
-
-HEALTH, ACCURACY = "eval/health", "eval/average_accuracy"
-
-
-class Learner:
-    """A fake learner that writes files like the ranks. The test decides when its save has finished."""
-
-    def __init__(self) -> None:
-        self.is_done, self.error = True, None
-
-    def save(self, path: str, client_state: dict[str, Any]) -> Path:
-        clear_staging(Path(path))
-        (staging_directory(Path(path)) / "rank0.pt").write_text(f"weights of step {client_state['step']}")
-        return Path(path)
-
-    def has_hashed(self, saving: Path) -> bool:
-        return self.is_done
-
-    def finish_save(self, saving: Path) -> None:
-        if self.error is not None:
-            raise self.error
-        publish_checkpoint(saving, hash_share(staging_directory(saving), 0, 1), {"num_ranks": 1, "zero_stage": 2})
-
-
-def state(step: int) -> LoopState:
-    return LoopState(
-        step=step,
-        next_group_id=4 * step,
-        version=step,
-        branch=0,
-        num_empty_steps=0,
-        num_updates=step,
-        identity_hash="x",
-    )
-
-
-def checkpoints(run: Path, learner: Learner | None = None, **section: Any) -> Checkpoints:
-    return Checkpoints(run, CheckpointSection(**section), learner or Learner())  # type: ignore[arg-type]
-
-
-def save(made: Checkpoints, step: int, value: float | None = None) -> None:
-    made.save(state(step), {"p": str(step)}, {} if value is None else {HEALTH: value})
-    made.finish_pending()
+from tests.support.builders import make_prompt
+from tests.support.checkpoints import ACCURACY, HEALTH, Learner, checkpoints, save, state
 
 
 def kept(run: Path) -> list[str]:

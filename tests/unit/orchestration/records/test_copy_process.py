@@ -19,8 +19,8 @@ from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.errors import Interrupted, StorageError
 from quorum.orchestration.records.copy_process import COMMAND, PENDING_FILE, CopyProcess, background_copy
 from quorum.orchestration.records.run_dir import RunDir
-from tests.builders import run_config
-from tests.source_rules import ROOT
+from tests.support.builders import run_config
+from tests.support.source_rules import ROOT
 
 SECONDS = 60.0
 

@@ -28,8 +28,8 @@ from quorum.orchestration.records.group_table import (
     read_groups,
 )
 from quorum.types import EndState, GroupKey, Role, RolloutGroup, Tally, VersionSpan
-from tests import builders
-from tests.votes import decide
+from tests.support import builders
+from tests.support.votes import decide
 
 ROOT = Path(__file__).parents[4]
 

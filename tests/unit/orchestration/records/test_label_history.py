@@ -8,8 +8,8 @@ from dataclasses import replace
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.types import EndState
 from quorum.voting.resolve import PromptPast
-from tests.unit.run_builder import make_tally
-from tests.votes import decide
+from tests.support.run_builder import make_tally
+from tests.support.votes import decide
 
 
 def test_flip_is_reported_only_when_the_label_changes() -> None:

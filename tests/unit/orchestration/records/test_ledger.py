@@ -24,7 +24,7 @@ from quorum.orchestration.records.jsonl import (
 )
 from quorum.orchestration.records.step_ranges import END, parse_steps, steps_text
 from quorum.types import EndState, GroupKey, Role
-from tests.builders import make_prompt
+from tests.support.builders import make_prompt
 
 
 def row(group_id: int, *, step: int = 0, tokens: str = "aa") -> LedgerRow:

@@ -42,8 +42,8 @@ from quorum.orchestration.records.start_times import (
 )
 from quorum.utils.machine import SUBMITTED_AS
 from quorum.utils.storage import write_atomic
-from tests.builders import run_config
-from tests.captured_log import CapturedLog
+from tests.support.builders import run_config
+from tests.support.captured_log import CapturedLog
 
 
 def test_existing_directory_is_rejected_with_the_applicable_fixes(tmp_path: Path) -> None:
@@ -60,7 +60,7 @@ def test_kill_during_creation_leaves_no_run_directory(tmp_path: Path) -> None:
     """Creating the directory waits for Git, which can be slow. A run killed at that point can be started again."""
     code = (
         "import os, sys\n"
-        "from quorum.orchestration.records import run_dir; from tests.builders import run_config\n"
+        "from quorum.orchestration.records import run_dir; from tests.support.builders import run_config\n"
         "run_dir.commit = lambda: os._exit(9)\n"
         "run_dir.RunDir.create(run_config(sys.argv[1]))"
     )

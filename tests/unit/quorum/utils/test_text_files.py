@@ -6,7 +6,7 @@ import pytest
 
 from quorum.utils.terminal import escape_control_characters
 from quorum.utils.text_files import read_text
-from tests.rows import rows
+from tests.support.rows import rows
 
 GERMAN = "prompt\nWie groß wäre die Fläche in m²? Kosten: 3 €\n"
 

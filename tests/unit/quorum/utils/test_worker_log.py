@@ -7,7 +7,7 @@ import sys
 
 from quorum.orchestration.monitoring.display import Display
 from quorum.utils.worker_log import WorkerLog, relay
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 
 def test_a_message_of_several_workers_is_shown_once_per_run(tmp_path):

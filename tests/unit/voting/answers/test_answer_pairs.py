@@ -11,8 +11,8 @@ from quorum.configs.schema import Plugin
 from quorum.voting.answers.mathematics import is_comparable
 from quorum.voting.equivalence import make_equivalence
 from quorum.voting.workers.job_runner import JobStatus
-from tests.rows import rows
-from tests.votes import pool_of
+from tests.support.rows import rows
+from tests.support.votes import pool_of
 
 _SETTINGS = (True, 6, 15)
 _KNOWN = {

@@ -29,8 +29,8 @@ from quorum.voting.answers.spelling import (
 )
 from quorum.voting.answers.units import split_unit, units_contradict
 from quorum.voting.answers.wording import normalize
-from tests.hostile import hostile_answers, labelled_answers
-from tests.rows import rows
+from tests.support.hostile import hostile_answers, labelled_answers
+from tests.support.rows import rows
 
 _SETTINGS = (True, 6, 15)
 logging.getLogger("math_verify").setLevel(logging.ERROR)

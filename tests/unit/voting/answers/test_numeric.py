@@ -12,7 +12,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from quorum.voting.answers.numeric import MAX_CHARACTERS, MAX_EXPONENT, numbers_equal, numeric_value
-from tests.rows import rows
+from tests.support.rows import rows
 
 MINUS = "\u2212"
 

@@ -19,8 +19,8 @@ from quorum.voting.answers.reasoning_gym_scorers import (
     earns_full_score,
     same_by_scorer,
 )
-from tests.rows import rows
-from tests.unit.voting.swapped_answers import verdict
+from tests.support.rows import rows
+from tests.support.swapped_answers import verdict
 
 pytest.importorskip("cellpylib", reason="reasoning-gym is part of the full stack")
 

@@ -24,8 +24,8 @@ from quorum.voting.extractors.sql import extract_sql
 from quorum.voting.inputs import with_columns
 from quorum.voting.resolve import PromptPast, add_past_votes, check, resolve, update_vote_counts
 from quorum.voting.rewards.reward_functions import load_functions
-from tests.sql_databases import STAFF, create_staff
-from tests.votes import section_of
+from tests.support.sql_databases import STAFF, create_staff
+from tests.support.votes import section_of
 
 NAMES = "SELECT name FROM staff"
 WITH_BLANK_LINES = (

@@ -12,7 +12,7 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.voting.answers.mathematics import equal
 from quorum.voting.equivalence import EQUIVALENCES, make_equivalence
 from quorum.voting.extract import EXTRACTORS, make_extractor
-from tests.first_readings import hashes
+from tests.support.first_readings import hashes
 
 HELD = json.loads((Path(__file__).parents[3] / "data/first_readings.json").read_text())
 

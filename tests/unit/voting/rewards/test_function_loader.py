@@ -17,7 +17,7 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.voting.rewards.function_loader import with_absolute_function_paths
 from quorum.voting.rewards.reward_functions import load_functions
-from tests.builders import run_config
+from tests.support.builders import run_config
 
 SCORE = "def score(solution_str):\n    return len(solution_str)\n"
 

@@ -22,15 +22,15 @@ from quorum.types import EndState
 from quorum.voting import VOTE_RULES, Entry, VoteRule, Voting, VotingSection
 from quorum.voting.rewards import reward_functions
 from quorum.voting.rules import pay_members
-from tests import reward_examples
-from tests.builders import make_group, run_config
-from tests.reward_examples import length, reward_server
-from tests.worker_processes import left_after
+from tests.support import reward_examples
+from tests.support.builders import make_group, run_config
+from tests.support.reward_examples import length, reward_server
+from tests.support.worker_processes import left_after
 
 MAJORITY = [r"\boxed{7}", r"So \boxed{7}", r"\boxed{3}", "no idea"]
 TIED = [r"\boxed{7}", r"So \boxed{3}"]
 UNANIMOUS = [r"\boxed{7}", r"So \boxed{7}"]
-EXAMPLES = "tests.reward_examples"
+EXAMPLES = "tests.support.reward_examples"
 THIRDS = [r"<think>a</think> \boxed{\frac{1}{3}}", r"\boxed{\frac{1}{3}}", r"<think>b</think> \boxed{\frac{1}{2}}", "?"]
 TRL_TERMS = ["trl.rewards:accuracy_reward", {"function": "trl.rewards:think_format_reward", "weight": 0.5}]
 
@@ -136,7 +136,7 @@ def test_trl_function_receives_prompts_columns_and_the_label():
         (lambda text, answer: 0, r"parameters \(text, answer\), which match neither"),
         (lambda completions, unit: 0, "requires the argument 'unit'.*voting.columns"),
         ({"function": lambda completions: 0, "options": {"scale": 2}}, "no parameter 'scale'"),
-        (f"{EXAMPLES}:lenght", "cannot find tests.reward_examples:lenght"),
+        (f"{EXAMPLES}:lenght", "cannot find tests.support.reward_examples:lenght"),
         ("no_such_module:f", "voting.rewards: module 'no_such_module' cannot be imported"),
         ("rewards.py", "not of the form module:function"),
         ({"function": length, "name": "vote"}, "'vote' of the term python:length is already in use"),

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from quorum.errors import VotingError
 from quorum.voting.workers.job_runner import Budget, JobResult, JobStatus, Lane
 from quorum.voting.workers.pool import Call, WorkerPool
-from tests.votes import CATASTROPHE, Pool, pool_of
-from tests.worker_processes import is_running, left_after
+from tests.support.votes import CATASTROPHE, Pool, pool_of
+from tests.support.worker_processes import is_running, left_after
 
 DONE, TIMED_OUT, ERROR, EXPIRED = JobStatus.DONE, JobStatus.TIMED_OUT, JobStatus.ERROR, JobStatus.EXPIRED
 

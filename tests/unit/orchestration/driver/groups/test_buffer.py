@@ -28,9 +28,9 @@ from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord, closed_files
 from quorum.orchestration.records.log_client import RecoveredGroups
 from quorum.types import EndState, GroupKey, GroupRequest, Role, RolloutMetadata, prompt_id_of
-from tests.builders import make_completion, make_group, make_prompt
-from tests.group_records import generate
-from tests.integration.learner_processes import make_model
+from tests.support.builders import make_completion, make_group, make_prompt
+from tests.support.group_records import generate
+from tests.support.integration.learner_processes import make_model
 
 
 def admit(buffer: Buffer, count: int, step: int = 0) -> list[Group]:

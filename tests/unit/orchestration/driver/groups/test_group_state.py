@@ -9,8 +9,8 @@ import pytest
 
 from quorum.orchestration.driver.groups.group_state import Group, Groups, GroupState
 from quorum.types import EndState, GroupKey, Role
-from tests.group_records import generate
-from tests.rollouts import make_request
+from tests.support.group_records import generate
+from tests.support.rollouts import make_request
 
 ROOT = Path(__file__).resolve().parents[5]
 DRIVER = ROOT / "orchestration/driver"

@@ -19,9 +19,9 @@ from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.orchestration.records.log_client import WriteAheadLog, is_lost
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import EndState, GroupKey, Role
-from tests.builders import make_prompt
-from tests.captured_log import CapturedLog
-from tests.rollouts import make_request
+from tests.support.builders import make_prompt
+from tests.support.captured_log import CapturedLog
+from tests.support.rollouts import make_request
 
 exceptions = pytest.importorskip("ray.exceptions")
 

@@ -32,7 +32,7 @@ from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.types import EndState, GroupKey, Role, RolloutGroup, RolloutMetadata, UpdateStats, prompt_id_of
 from quorum.voting.api import Voting
 from quorum.voting.resolve import PromptPast
-from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
+from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
 
 PLAIN, BOXED = "So he has 7 apples. \x1b[31m", "So it is \\boxed{7}."
 

@@ -17,7 +17,7 @@ from quorum.orchestration.driver.reporting.utilization import (
     utilization_metrics,
 )
 from quorum.orchestration.planning.shape import count_parameters
-from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
+from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
 
 CONFIG = run_config(model={"path": "data/demo/base"})
 LENGTHS = ((10, "stop"), (20, "length"), (40, "stop"))

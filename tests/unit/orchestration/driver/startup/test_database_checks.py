@@ -12,7 +12,7 @@ from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.startup.database_checks import database_paths, sql_notes
 from quorum.orchestration.jobs.upload_checks import check_needed_files
-from tests.sql_databases import create_staff
+from tests.support.sql_databases import create_staff
 
 
 def config_with(options: str, columns: str = "[db]") -> RunConfig:

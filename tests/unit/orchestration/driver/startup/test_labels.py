@@ -28,9 +28,9 @@ from quorum.voting.phases import Phases
 from quorum.voting.resolve import needs_scores, resolve
 from quorum.voting.sources import LABEL_SOURCES
 from quorum.voting.tally import Jury
-from tests.builders import make_group, make_prompt
-from tests.group_records import generate
-from tests.rollouts import make_request
+from tests.support.builders import make_group, make_prompt
+from tests.support.group_records import generate
+from tests.support.rollouts import make_request
 
 NUM_PROMPTS = 24
 

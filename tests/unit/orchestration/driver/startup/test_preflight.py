@@ -23,10 +23,10 @@ from quorum.orchestration.driver.startup.preflight import Preflight, preflight, 
 from quorum.orchestration.driver.startup.resume import config_of_run, resume_notes
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.types import Prompt
-from tests.builders import run_config
-from tests.own_gpu import own_gpu
-from tests.unit.data.sample_data import write_jsonl
-from tests.unit.orchestration.records.test_checkpoint import checkpoints, save
+from tests.support.builders import run_config
+from tests.support.checkpoints import checkpoints, save
+from tests.support.own_gpu import own_gpu
+from tests.support.sample_data import write_jsonl
 
 pytestmark = [pytest.mark.timeout(120)]
 

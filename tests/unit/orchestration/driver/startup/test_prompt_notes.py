@@ -14,7 +14,7 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.startup.notes import answer_notes, setting_notes
 from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.rollout.engines import vision
-from tests.unit.data.sample_data import write_jsonl
+from tests.support.sample_data import write_jsonl
 from tests.unit.orchestration.driver.startup.test_preflight import ASKED, BOX, plan_and_notes
 
 pytestmark = [pytest.mark.timeout(120)]

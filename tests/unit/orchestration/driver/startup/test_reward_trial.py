@@ -7,11 +7,11 @@ from dataclasses import replace
 from quorum.configs import trust
 from quorum.orchestration.driver.startup.reward_trial import trial_notes
 from quorum.voting import VotingSection
-from tests.builders import make_prompt
+from tests.support.builders import make_prompt
 
 
 def section(*names, **settings):
-    return VotingSection(rewards=[f"tests.reward_examples:{name}" for name in names], **settings)
+    return VotingSection(rewards=[f"tests.support.reward_examples:{name}" for name in names], **settings)
 
 
 def test_each_failure_becomes_a_note():
@@ -27,6 +27,6 @@ def test_function_receives_the_columns_of_the_first_prompt():
 
 
 def test_unapproved_function_is_not_called(tmp_path, monkeypatch):
-    monkeypatch.setattr(trust, "_unapproved", {"tests.reward_examples:crash": tmp_path})
+    monkeypatch.setattr(trust, "_unapproved", {"tests.support.reward_examples:crash": tmp_path})
     [note] = trial_notes(section("crash"), [make_prompt()])
     assert "could not be tried" in note and "quorum trust" in note

@@ -20,7 +20,7 @@ from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
 from quorum.orchestration.monitoring.metrics import METRICS, read_metrics
 from quorum.orchestration.records.jsonl import needs_reference, read_rows
 from quorum.types import Role
-from tests.unit.run_builder import audit, close_step, make_run, prompt_id
+from tests.support.run_builder import audit, close_step, make_run, prompt_id
 
 ROOT = Path(__file__).parents[5]
 TRAIN = {0: ["7", "7", "7", "3"], 1: ["1", "1", "8", None], 2: [None, None, None, None]}

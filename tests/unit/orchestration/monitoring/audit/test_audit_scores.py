@@ -27,8 +27,8 @@ from quorum.orchestration.monitoring.audit.audit_scores import (
 from quorum.orchestration.monitoring.audit.transitions import transitions
 from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.types import Role
-from tests.unit.run_builder import audited_run, make_run, make_score, prompt_id
-from tests.worker_processes import left_after
+from tests.support.run_builder import audited_run, make_run, make_score, prompt_id
+from tests.support.worker_processes import left_after
 
 # ---- Answers
 

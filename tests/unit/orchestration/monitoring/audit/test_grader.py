@@ -23,9 +23,9 @@ from quorum.orchestration.records.group_table import StepRecord
 from quorum.orchestration.records.jsonl import needs_reference, read_rows
 from quorum.types import Role
 from quorum.voting.api import Voting
-from tests.builders import make_completion
-from tests.sql_databases import create_staff
-from tests.unit.run_builder import audit, group_on, make_run
+from tests.support.builders import make_completion
+from tests.support.run_builder import audit, group_on, make_run
+from tests.support.sql_databases import create_staff
 
 ANN = {"name": "Ann", "answer": "So 2 * 3 = 6", "tags": ["a", "b"]}
 """A record with a field and a sentence from which the ground truth of a short answer would be cut."""

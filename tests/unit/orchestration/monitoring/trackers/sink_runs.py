@@ -11,8 +11,8 @@ from quorum.orchestration.monitoring.trackers import prometheus
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.trackers.registry import SINKS
 from quorum.orchestration.monitoring.trackers.sink import StepFacts
-from tests.builders import run_config
-from tests.captured_log import CapturedLog
+from tests.support.builders import run_config
+from tests.support.captured_log import CapturedLog
 
 
 def writer_for(path: Path, *sinks: Any, registry: Any = SINKS, tensorboard: bool = False) -> MetricsWriter:

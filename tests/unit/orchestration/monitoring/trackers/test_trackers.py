@@ -26,7 +26,7 @@ from quorum.orchestration.monitoring.trackers.prometheus import label
 from quorum.orchestration.monitoring.trackers.registry import temporary_store_problems
 from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
 from quorum.registry import Entry
-from tests.captured_log import CapturedLog
+from tests.support.captured_log import CapturedLog
 from tests.unit.orchestration.monitoring.trackers.sink_runs import exported_names, log, writer_for
 
 ROOT = Path(__file__).parents[5]

@@ -17,7 +17,7 @@ from quorum.voting.rewards.rewards import reward
 from quorum.voting.tally import cluster, tally
 from quorum.voting.workers.job_runner import Ask, JobResult, JobStatus, Steps, finish
 from quorum.voting.workers.pool import WorkerPool
-from tests.builders import make_group
+from tests.support.builders import make_group
 
 T = TypeVar("T")
 BOXED = make_extractor(Plugin(name="boxed"))

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.benchmarks.models import save_tokenizer
-from tests.integration.tiny_models import VOCABULARY, make_tokenizer
+from tests.support.integration.tiny_models import VOCABULARY, make_tokenizer
 
 _ALL = {
     "vocab_size": VOCABULARY,

@@ -29,7 +29,7 @@ from quorum.rollout.engine import NO_VERSION, SamplerSettings
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.sampler import Sampler
 from quorum.rollout.transfer.receiver import IpcReceiver, NcclReceiver, ReceiptExtension
-from tests.integration import fake_cuda
+from tests.support.integration import fake_cuda
 
 BUCKET_BYTES = 1024
 NUM_RANKS = 2

@@ -20,7 +20,7 @@ from quorum.learner.rank import Rank
 from quorum.learner.sync.export import Part
 from quorum.learner.sync.transfer import Connection, GlooTrainer
 from quorum.rollout.engines.vllm import VllmEngine
-from tests.integration.saboteur import VARIABLE
+from tests.support.integration.saboteur import VARIABLE
 
 _SAMPLER_PHASES = {"join": "init", "start": "start", "update": "update", "finish": "finish"}
 """Maps the first word of the engine's phase name to the PHASE in the file name."""

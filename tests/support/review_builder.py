@@ -13,7 +13,7 @@ from quorum.analysis.review.items import Item
 from quorum.analysis.review.page import ReviewServer
 from quorum.analysis.review.session import Review
 from quorum.types import Role
-from tests.unit.run_builder import Answers, close_step, make_run
+from tests.support.run_builder import Answers, close_step, make_run
 
 RIGHT = "7"
 

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from tests.families import make_family
+from tests.support.families import make_family
 
 PROMPTS = ("a:", "b:", "0:", "8:")
 COMPLETION = re.compile(r"1\?<answer>(?P<answer>\d)</answer>(\n(Q: 9(=(?P<invented>\d)<eos>)?)?)?")

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.integration.run_helpers import ROOT
+from tests.support.integration.run_helpers import ROOT
 
 SUBNET = "10.213.0"
 COMMAND_SECONDS = 60.0

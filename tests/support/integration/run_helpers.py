@@ -18,7 +18,7 @@ import pyarrow as pa
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 RUN_SECONDS = 500.0
 SIMULATED = (
     "run.mode=rollout_only",

@@ -23,7 +23,7 @@ IS_LAST_RANK = IS_RANK and int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE
 
 if "kernels" in FAULTS and IS_RANK:
     from quorum.learner import models
-    from tests.unit.learner import fast_kernels
+    from tests.support.learner import fast_kernels
 
     def select_kernels(*arguments, real=models.select_kernels):
         """Install the stand-ins late, because a GPU rank loads and probes its model on the CPU without them."""

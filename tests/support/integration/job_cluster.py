@@ -20,7 +20,7 @@ from pathlib import Path
 
 from quorum.rollout import watchdog
 from quorum.telemetry import RAY_START_ENVIRONMENT
-from tests.integration.run_helpers import ROOT, Finished, finish, quorum, start
+from tests.support.integration.run_helpers import ROOT, Finished, finish, quorum, start
 
 START_SECONDS = 90.0
 OBJECT_STORE_BYTES = 80 << 20

@@ -19,7 +19,7 @@ import psutil
 
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.rollout.watchdog import shared_names
-from tests.integration.run_helpers import quorum
+from tests.support.integration.run_helpers import quorum
 
 TITLES = {"sampler": "ray::Sampler", "engine": "VLLM::EngineCore", "voter": "ray::Voter", "rank": "ray::Rank"}
 """The process title of each kind of target."""

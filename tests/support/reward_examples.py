@@ -1,4 +1,4 @@
-"""Reward functions that the tests name as "tests.reward_examples:NAME", and a local server that some of them call."""
+"""Reward functions that the tests name as "tests.support.reward_examples:NAME", and a server that some call."""
 
 from __future__ import annotations
 

@@ -17,8 +17,8 @@ from quorum.orchestration.monitoring.audit.auditor import Auditor
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
 from quorum.types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
-from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
-from tests.votes import decide
+from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
+from tests.support.votes import decide
 
 Answers = Sequence[str | None]
 ANSWERS = {"R": "7", "w": "1", "x": "2", "-": None, "c": None, "t": "1"}

@@ -10,7 +10,6 @@ import torch
 from quorum.learner import devices
 from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
 from quorum.learner.model import attention, kernels
-from tests.unit.learner.model.test_attention import variable_lengths_by_hand
 
 KERNELS = (VARLEN_ATTENTION, FLOAT32_LOGITS, LIGER, COMPILED_HEAD, FLASH_ATTENTION)
 FAULTS = ("raises", "raises at the second length", "wrong values", "wrong gradient")
@@ -62,3 +61,16 @@ def install(patch, faults):
     patch.setattr(kernels, "compile_rowwise", compile_rowwise)
     patch.setattr(torch.cuda, "get_device_capability", lambda: (9, 0))
     patch.setitem(sys.modules, kernels.FLASH_ATTENTION_4, types.SimpleNamespace(flash_attn_varlen_func=flash_attention))
+
+
+def variable_lengths_by_hand(query, key, value, cu_q, cu_k, max_q, max_k, *, scale, window_size, enable_gqa=False):
+    """Emulate torch's variable-length kernel as documented, aligning each sequence's queries with its last keys."""
+    assert (max_q, max_k) == (max(cu_q.diff()), max(cu_k.diff()))
+    made = []
+    for q, start, end in zip(query.split(cu_q.diff().tolist()), cu_k, cu_k[1:], strict=False):
+        mask = torch.ones(len(q), end - start, dtype=torch.bool).tril(end - start - len(q))
+        mask = mask.triu(end - start - len(q) - window_size[0]) if window_size[0] >= 0 else mask
+        states = (states.transpose(0, 1) for states in (q, key[start:end], value[start:end]))
+        out = torch.nn.functional.scaled_dot_product_attention(*states, mask, scale=scale, enable_gqa=enable_gqa)
+        made.append(out.transpose(0, 1))
+    return torch.cat(made)

@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM
 
 from quorum.configs.schema import LearnerSection
 from quorum.types import ScoredGroup
-from tests.unit.learner.objective_reference import (
+from tests.support.learner.objective_reference import (
     Point,
     Sampled,
     World,

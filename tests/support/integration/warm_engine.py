@@ -16,9 +16,9 @@ import psutil
 
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.types import GroupKey, GroupRequest, Prompt, Role, SamplingSettings, group_seed
-from tests.integration.engine_weights import EngineSender
-from tests.integration.forked_engines import start_engine
-from tests.integration.tiny_models import load_weights, save_models
+from tests.support.integration.engine_weights import EngineSender
+from tests.support.integration.forked_engines import start_engine
+from tests.support.integration.tiny_models import load_weights, save_models
 
 PROBE = [3 + (i * 5) % 50 for i in range(64)]
 

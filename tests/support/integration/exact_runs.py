@@ -10,8 +10,8 @@ from functools import cache
 from pathlib import Path
 
 from quorum.orchestration.monitoring.metrics import METRICS, read_metrics
-from tests.integration.demo_data import write_data
-from tests.integration.run_helpers import history
+from tests.support.integration.demo_data import write_data
+from tests.support.integration.run_helpers import history
 
 STEPS, PROMPTS, K, SAVED_EVERY = 8, 48, 8, 2
 OF_THE_AUDIT = {f"eval/{name}_accuracy" for name in ("average", "majority", "pass", "greedy")} | {
@@ -78,7 +78,7 @@ def arguments(run: Path, *overrides: str) -> list[str]:
     """Return arguments for the same run with less monitoring, fault injection in ranks, and one sampler by default."""
     return plain_arguments(
         run,
-        "run.plugins=[tests.integration.saboteur]",
+        "run.plugins=[tests.support.integration.saboteur]",
         "learner.algorithm=sabotaged",
         "rollout.num_samplers=1",
         "report.tensorboard=false",
@@ -90,7 +90,7 @@ def arguments(run: Path, *overrides: str) -> list[str]:
 def environment(folder: Path) -> dict[str, str]:
     """Return an environment that names the folder whose files trigger faults."""
     folder.mkdir(exist_ok=True)
-    return os.environ | {"SABOTAGE": str(folder)}  # The ranks read this in tests.integration.saboteur.
+    return os.environ | {"SABOTAGE": str(folder)}  # The ranks read this in tests.support.integration.saboteur.
 
 
 def assert_same(run: Path, other: Path) -> None:

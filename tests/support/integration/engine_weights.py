@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, Literal
 
 from quorum.sync.messages import AdapterMerge, TransferInit, WeightManifest, WeightReceipt, WeightUpdate
-from tests.integration.tiny_models import BUCKET_BYTES, manifest_of
+from tests.support.integration.tiny_models import BUCKET_BYTES, manifest_of
 
 TIMEOUT_SECONDS = 30.0
 

@@ -18,9 +18,9 @@ from quorum.configs.schema import LearnerSection
 from quorum.learner.batching import StepSums, needs_reference, plan_step
 from quorum.learner.update import LearnerModels, Updater
 from quorum.types import TrainingBatch
-from tests.builders import make_completion, make_group, make_prompt, make_receipt, make_scored
-from tests.integration.learner_processes import make_config
-from tests.unit.learner.objective_reference import World
+from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored
+from tests.support.integration.learner_processes import make_config
+from tests.support.learner.objective_reference import World
 
 PROMPT = (10_000, 10_001)
 RATE = 5.0

@@ -11,7 +11,7 @@ from functools import cache
 from importlib.util import resolve_name
 from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 PACKAGES = ("quorum", "configs", "data", "rollout", "voting", "learner", "orchestration", "benchmarks")
 
 _NEED_ARGUMENT = frozenset({"get", "join", "wait", "result", "acquire", "communicate", "select"})

@@ -10,7 +10,7 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
-ARCHIVE = Path(__file__).parent / "data/run-5283677.tar.gz"
+ARCHIVE = Path(__file__).parents[1] / "data/run-5283677.tar.gz"
 
 
 def unpack(folder: Path) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Hashes the results of the first release's extractors and equivalence on many inputs, to detect any change.
 
-Run `python tests/first_readings.py [SUFFIX]` to print the hashes. SUFFIX is appended to the extractor names. Put
-another commit on PYTHONPATH to get its hashes. tests/data/first_readings.json holds those of commit 5283677.
+Run `python tests/support/first_readings.py [SUFFIX]` to print the hashes. SUFFIX is appended to the extractor names.
+Put another commit on PYTHONPATH to get its hashes. tests/data/first_readings.json holds those of commit 5283677.
 """
 
 from __future__ import annotations

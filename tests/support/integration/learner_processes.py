@@ -18,7 +18,7 @@ from quorum.learner.batching import plan_step
 from quorum.learner.checkpoint import clear_staging, publish_checkpoint
 from quorum.learner.rank import Rank, RankSettings
 from quorum.types import ScoredGroup, TrainingBatch
-from tests.builders import make_receipt
+from tests.support.builders import make_receipt
 
 SECONDS = 120
 PRELOAD = [
@@ -30,8 +30,8 @@ PRELOAD = [
         "quorum.learner.sync.transfer",
         "quorum.learner.model.policy",
         "quorum.learner.zero",
-        "tests.integration.learner_processes",
-        "tests.integration.rank_imports",
+        "tests.support.integration.learner_processes",
+        "tests.support.integration.rank_imports",
     ),
 ]
 

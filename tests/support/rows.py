@@ -9,5 +9,5 @@ from typing import Any
 
 def rows(name: str) -> list[Any]:
     """The rows of `tests/data/NAME.jsonl`."""
-    text = (Path(__file__).parent / "data" / f"{name}.jsonl").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[1] / "data" / f"{name}.jsonl").read_text(encoding="utf-8")
     return [json.loads(line) for line in text.splitlines()]

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
-from tests.rows import rows
+from tests.support.rows import rows
 
 Family = Callable[[random.Random], str]
 
-_CORPUS = Path(__file__).parent / "data" / "answer_pairs.jsonl"
+_CORPUS = Path(__file__).parents[1] / "data" / "answer_pairs.jsonl"
 _MEGABYTE_EVERY = 1000
 """One string in this many has a million characters."""
 _BRACKETS = (("(", ")"), ("{", "}"), ("[", "]"), (r"\{", r"\}"), (r"\left(", r"\right)"), ("|", "|"))
