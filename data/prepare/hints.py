@@ -6,7 +6,20 @@ from pathlib import Path
 
 MINIATURES = Path("runs/miniatures")
 """Directory in which the `mini/TASK` presets expect their models and prompts."""
-MINIATURE_TASKS = ("count", "maximum", "walk")
+MINIATURE_TASKS = (
+    "count",
+    "gaps",
+    "maximum",
+    "nines",
+    "pairs",
+    "part",
+    "reverse",
+    "sort",
+    "sums",
+    "turn",
+    "twice",
+    "walk",
+)
 
 
 def how_to_make(path: Path) -> str | None:
