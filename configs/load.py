@@ -143,6 +143,8 @@ _SHIPPED_ROOT = PRESET_DIR.parent.parent
 _DEMO = "data/demo/"
 # These fields of a data source control how much data is used, as opposed to how it is read.
 _SAMPLING_FIELDS = ("size", "seed", "share", "part")
+# These fields of a data source control how a row becomes a prompt, and how its answers are read.
+_PROMPT_FIELDS = ("columns", "extractor", "system_prompt", "prompt_suffix", "continue_final_message")
 _COMMENT = re.compile(r"\s#")
 _MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
 """The smallest valid configuration, with placeholders for the required settings."""
@@ -190,6 +192,8 @@ def load_config(
             trust.ask_about_stored(stored[0], config, _with_placeholders(base, overrides), overrides)
         if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
             trust.ask(config, source, overrides, is_used=registries is not None)
+        elif overrides and registries is not None:
+            trust.agree_to_named(trust.needs(config), overrides)
         problems.extend(_check_plugins(config, registries) if registries is not None else [])
     if problems or config is None:
         raise ConfigError(list(dict.fromkeys(problems)))
@@ -203,6 +207,25 @@ def given_value(source: str | Path | RunConfig | None, overrides: Sequence[str],
         apply_override(tree, override)
     section, field = name.split(".")
     return tree[section].get(field) if isinstance(tree.get(section), dict) else None
+
+
+def own_value(source: str | Path | RunConfig | None, name: str) -> Any:
+    """Return the unvalidated value of `section.field`, or None if it is unset or comes from a built-in preset."""
+    value, (section, field) = given_value(source, (), name), name.split(".")
+    while value is not None and isinstance(source, str | Path) and source not in preset_names():
+        tree = read_tree(find_file(source))[0]
+        if field in tree.get(section, ()):
+            return value
+        source = tree["extends"] if tree["extends"] in preset_names() else Path(source).parent / tree["extends"]
+    return value if isinstance(source, RunConfig) else None
+
+
+def own_source_options(source: str | Path | RunConfig | None, name: str) -> dict[str, Any]:
+    """Return the user's options for the first data set in `name` that also apply to a data set that replaces it."""
+    match own_value(source, name):
+        case [dict() as first, *_]:
+            return {key: value for key, value in first.items() if key in _PROMPT_FIELDS}
+    return {}
 
 
 def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunConfig | None:

@@ -214,12 +214,17 @@ def ask_about_stored(home: Path, config: RunConfig, supplied: RunConfig | None, 
     _require(home, [need for need in needs(config) if need not in own], words)
 
 
+def agree_to_named(wanted: Sequence[ApprovalRequest], words: Sequence[str]) -> None:
+    """Approve the actions whose model, data set, function or URL the user named in the overrides `words`."""
+    agree([need for need in missing(wanted) if any(need.subject in word.partition("=")[2] for word in words)])
+
+
 def _require(home: Path, wanted: Sequence[ApprovalRequest], words: Sequence[str]) -> None:
     """Raise ConfigError if the user has not approved every action in `wanted` for the run in the directory `home`.
 
     `words` are the command-line overrides. A model, data set or URL that the user typed there counts as approved.
     """
-    agree([need for need in missing(wanted) if any(need.subject in word.partition("=")[2] for word in words)])
+    agree_to_named(wanted, words)
     _refuse(home, missing(wanted))
 
 

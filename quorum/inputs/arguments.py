@@ -9,12 +9,13 @@ from __future__ import annotations
 import logging
 import os
 import pkgutil
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
 from quorum.configs.dictionaries import Overrides, Setting, Source, as_override, split_settings
-from quorum.configs.load import given_value
+from quorum.configs.load import given_value, own_source_options
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.records.remote_copy import is_url
 from quorum.orchestration.records.run_config import stored_config
@@ -66,10 +67,12 @@ def resolve_arguments(
     for argument, data in datasets.items():
         if data is not None:
             name = _DATA_SETTINGS[argument]
-            # Remove the preset's sources first, so that a setting such as data.train.0.columns applies to `data`.
-            cleared: list[Setting] = [] if run.resume else [(name, [{}])]
+            # Replace the configured sources first, so that a setting such as data.train.0.columns applies to `data`.
+            cleared: list[Setting] = [] if run.resume else [(name, [own_source_options(source, name)])]
             settings = [*cleared, *settings, (f"{name}.0.path", run.saved_dataset(argument, data))]
     words = list(map(as_override, settings))
+    if rewards is not None:  # A setting such as voting.rewards.1.weight applies to `rewards`, so it goes last.
+        words.sort(key=lambda word: word.startswith("voting.rewards."))
     for name in ("voting.rewards", "voting.verifier"):  # Workers cannot import a function from the user's script.
         if _SCRIPT in str(value := given_value(source, words, name)):
             words.append(as_override((name, run.with_saved_functions(name, value))))
@@ -156,7 +159,7 @@ class _Run:
         terms, functions = name_callables(list(map(_with_script_function, given)))
         for term in terms:
             if (function := functions.get(str(term.get("function")))) is not None:
-                name = term["function"].partition(":")[2]
+                name = re.sub(r"\W|^(?=\d)", "_", term["function"].partition(":")[2])
                 term["function"] = save_function(function, name, self._folder())
                 if stored := self._stored():
                     known = [Path(one.function).name for one in stored.voting.functions.values()]

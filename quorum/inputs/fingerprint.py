@@ -7,10 +7,19 @@ from __future__ import annotations
 
 import dis
 import hashlib
+import random
+import re
 from collections.abc import Iterator
 from functools import partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
+
+import numpy as np
+
+# Python adds these members to a class.
+_INTERNAL = re.compile(r"_.*_|_abc_impl").fullmatch
+# These functions are methods of a generator whose state differs in every process.
+_RANDOM = {id(one): name for module in (random, np.random) for name, one in vars(module).items() if callable(one)}
 
 
 def fingerprint(function: Any) -> str:
@@ -25,6 +34,8 @@ def _describe(value: Any, parents: tuple[int, ...]) -> Any:
     """Convert a value to nested lists of strings. `parents` holds the IDs of the objects that contain the value."""
     if value is None or isinstance(value, str | bytes | int | float):
         return repr(value)
+    if id(value) in _RANDOM:
+        return _RANDOM[id(value)]
     if id(value) in parents:
         return "cycle"
     if (parts := _parts(value)) is None:
@@ -63,7 +74,7 @@ def _parts(value: Any) -> list[Any] | None:
 def _object_parts(value: Any) -> list[Any] | None:
     match value:
         case type() if _is_in_script(value):
-            members = {name: one for name, one in vars(value).items() if name[0] != "_" or callable(one)}
+            members = {name: one for name, one in vars(value).items() if not _INTERNAL(name) or callable(one)}
             return [value.__bases__, members]
         case type():
             return [value.__module__, value.__qualname__]

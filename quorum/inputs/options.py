@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from collections.abc import Sequence
 
 from quorum.configs.dictionaries import as_override
-from quorum.configs.load import find_file, given_value, preset_names, read_tree, source_like
+from quorum.configs.load import given_value, own_source_options, own_value, source_like
 from quorum.configs.sections import merged
 from quorum.data.sources.columns import path_name
 
@@ -23,19 +24,14 @@ def with_options(
     words = [*overrides, *(as_override(one) for one in paths.items() if one[1] is not None)]
     if is_resumed or (model is None and data is None):
         return words
-    if not _names_run_dir(config, overrides):
+    if own_value(config, "run.dir") is None and given_value(None, overrides, "run.dir") is None:
         name = re.sub(r"[^\w-]", "", path_name(data or config or "")) or "run"
         words.append(as_override(("run.dir", f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}")))
     if data is not None:
-        words.insert(0, f"data.train=[{source_like(config, data) if config else {}}]")
+        options = own_source_options(config, "data.train") | json.loads(source_like(config, data)) if config else {}
+        words.insert(0, as_override(("data.train", [options])))
         words += _holdout(config, words)
     return words
-
-
-def _names_run_dir(config: str | None, overrides: Sequence[str]) -> bool:
-    """Return whether the user's own file or overrides set run.dir. A preset's directory does not count."""
-    section = read_tree(find_file(config))[0].get("run") if config and config not in preset_names() else None
-    return (isinstance(section, dict) and "dir" in section) or given_value(None, overrides, "run.dir") is not None
 
 
 def _holdout(config: str | None, overrides: Sequence[str]) -> list[str]:
@@ -50,5 +46,6 @@ def _holdout(config: str | None, overrides: Sequence[str]) -> list[str]:
     match given_value(config, overrides, "data.train"):
         case [dict() as source, *_]:
             held_out = merged(source | {"part": "held_out", "share": None}, own)
-            return ["data.train.0.part=train", as_override(("evaluation.data", [held_out]))]
+            trained = source | {"part": "train", "seed": held_out.get("seed", 0)}  # Both parts need the same seed.
+            return [as_override(("data.train.0", trained)), as_override(("evaluation.data", [held_out]))]
     return []  # Loading the configuration reports the invalid data.train.

@@ -16,6 +16,7 @@ from quorum.configs import trust
 from quorum.data.sources.rows import read_rows
 from quorum.errors import ConfigError, DataError
 from quorum.inputs.arguments import resolve_arguments
+from quorum.inputs.fingerprint import fingerprint
 from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
@@ -118,6 +119,25 @@ def test_resume_names_changed_inputs_and_can_use_the_saved_ones():
     assert saved.target(["ab", "abc"]) == [1, 0]
 
 
+def test_function_added_to_a_loaded_configuration_resumes_with_its_name_and_weight():
+    function = shorter_than(3)
+    function.__name__ = "len/0.5"
+    arguments = (quorum.load_config("demo"), {"run.dir": "runs/a", "voting.rewards.1.weight": 0.5})
+    RunDir.create(config_of_run(*resolve_arguments(*arguments, rewards=["vote", function]))[0], "hash").close()
+    [saved] = load_functions(config_of_run(None, [], "a")[0].voting)
+    assert (saved.name, saved.settings.weight) == ("len_0_5", 0.5)
+
+
+def test_private_class_constant_is_part_of_a_functions_hash():
+    def scorer(weight):
+        class Scorer:
+            _WEIGHT = weight
+
+        return Scorer()
+
+    assert fingerprint(scorer(1)) == fingerprint(scorer(1)) != fingerprint(scorer(2))
+
+
 def test_moved_run_resumes_from_the_same_objects():
     start(train_dataset=ROWS, rewards=[shorter_than(3)])
     Path("runs").rename("moved")
@@ -151,6 +171,7 @@ def test_link_to_the_cache_of_wandb_needs_no_approval_but_other_links_do(tmp_pat
 
 SCRIPT = """
 import dataclasses, functools, re
+from random import random
 from quorum.inputs.arguments import resolve_arguments
 WORD = re.compile("[a-z]+")
 
@@ -165,7 +186,7 @@ def is_word(text):
     return WORD.match(text)[0] in {"yes", "no", "maybe", "never"}
 
 def score(completions, scale=Scale(2)):
-    return [scale(is_word(text)) for text in completions]
+    return [scale(is_word(text)) + 0 * random() for text in completions]
 
 def show():
     print(resolve_arguments("demo", ["voting.rewards=[__main__:score]"]).overrides[-1])

@@ -42,6 +42,7 @@ def test_split_depends_on_the_sources_seed_but_not_on_answers_or_the_runs_seed()
     answered = ["Question,answer", *(f"q{i},{i % 2 or ''}" for i in range(2500))]
     assert len(split(plain)[1]) == 200
     assert split(plain) == split(answered, "run.seed=1") != split(plain, "data.train.0.seed=1")
+    assert split(plain, "evaluation.data.0.seed=1") == split(plain, "data.train.0.seed=1")
     assert split(plain, "evaluation.data.0.size=5")[1] == split(plain)[1][:5]
 
 
@@ -49,6 +50,15 @@ def test_single_question_cannot_be_split():
     with pytest.raises(DataError, match=r"evaluation.data=\[\]"):
         split(["prompt", "a", "A"])
     assert split(["prompt", "a", "A"], "evaluation.data=[]") == [[0, 1]]
+
+
+def test_settings_that_the_users_file_inherits_from_another_file_are_kept():
+    Path("base.yaml").write_text("extends: stable\nrun: {dir: mine}\ndata: {train: [{path: x, columns: {prompt: q}}]}")
+    Path("my.yaml").write_text("extends: base.yaml")
+    config = configure(config="my.yaml")
+    assert (config.run.dir, config.data.train[0].columns.prompt) == ("mine", "q")
+    Path("base.yaml").write_text("extends: stable")
+    assert configure(config="my.yaml").run.dir.startswith("runs/p-2")
 
 
 def test_users_directory_and_evaluation_data_are_kept():
