@@ -30,6 +30,8 @@ atexit.register(shutil.rmtree, os.environ["XDG_CONFIG_HOME"], ignore_errors=True
 os.environ.update(RAY_START_ENVIRONMENT)
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # A Ray that starts implicitly would query cloud metadata.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+# Tests share the cores, where a spinning OpenMP thread takes the CPU from the thread that it waits for.
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 MARK = watchdog.new_mark("tests")
 """An environment marker that every process started by a test inherits."""
 # These seeds appear in test names, so all xdist workers must agree on them.

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.integration.run_helpers import ROOT
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]
 
 SYNC = """
 from quorum.benchmarks.components.sync import measure_transfer

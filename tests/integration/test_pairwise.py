@@ -186,14 +186,14 @@ class Trial:
             batch = make_batch([with_logprobs_of(exported, one) for one in scored], step=1)
             learned = ranks.step(batch)
             assert learned.num_tokens > 0 and learned.mean("gap") < TOLERANCE / 10
-        self._check_export(row, exported, scored[0].group)
+        self._check_export(row, exported, groups)
 
-    def _check_export(self, row: Row, exported: Any, group: RolloutGroup) -> None:
+    def _check_export(self, row: Row, exported: Any, groups: list[RolloutGroup]) -> None:
         """Check that the update has changed the model, and that a separately exported adapter has the same effect."""
         from peft import PeftModel
 
         def scores(model: Any) -> np.ndarray:
-            return np.concatenate([logprobs(model, group, completion, None) for completion in group.completions])
+            return np.concatenate([logprobs(model, group, one, None) for group in groups for one in group.completions])
 
         base, trained = self._load("base"), scores(exported)
         assert np.abs(scores(base) - trained).max() > 10 * TOLERANCE
