@@ -25,7 +25,7 @@ def with_fallback_answers(sources: Sequence[DataSource], voting_columns: Collect
 
     Nothing changes if any source has other ground truth, because further answers would change its run's results.
     """
-    with suppress(DataError):  # Whoever reads the prompts reports unreadable data.
+    with suppress(DataError):  # The prompt loader reports unreadable data.
         if not any(map(_has_usual_answers, map(resolved, sources))):
             return [changed(one, {"columns.answer": _find_column(resolved(one), voting_columns)}) for one in sources]
     return list(sources)
