@@ -33,7 +33,7 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.utils.signals import StopSignals
+from quorum.utils.signals import StopSignals, signals_postponed
 from quorum.utils.storage import write_atomic
 
 from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
@@ -123,8 +123,10 @@ def run_training(
             with run_dir.recording_end(), signals.translate_errors():
                 found = [*checked.notes, *mode_notes(resolved, checked), *safe_mode_notes(resolved)]
                 found += dtype_notes(resolved, checked.plan.device, has_units=has_bfloat16_units())
-                for note in (*data_lines(resolved, checked), *notes, *found):
-                    _LOG.info(note)
+                lines = [*data_lines(resolved, checked), *notes, *found]
+                with signals_postponed():  # A logging handler would catch and discard `Interrupted`.
+                    for line in lines:
+                        _LOG.info(line)
                 if checked.sample is not None:
                     sample = TypeAdapter(PromptSample).dump_json(checked.sample, indent=2).decode()
                     write_atomic(run_dir.path / SAMPLE_FILE, sample)
@@ -341,6 +343,7 @@ def open_attempts(
     with ExitStack() as cleanup:
         namespace, checkpoint = run_dir.info.namespace, checkpoint_to_load(run_dir)
         request = ActorsRequest(config, plan, namespace, None, checked.teacher, checkpoint, times)
+        signals.check()
         actors = cleanup.enter_context(open_stack(request, signals))
         run_dir.set_address(actors.cluster.address)
         if run_dir.info.incarnation:
