@@ -10,7 +10,8 @@ from ...errors import StorageError
 from ...utils.storage import write_atomic
 from ...utils.terminal import shell_quote
 
-JUDGEMENTS_FILE, CONCLUSION_FILE = "review/judgements.jsonl", "review/conclusion.json"
+JUDGEMENTS_FILE, CONCLUSION_FILE = "review/judgements.jsonl", "review/.conclusion.json"
+"""The second file is only a cache, which every review rebuilds from the first."""
 
 
 def store_conclusion(run: Path, text: str) -> None:

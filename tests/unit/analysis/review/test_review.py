@@ -296,7 +296,7 @@ def test_review_does_not_write_through_a_link_in_an_unapproved_run(tmp_path: Pat
 def test_labels_are_exported_only_on_request_and_with_a_warning(tmp_path: Path, capsys) -> None:
     run, table = greedy_run(tmp_path, changes(gained=2, lost=1, still_wrong=2)), tmp_path / "labels.parquet"
     call(capsys, run, "--references")
-    assert {path.name for path in (run / "review").iterdir()} == {"judgements.jsonl", "conclusion.json"}
+    assert {path.name for path in (run / "review").iterdir()} == {"judgements.jsonl", ".conclusion.json"}
     assert "no longer held out" in call(capsys, run, "--export-labels", table)[1]
     labels = load_label_table(str(table))
     assert len(labels) == 3 and {labels.get(item.prompt.prompt_id) for item in quorum.review(run).items} == {"7", None}
