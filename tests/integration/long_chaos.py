@@ -95,7 +95,10 @@ class Disturbed:
         return done.output
 
     def _chaos(self, process: subprocess.Popen[str], most: int) -> Chaos:
-        while not list(self.run.glob("groups/*.running.arrow")) or not processes(process.pid, "sampler"):
+        """Start the faults once the run has taken a step. A sampler that dies during the start ends the run."""
+        started = time.time()
+        record = self.run / "start.json"
+        while not (record.exists() and record.stat().st_mtime > started):
             assert process.poll() is None, finish(process, self.began).output[-3000:]
             time.sleep(0.2)
         self.seed += 1
