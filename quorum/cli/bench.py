@@ -24,6 +24,7 @@ BENCHES = {
     "elastic": ("elastic", "adding and removing samplers in a live run, and the tokens saved by ending votes early"),
     "learn": ("learn", "one optimizer step at four model sizes, compared with TRL's trainer"),
     "pipeline": ("pipeline", "a whole step, compared with plain vLLM and a plain training loop"),
+    "pipeline --workload": ("pipeline_natural", "the same with a pretrained model and completions of natural length"),
     "pipeline --schedule": ("schedule", "synchronous and asynchronous steps with simulated durations"),
     "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer"),
     "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
@@ -42,6 +43,7 @@ Except for `run`, each module is in `benchmarks/components/` and defines `run(ro
 function writes its files below `root` and returns the measurements by name, the most important first.
 """
 OPTIONS: Mapping[str, Mapping[str, object]] = {
+    "pipeline --workload": {"workload": "natural"},
     "pipeline --against trl": {"workload": "spread"},
     "rollout": {"samplers": [1, 2, 4], "model": "3m-spread"},
     RUN: {"config": None, "overrides": [], "samplers": [], "steps": None, "warm_up": 1},
@@ -64,7 +66,8 @@ Samplers = Annotated[
 Workload = Annotated[
     str | None,
     typer.Option(
-        help="With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B), "
+        help="Mode `pipeline`: `natural` or `natural-defaults` (SmolLM2-135M-Instruct on word problems). "
+        "With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B), "
         "`pretrained` or `pretrained-adaptive` (both SmolLM2-135M-Instruct)."
     ),
 ]
@@ -159,6 +162,7 @@ def bench(
 
     files = [file for file in against or [] if file != "trl"]
     flags = {"--schedule": schedule, "--speculate": speculate, "--against trl": "trl" in (against or [])}
+    flags["--workload"] = name == "pipeline" and workload is not None and not any(flags.values())
     mode, job = _select_mode(name, flags), JobOptions(address, working_dir, env, runtime_env)
     given = {"config": config, "overrides": overrides or None, "samplers": _parse_counts(samplers)}
     options = _resolve_options(mode, given | {"steps": steps, "warm_up": warm_up, "workload": workload, "model": model})
