@@ -18,7 +18,8 @@ from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
 from typing import Any
 
-from quorum.learner.batching import MIN_BUCKET_ELEMENTS, MicroBatch, computed_tokens, plan_step
+from quorum.learner.batching import MIN_BUCKET_ELEMENTS, plan_step
+from quorum.learner.micro_batches import MicroBatch, computed_tokens
 from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.planning.memory import BUCKETS, MicroBatchSize, learner_memory
 from quorum.orchestration.planning.shape import Sizes, make_shape

@@ -25,6 +25,7 @@ from quorum.types import (
     TrainingBatch,
     VersionSpan,
     group_seed,
+    prefix_hashes,
 )
 from quorum.voting.rewards.rewards import reward_hash
 
@@ -194,7 +195,7 @@ class SyntheticBatch:
         rewards = np.array([rng.integers(0, 2, self.k) for _ in groups], dtype=np.float32)
         is_unanimous = rewards.min(axis=1) == rewards.max(axis=1)
         rewards[is_unanimous, 0] = 1 - rewards[is_unanimous, 0]
-        receipts = tuple(map(_receipt, groups, rewards))
+        receipts = tuple(map(make_receipt, groups, rewards))
         return TrainingBatch(step=0, branch=0, groups=groups, receipts=receipts)
 
     def num_tokens(self) -> int:
@@ -238,11 +239,13 @@ def make_group(
     )
 
 
-def _receipt(group: RolloutGroup, rewards: np.ndarray) -> ScoreReceipt:
+def make_receipt(group: RolloutGroup, rewards: np.ndarray) -> ScoreReceipt:
+    """Summarize a group in which every completion is trained on."""
     all_of_them = np.ones(len(rewards), dtype=bool)
     return ScoreReceipt(
         group_id=group.group_id,
         prompt_tokens=len(group.prompt_token_ids),
+        prompt_hashes=prefix_hashes(group.prompt_token_ids),
         completion_tokens=tuple(len(completion.token_ids) for completion in group.completions),
         trained=tuple(all_of_them.tolist()),
         truncated=(False,) * len(rewards),

@@ -302,7 +302,7 @@ class LearnerSection(Section):
     max_tokens_per_micro_batch: PositiveInt = 16384
     """Micro-batch size: the maximum number of prompt and completion tokens packed into one forward pass. A longer
     sequence gets a micro-batch to itself. On CPUs, the limit is capped at 2048, because smaller micro-batches are
-    faster there.
+    faster there. Prompts of more than 1024 tokens raise that cap, so that their completions can share them.
     """
     precision: Literal["float32", "bfloat16"] = "bfloat16"
     """Training precision. `bfloat16` is mixed precision with float32 master weights. On CPUs without native

@@ -3,9 +3,6 @@
 Planning is pure and deterministic. It needs only a few numbers per completion, such as the length and the reward, so
 the driver never loads tokens.
 
-If prompts make up a large fraction of the tokens, the plan keeps a group's completions together. A micro-batch then
-runs the model on their common prompt only once.
-
 The plan avoids two kinds of wasted work (`learner.skip`). Identical completions of a prompt share one sequence.
 Completions without a gradient are left out, except for a sample that represents them in the metrics.
 
@@ -18,8 +15,6 @@ This module also defines the plan that the driver sends to each rank and the sta
 from __future__ import annotations
 
 import functools
-import heapq
-import itertools
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,198 +29,23 @@ from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.types import ScoreReceipt, TrainingBatch
 
 from .algorithms import ALGORITHMS, LOSSES, Algorithm
-from .devices import DEVICES
+from .micro_batches import (
+    MicroBatch,
+    Row,
+    RowKey,
+    common_prefixes,
+    computed_tokens,
+    micro_batch_tokens,
+    plan_rows,
+    should_share,
+    with_copies,
+)
 
-MIN_REPEATED_SHARE = 0.1
-"""The smallest saving, as a fraction of all tokens, that makes prompt sharing worthwhile.
-
-Prompt sharing runs the model on a prompt once for several completions, instead of once per completion. It also has a
-cost: a micro-batch then holds completions of different lengths, so attention needs more kernel calls. Below this
-threshold, the extra calls cancel most of the saving.
-"""
-ATTENTION_TOKENS = 8192
-"""Sequence length at which attention is assumed to cost as much as the rest of the model.
-
-To balance work across ranks, a sequence of n tokens is given the cost n * (1 + n / ATTENTION_TOKENS).
-"""
-REPEATED_WEIGHT = 4
-"""A reused prompt counts as 1 / REPEATED_WEIGHT of its length toward a micro-batch's token limit.
-
-The model runs only once on a prompt that several completions in the micro-batch share. The first completion is charged
-the full prompt. The others get the discount, because they need only a copy of its keys and values.
-"""
 KL_SAMPLE_SHARE, MIN_KL_SAMPLE_TOKENS = 1 / 16, 128
 """The size of the sample on which an update's KL is measured, as a fraction of its tokens and as a minimum.
 
 A forward pass costs a third of a forward and a backward pass, so this fraction adds 2% to the update's computation.
 """
-
-RowKey = tuple[int, int]
-"""Identifies a completion as (index of its prompt in the step's batch, index among that prompt's completions)."""
-
-
-class Row(NamedTuple):
-    """The identity and token counts of one training sequence, which is a prompt followed by one completion."""
-
-    group: int
-    """The index of the completion's prompt in the step's batch."""
-    completion: int
-    num_tokens: int
-    """Total number of tokens: those of the prompt, the completion and any tool output."""
-    prompt_tokens: int
-    is_shared: bool = False
-    """Whether the model runs on the prompt only once for all of that prompt's completions in the micro-batch."""
-    copies: tuple[int, ...] = ()
-    """The indices of the prompt's other completions that have the same tokens and reuse this sequence's outputs."""
-    observation_tokens: int = 0
-    """The number of tokens of tool output. The model reads them, but is not trained on them."""
-
-    @property
-    def key(self) -> RowKey:
-        return self.group, self.completion
-
-    @property
-    def completion_tokens(self) -> int:
-        """The number of sampled tokens."""
-        return self.num_tokens - self.prompt_tokens - self.observation_tokens
-
-
-MicroBatch = tuple[Row, ...]
-"""The sequences that are packed into one forward pass, longest first.
-
-A micro-batch may be empty. All ranks must run equally many passes, so a rank with too little work gets empty ones.
-"""
-
-
-def with_copies(rows: Iterable[Row]) -> list[Row]:
-    """Expand `rows` to one row per completion. Each row is followed by a new row for each index in its `copies`."""
-    return [row._replace(completion=index, copies=()) for row in rows for index in (row.completion, *row.copies)]
-
-
-def micro_batch_tokens(section: LearnerSection, device: str) -> int:
-    """Return the token limit per micro-batch: the configured limit or the device's limit, whichever is lower."""
-    return min(section.max_tokens_per_micro_batch, DEVICES[device].max_tokens)
-
-
-def computed_tokens(micro_batch: Iterable[Row]) -> int:
-    """Count the tokens of a micro-batch after packing. A shared prompt counts only once."""
-    rows = list(micro_batch)
-    shared = {row.group: row.prompt_tokens for row in rows if row.is_shared}
-    return sum(row.num_tokens - row.is_shared * row.prompt_tokens for row in rows) + sum(shared.values())
-
-
-def plan_rows(
-    rows: Sequence[Row], num_ranks: int, max_tokens: int, *, may_share: bool = True
-) -> list[tuple[MicroBatch, ...]]:
-    """Distribute sequences across ranks and return each rank's micro-batches.
-
-    The sequences are assigned to ranks in one of two ways:
-
-    - Normally, each sequence goes to the rank with the least work so far, starting with the longest sequence.
-    - If repeated prompts exceed MIN_REPEATED_SHARE of all tokens, a group's sequences are kept together where possible.
-      A micro-batch then runs the model on each of its prompts only once.
-
-    Each rank's sequences are then split into micro-batches of similar size. A sequence longer than `max_tokens` forms a
-    micro-batch by itself. All ranks get the same number of micro-batches, so some micro-batches may be empty.
-
-    Args:
-        rows: the sequences, in group order.
-        num_ranks: the number of data-parallel ranks.
-        max_tokens: the token limit per micro-batch. A reused prompt token counts as 1 / REPEATED_WEIGHT of a token.
-        may_share: whether completions may share the computation of their prompt.
-    """
-    if may_share and _should_share(rows):
-        shared = [row._replace(is_shared=True) for row in rows]
-        shared.sort(key=lambda row: (-row.prompt_tokens, row.group, _by_length(row)))
-        shares = _assign_contiguous(shared, num_ranks)
-    else:
-        shares = _balance(sorted(rows, key=_by_length), num_ranks)
-    count = max(len(_split_by_limit(share, max_tokens)) for share in shares)
-    cut = (_split_into(share, count, max_tokens) for share in shares)
-    return [tuple(tuple(sorted(part, key=_by_length)) for part in parts) for parts in cut]
-
-
-def _by_length(row: Row) -> tuple[int, int, int, int]:
-    """Return a sort key that puts the longest sequence first.
-
-    Sequences of equal length are ordered by the length of their shared prompt, so that attention can process sequences
-    of equal shape as one batch.
-    """
-    return -row.num_tokens, -row.prompt_tokens if row.is_shared else 0, row.group, row.completion
-
-
-def _should_share(rows: Sequence[Row]) -> bool:
-    once = sum({row.group: row.prompt_tokens for row in rows}.values())
-    repeated = sum(row.prompt_tokens for row in rows) - once
-    return repeated > MIN_REPEATED_SHARE * sum(row.num_tokens for row in rows)
-
-
-def _balance(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
-    """Assign each sequence to the rank with the lowest total cost so far. `rows` must be sorted longest first."""
-    shares: list[list[Row]] = [[] for _ in range(num_ranks)]
-    loads = [(0.0, rank) for rank in range(num_ranks)]
-    for row in rows:
-        load, rank = heapq.heappop(loads)
-        shares[rank].append(row)
-        heapq.heappush(loads, (load + row.num_tokens * (1 + row.num_tokens / ATTENTION_TOKENS), rank))
-    return shares
-
-
-def _assign_contiguous(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
-    """Cut `rows` into one consecutive slice per rank, so that all slices take a similar time to compute.
-
-    Completions of the same prompt are adjacent in `rows`, so they mostly stay on the same rank.
-    """
-    shares: list[list[Row]] = [[] for _ in range(num_ranks)]
-    costs = []
-    for row, previous in zip(rows, [None, *rows], strict=False):
-        saved = row.prompt_tokens if _reuses_prompt(row, previous) else 0
-        costs.append((row.num_tokens - saved) * (1 + (row.num_tokens + saved) / ATTENTION_TOKENS))
-    total = sum(costs)
-    for row, cost, end in zip(rows, costs, itertools.accumulate(costs), strict=True):
-        shares[min(num_ranks - 1, int(num_ranks * (end - cost / 2) / total))].append(row)
-    return shares
-
-
-def _reuses_prompt(row: Row, previous: Row | None) -> bool:
-    return previous is not None and row.is_shared and previous.group == row.group
-
-
-def _split_by_limit(rows: Sequence[Row], max_tokens: int) -> list[MicroBatch]:
-    """Split sequences, in order, into micro-batches of at most `max_tokens` tokens.
-
-    A sequence that exceeds the limit gets a micro-batch to itself.
-    """
-    micro_batches: list[list[Row]] = []
-    used = 0
-    for row, previous in zip(rows, [None, *rows], strict=False):
-        used += row.num_tokens
-        if _reuses_prompt(row, previous):
-            used += -(-row.prompt_tokens // REPEATED_WEIGHT) - row.prompt_tokens
-        if not micro_batches or used > max_tokens:
-            micro_batches.append([])
-            used = row.num_tokens
-        micro_batches[-1].append(row)
-    return [tuple(micro_batch) for micro_batch in micro_batches]
-
-
-def _split_into(rows: Sequence[Row], count: int, max_tokens: int) -> list[MicroBatch]:
-    """Split sequences into exactly `count` micro-batches of similar size.
-
-    A binary search finds the smallest token limit, up to `max_tokens`, that yields at most `count` micro-batches. While
-    there are too few micro-batches, the one with the most sequences is split in half. If none can be split, empty
-    micro-batches are added.
-    """
-    limit = 1 + bisect_left(range(1, max_tokens), True, key=lambda limit: len(_split_by_limit(rows, limit)) <= count)
-    micro_batches = _split_by_limit(rows, limit)
-    while 0 < len(micro_batches) < count:
-        largest = max(range(len(micro_batches)), key=lambda i: len(micro_batches[i]))
-        whole = micro_batches[largest]
-        if len(whole) < 2:
-            break
-        half = (len(whole) + 1) // 2
-        micro_batches[largest : largest + 1] = whole[:half], whole[half:]
-    return micro_batches + [()] * (count - len(micro_batches))
 
 
 @dataclass(frozen=True, slots=True)
@@ -544,17 +364,18 @@ def plan_step(
     if not trained:
         return []
     has_gradient = table.has_gradient(section)
-    together, max_tokens = section.sequence_parallel_size, micro_batch_tokens(section, device)
+    together, max_tokens = section.sequence_parallel_size, micro_batch_tokens(section, device, max(table.prompt_tokens))
     may_share = may_share and together == 1
     distribute = functools.partial(
-        plan_rows, num_ranks=section.num_ranks // together, max_tokens=max_tokens, may_share=may_share
+        plan_rows, num_ranks=section.num_ranks // together, max_tokens=max_tokens, may_share=may_share, device=device
     )
+    prefixes = common_prefixes([receipt.prompt_hashes for receipt in batch.receipts])
     updates: list[list[UpdateShare]] = [[] for _ in range(section.num_ranks)]
     for index, part in enumerate(np.array_split(trained, section.updates_per_step // section.epochs_per_step)):
         if not len(part):
             continue
         positions = tuple(part.tolist())
-        rows = table.rows(positions)
+        rows = [row._replace(prefix=prefixes[row.group]) for row in table.rows(positions)]
         num_tokens = sum(row.completion_tokens for row in rows)
         # Metrics are later divided by the plain token count. This scaling turns them into weighted means.
         table.metric_weights[part] *= num_tokens / sum(table.metric_weights[r.key] * r.completion_tokens for r in rows)
@@ -592,7 +413,7 @@ def _sample_for_kl(rows: Sequence[Row], may_share: bool, seed: Sequence[int]) ->
 
     If the completions of a prompt share its computation, they are chosen together, which makes the sample cheaper.
     """
-    rng, is_shared = np.random.default_rng(seed), may_share and _should_share(rows)
+    rng, is_shared = np.random.default_rng(seed), may_share and should_share(rows)
     shuffled = [rows[index]._replace(is_shared=is_shared) for index in rng.permutation(len(rows))]
     if is_shared:
         place = rng.permutation(max(row.group for row in rows) + 1)

@@ -28,8 +28,13 @@ class Device(NamedTuple):
 
     On a CPU, larger micro-batches are no faster, because their activations overflow the processor's caches.
     """
+    max_reuse_charge: int
+    """The most tokens that one sequence's reuse of a shared prefix counts toward a micro-batch's limit.
+
+    A CPU does not copy the prefix. Its small charge only keeps micro-batches of very short completions small.
+    """
     max_logits: int
-    """The maximum number of logit elements (tokens times vocabulary size) that are held in memory at once.
+    """The maximum number of float32 logits (tokens times vocabulary size) that are held in memory at once.
 
     More logits than this are computed in chunks, and are recomputed in the backward pass. Small chunks are slow on a
     GPU, because every chunk reads the output layer's entire weight matrix and updates its entire gradient.
@@ -37,7 +42,8 @@ class Device(NamedTuple):
     max_scored: int
     """The maximum number of logit elements from which log-probabilities and entropies are computed at once.
 
-    The limit bounds memory use, because that computation allocates two temporary tensors of this size.
+    The limit bounds memory use, because that computation allocates temporary tensors of this size. On a CPU, they fit
+    in the cache.
     """
     bucket_mib: int
     """The maximum size in MiB of a bucket, which is a batch of weights that is sent to the samplers in one piece.
@@ -47,8 +53,8 @@ class Device(NamedTuple):
 
 
 DEVICES = {
-    "cpu": Device("gloo", False, False, 2048, 1 << 26, 1 << 22, 32),
-    "cuda": Device("nccl", True, True, sys.maxsize, 1 << 28, 1 << 25, 1024),
+    "cpu": Device("gloo", False, False, 2048, 32, 1 << 26, 1 << 19, 32),
+    "cuda": Device("nccl", True, True, sys.maxsize, sys.maxsize, 1 << 28, 1 << 25, 1024),
 }
 
 ALLOCATOR = {"PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"}

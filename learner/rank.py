@@ -26,7 +26,7 @@ from quorum.types import GroupScores, RolloutGroup
 from quorum.utils.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.utils.worker_log import Message, WorkerLog
 
-from .batching import RankBatchPlan, StepSums, micro_batch_tokens
+from .batching import RankBatchPlan, StepSums
 from .checkpoint import (
     BASE_HASH,
     DIRECTORY,
@@ -37,6 +37,7 @@ from .checkpoint import (
     weight_write_errors,
 )
 from .devices import DEVICES, allocator, free_bytes, make_deterministic, trim_heap_if_short
+from .micro_batches import micro_batch_tokens
 from .sync.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
 
 if TYPE_CHECKING:
@@ -301,7 +302,7 @@ class Rank:
 
         config = self.settings.config
         fetched = ray.get(list(groups), timeout=config.deadlines.learn_seconds)
-        limit = micro_batch_tokens(config.learner, self.settings.device)
+        limit = micro_batch_tokens(config.learner, self.settings.device, config.data.max_prompt_tokens)
         with translate_out_of_memory(self.settings.rank, "the scoring pass"):
             scores = score_groups(self._models.policy, fetched, limit, self._engine.device, self._report)
         self._empty_cache_if_colocated()

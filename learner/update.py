@@ -23,7 +23,8 @@ from quorum.errors import NonFiniteLoss
 from quorum.types import RolloutGroup
 
 from .algorithms import ALGORITHMS, Algorithm
-from .batching import RankBatchPlan, RowKey, StepSums, StepTable, UpdateShare, token_weights
+from .batching import RankBatchPlan, StepSums, StepTable, UpdateShare, token_weights
+from .micro_batches import RowKey
 from .model.attention import data_group
 from .model.packed import Collated, TokenArrays, collate
 from .model.policy import run_passes

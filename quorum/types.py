@@ -604,6 +604,19 @@ class ScoredGroup:
     """
 
 
+PROMPT_BLOCK_TOKENS = 16
+"""Different prompts share a prefix in the learner in whole blocks of this many tokens."""
+
+
+def prefix_hashes(token_ids: Int32Array) -> tuple[int, ...]:
+    """Return a 64-bit hash of each prefix of a prompt that consists of whole blocks and omits the last token."""
+    digest, hashes = hashlib.blake2b(digest_size=8), []
+    for end in range(PROMPT_BLOCK_TOKENS, len(token_ids), PROMPT_BLOCK_TOKENS):
+        digest.update(token_ids[end - PROMPT_BLOCK_TOKENS : end].tobytes())
+        hashes.append(int.from_bytes(digest.digest()))
+    return tuple(hashes)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreReceipt:
     """The lengths and rewards of one prompt's completions, without their tokens. Used to plan micro-batches."""
@@ -638,6 +651,8 @@ class ScoreReceipt:
     """[k] For each completion, the index of the first one with the same tokens. If empty, all count as distinct."""
     observation_tokens: tuple[int, ...] = ()
     """[k] Tokens of tool output in each completion, which `completion_tokens` omits. Empty if the group has none."""
+    prompt_hashes: tuple[int, ...] = ()
+    """The result of `prefix_hashes` for the prompt, from which the driver finds prompts that start alike."""
 
     @property
     def reward_sum(self) -> float:

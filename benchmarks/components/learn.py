@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
-from quorum.learner.batching import RankBatchPlan, Row, plan_step
+from quorum.learner.batching import RankBatchPlan, plan_step
+from quorum.learner.micro_batches import Row
 from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.planning.shape import Sizes, make_shape
@@ -161,16 +162,17 @@ def time_steps(rank: Rank, work: SyntheticBatch) -> Iterator[TimedStep]:
         yield TimedStep(seconds, [row for share in plan.updates for part in share.micro_batches for row in part])
 
 
-def matmul_rate(hidden: int) -> float:
-    """Measure this machine's float32 FLOP/s on a matrix product like that of a transformer's MLP layer.
+def matmul_rate(hidden: int, precision: str = "float32") -> float:
+    """Measure this machine's FLOP/s on a matrix product like that of a transformer's MLP layer.
 
     The matrices have the shapes [2048, hidden] and [hidden, 4 * hidden]. The result is the median of several timings.
     """
     import torch
 
     torch.set_num_threads(usable_cores())
-    a, b = torch.randn(RATE_TOKENS, hidden), torch.randn(hidden, 4 * hidden)
-    out = torch.empty(RATE_TOKENS, 4 * hidden)
+    dtype = getattr(torch, precision)
+    a, b = torch.randn(RATE_TOKENS, hidden, dtype=dtype), torch.randn(hidden, 4 * hidden, dtype=dtype)
+    out = a.new_empty(RATE_TOKENS, 4 * hidden)
     times: list[float] = []
     end = time.perf_counter() + RATE_SECONDS
     while time.perf_counter() < end or len(times) < 5:

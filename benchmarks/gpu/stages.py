@@ -19,7 +19,7 @@ from typing import Any
 from xml.etree import ElementTree
 
 from quorum.api import train
-from quorum.learner.batching import Row
+from quorum.learner.micro_batches import Row
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.shape import ModelShape, make_shape

@@ -1,17 +1,18 @@
 """Causal attention for sequence packing, in which several sequences are concatenated into one row without padding.
 
 Each token attends only to its own sequence. On a GPU in half precision, one call of a variable-length kernel handles
-the whole row. Elsewhere, adjacent sequences of equal length are processed as one batch. Sorting a row by length
-therefore reduces the number of kernel calls.
+the whole row. A GPU without that kernel processes adjacent sequences of equal length as one batch. A CPU uses
+`tiled_attention.py`.
 
 Several sequences may share a prefix, as the completions of a group share their prompt. The prefix is stored once in the
-row, and each of those sequences attends to it.
+row, and each of those sequences attends to it. A prefix may itself continue another one, such as a system prompt.
 
 This module also implements sequence parallelism, which splits each row across adjacent ranks.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -22,12 +23,14 @@ import numpy as np
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.attention.varlen import varlen_attn
 
 from quorum.errors import DataError
 
 from .. import devices
+from .tiled_attention import plan_tiles, tiled_attention
 
 PACKED = "quorum_packed"
 """Name under which `packed_attention` is registered with transformers."""
@@ -55,6 +58,18 @@ Shorter sequences gain little, and FlashAttention 4 would compile further kernel
 """
 
 
+def contexts_of(lengths: Sequence[int], continues: Sequence[int]) -> list[NDArray[np.int64]]:
+    """Return, for each sequence of a packed row, the indices of its prefix's tokens followed by those of its own.
+
+    `Packing` describes the arguments.
+    """
+    contexts: list[NDArray[np.int64]] = []
+    for length, end, parent in zip(lengths, np.cumsum(lengths), continues or (-1,) * len(lengths), strict=True):
+        own = np.arange(end - length, end)
+        contexts.append(own if parent < 0 else np.concatenate([contexts[parent], own]))
+    return contexts
+
+
 class Packing:
     """The layout of the S sequences in a packed row of T tokens.
 
@@ -68,13 +83,12 @@ class Packing:
         Args:
             lengths: [S] the length of each sequence. Adjacent sequences of equal length are batched together.
             device: the device that holds the row.
-            continues: [S] for each sequence, the index of the sequence that holds its prompt, or -1 if it needs none.
-                A prompt that several completions share is packed only once. Empty if no prompt is shared.
+            continues: [S] for each sequence, the index of the earlier sequence that it continues, or -1 if there is
+                none. Empty if no prefix is shared.
         """
-        assert all(i < 0 or continues[i] < 0 for i in continues), "A shared prefix cannot have a prefix itself."
-        parents = continues or (-1,) * len(lengths)
+        contexts = contexts_of(lengths, continues)
         self.lengths = lengths
-        self.pasts = tuple(0 if i < 0 else lengths[i] for i in parents)
+        self.pasts = tuple(len(context) - length for context, length in zip(contexts, lengths, strict=True))
         """For each sequence, the length of the shared prefix (usually a prompt) that precedes it, or 0."""
         positions = [torch.arange(past, past + length) for past, length in zip(self.pasts, lengths, strict=True)]
         self.positions = torch.cat(positions).unsqueeze(0).to(device)
@@ -83,7 +97,7 @@ class Packing:
         """
         self.bounds = torch.tensor([0, *itertools.accumulate(lengths)], dtype=torch.int32).to(device)
         """The offset at which each sequence starts, then the total length. Lengths (3, 2) give [0, 3, 5]."""
-        self.keys = Keys.of(lengths, parents, device) if any(self.pasts) else None
+        self.keys = Keys.of(contexts, device) if any(self.pasts) else None
         """The indices for copying a shared prefix's keys and values to every sequence that continues the prefix.
 
         None if no prefix is shared.
@@ -92,6 +106,8 @@ class Packing:
         """The offset at which each sequence's keys start, then their total number. Copied prefixes are included."""
         self.max_keys = max(map(sum, zip(self.pasts, lengths, strict=True)))
         """The largest number of keys of any sequence, including its shared prefix."""
+        self.tiles = functools.cache(functools.partial(plan_tiles, lengths, contexts))
+        """Returns the row's tiles for a given size of the sliding window."""
 
     @property
     def runs(self) -> list[tuple[int, int, int]]:
@@ -128,13 +144,10 @@ class Keys(NamedTuple):
     """
 
     @classmethod
-    def of(cls, lengths: tuple[int, ...], parents: tuple[int, ...], device: torch.device) -> Keys:
-        ends = np.cumsum(lengths)
-        own = [np.arange(end - length, end) for length, end in zip(lengths, ends, strict=True)]
-        parts = [own[i] if parent < 0 else np.r_[own[parent], own[i]] for i, parent in enumerate(parents)]
-        tokens = np.concatenate(parts)
-        counts = np.bincount(tokens, minlength=ends[-1])
-        bounds = np.cumsum([0, *map(len, parts)], dtype=np.int32)
+    def of(cls, contexts: Sequence[NDArray[np.int64]], device: torch.device) -> Keys:
+        tokens = np.concatenate(contexts)
+        counts = np.bincount(tokens)
+        bounds = np.cumsum([0, *map(len, contexts)], dtype=np.int32)
         arrays = (tokens, np.argsort(tokens, kind="stable"), np.cumsum(counts) - counts, bounds)
         return cls(*(torch.from_numpy(array).to(device) for array in arrays))
 
@@ -206,6 +219,8 @@ def packed_attention(
     if torch.is_autocast_enabled(device.type):  # The rotary embedding returns float32 tensors even under autocast.
         query, key, value = (states.to(torch.get_autocast_dtype(device.type)) for states in (query, key, value))
     q, k, v = (states.transpose(1, 2) for states in (query, key, value))
+    if not devices.DEVICES[device.type].has_fast_kernels:
+        return tiled_attention(packing.tiles(window), q, k, v, scaling, softcap), None
     if packing.keys is not None:
         k, v = packing.keys.of_row(k), packing.keys.of_row(v)
     if devices.has_varlen_kernel(device, query.dtype) and softcap is None and query.shape[-1] <= 256:

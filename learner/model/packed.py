@@ -20,8 +20,17 @@ from transformers.masking_utils import eager_mask
 
 from quorum.types import Completion, RolloutGroup
 
-from ..batching import MicroBatch, Row, RowKey, with_copies
-from .attention import KINDS, PACKED, ULYSSES, Packing, local_slice, packed_attention, sequence_parallel_attention
+from ..micro_batches import MicroBatch, Row, RowKey, Segment, with_copies
+from .attention import (
+    KINDS,
+    PACKED,
+    ULYSSES,
+    Packing,
+    contexts_of,
+    local_slice,
+    packed_attention,
+    sequence_parallel_attention,
+)
 
 # ---- Running a Hugging Face model on a packed row, for any attention implementation.
 #
@@ -78,7 +87,7 @@ def run_body(model: Any, input_ids: Tensor, lengths: Sequence[int], continues: S
         input_ids: [1, T] the concatenated sequences. Placing sequences of equal length next to each other is fastest.
             Under sequence parallelism, pass only this rank's slice.
         lengths: the length of each sequence. The lengths sum to the length of the full row.
-        continues: for each sequence, the index of its shared prefix, or -1 if it has none. A prefix cannot have a
+        continues: for each sequence, the index of its shared prefix, or -1 if it has none. A prefix may have a
             prefix itself. Leave this empty if no prefixes are shared, as sequence parallelism requires.
     """
     return _run(model.base_model, input_ids, lengths, continues, "last_hidden_state")
@@ -107,9 +116,7 @@ def _with_prefixes(tokens: Tensor, lengths: Sequence[int], continues: Sequence[i
 
     `continues[i]` is the index of the sequence that is the prefix of sequence i, or -1 if there is none.
     """
-    parts = tokens.split(list(lengths))
-    parents = continues or (-1,) * len(parts)
-    return [part if i < 0 else torch.cat([parts[i], part]) for part, i in zip(parts, parents, strict=True)]
+    return [tokens[torch.from_numpy(context).to(tokens.device)] for context in contexts_of(lengths, continues)]
 
 
 @contextlib.contextmanager
@@ -229,7 +236,7 @@ class Collated:
     """[1, T] the packed tokens, each prompt followed by its completion. If prompts are shared, all prompts come first
     and the completions follow."""
     lengths: tuple[int, ...]
-    """The length of each sequence in `input_ids`. A prompt that completions share counts as a separate sequence."""
+    """The length of each sequence in `input_ids`. Each segment of a shared prompt counts as a separate sequence."""
     positions: NDArray[np.int64]
     """For each completion token, the index in `input_ids` at which the model predicts it.
 
@@ -241,7 +248,7 @@ class Collated:
     rows: NDArray[np.int64]
     """[N] for each completion token, the index of its sequence in `micro_batch`."""
     continues: tuple[int, ...] = ()
-    """For each sequence in `input_ids`, the index of the sequence that holds its prompt, or -1 if it needs none.
+    """For each sequence in `input_ids`, the index of the sequence that it continues, or -1 if there is none.
 
     For example, [prompt, completion, completion] gives (-1, 0, 0). The tuple is empty if no prompt is shared.
     """
@@ -283,21 +290,29 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
         groups: the rollout groups that contain these completions, keyed by position in the batch.
         row_tokens: upper bound on any rank's token count in this micro-batch.
     """
-    # Shared prompts of equal length are placed next to each other, so that attention can batch them.
-    shared = sorted({(-row.prompt_tokens, row.group) for row in micro_batch if row.is_shared})
-    place = {group: index for index, (_, group) in enumerate(shared)}
-    sequences = [groups[group].prompt_token_ids for group in place]
-    completions = [groups[row.group].completions[row.completion].token_ids for row in micro_batch]
-    episodes = [_with_observations(groups[row.group].completions[row.completion]) for row in micro_batch]
-    for row, (tokens, _) in zip(micro_batch, episodes, strict=True):
+    sequences: list[NDArray[Any]] = []
+    continues, last_segments = [], []
+    places: dict[Segment, int] = {}
+    for row in micro_batch:
+        parent = -1
+        for segment in row.shared_segments:
+            if segment not in places:
+                places[segment] = len(sequences)
+                sequences.append(groups[row.group].prompt_token_ids[segment.start : segment.end])
+                continues.append(parent)
+            parent = places[segment]
+        last_segments.append(parent)
+    ends = list(itertools.accumulate(map(len, sequences)))
+    end, completions, positions = sum(map(len, sequences)), [], []
+    for row, parent in zip(micro_batch, last_segments, strict=True):
+        completion = groups[row.group].completions[row.completion]
+        tokens, sampled = _with_observations(completion)
         sequences.append(tokens if row.is_shared else np.concatenate([groups[row.group].prompt_token_ids, tokens]))
-    ends = np.cumsum([len(sequence) for sequence in sequences], dtype=np.int64)
-    continues = [place[row.group] if row.is_shared else -1 for row in micro_batch]
-    positions = []
-    for row, (tokens, sampled), end in zip(micro_batch, episodes, ends[len(shared) :], strict=True):
+        end += len(sequences[-1])
+        completions.append(completion.token_ids)
         positions.append(end - len(tokens) + sampled - 1)
         if row.is_shared:
-            positions[-1][0] = ends[place[row.group]] - 1
+            positions[-1][0] = ends[parent] - 1
     return Collated(
         micro_batch=micro_batch,
         row_tokens=row_tokens,
@@ -306,7 +321,7 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
         positions=_join(positions, np.int64),
         targets=_join(completions, np.int64),
         rows=_join([np.full(len(tokens), i) for i, tokens in enumerate(completions)], np.int64),
-        continues=tuple([-1] * len(shared) + continues) if shared else (),
+        continues=tuple(continues + last_segments) if places else (),
     )
 
 

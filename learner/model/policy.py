@@ -10,7 +10,7 @@ import functools
 import logging
 import math
 import types
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -21,10 +21,11 @@ from torch.utils.checkpoint import checkpoint
 
 from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
-from quorum.types import GroupScores, RolloutGroup
+from quorum.types import GroupScores, RolloutGroup, prefix_hashes
 
 from .. import devices
-from ..batching import MicroBatch, RankBatchPlan, Row, computed_tokens, plan_rows
+from ..batching import RankBatchPlan
+from ..micro_batches import MicroBatch, Row, common_prefixes, computed_tokens, plan_rows
 from .attention import PACKED, Slice, enable_sequence_parallel, groups
 from .head import FusedHead
 from .packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
@@ -88,55 +89,71 @@ class _Product(torch.autograd.Function):
 
 
 def score(
-    logits: Tensor, targets: Tensor, want_entropy_gradient: bool = False, want_self_certainty: bool = False
+    logits: Tensor,
+    targets: Tensor,
+    want_entropy_gradient: bool = False,
+    want_self_certainty: bool = False,
+    *,
+    temperature: float = 1.0,
 ) -> tuple[Tensor, ...]:
     """Return the log-probabilities of `targets` [N] and the entropies [N] of the distributions that `logits` define.
 
-    With `want_self_certainty`, also return each distribution's self-certainty, KL(uniform || p). To save memory, the
-    float32 `logits` [N, V] are overwritten.
+    With `want_self_certainty`, also return each distribution's self-certainty, KL(uniform || p). Half-precision logits
+    are scored in float32. To save memory, the backward pass overwrites `logits` [N, V].
     """
-    logprobs, entropies, certainties = _Scores.apply(logits, targets, want_entropy_gradient, want_self_certainty)
-    return (logprobs, entropies, certainties) if want_self_certainty else (logprobs, entropies)
+    found = _Scores.apply(logits, targets, temperature, want_entropy_gradient, want_self_certainty)
+    return found if want_self_certainty else found[:2]
+
+
+def _scaled_blocks(logits: Tensor, temperature: float) -> Iterator[tuple[slice, Tensor]]:
+    """Yield a few rows of `logits` at a time, divided by the temperature and in at least float32."""
+    num_rows = max(1, devices.DEVICES[logits.device.type].max_scored // logits.shape[-1])
+    for start in range(0, len(logits), num_rows):
+        rows = slice(start, start + num_rows)
+        block = logits[rows].to(torch.promote_types(logits.dtype, torch.float32))
+        yield rows, block if temperature == 1.0 else block / temperature
+
+
+def _finite(log_p: Tensor) -> Tensor:
+    """Replace -inf in place, so that 0 * log p is 0 instead of NaN."""
+    return log_p.clamp_min_(torch.finfo(log_p.dtype).min)
 
 
 class _Scores(torch.autograd.Function):
     """Computes token log-probabilities and entropies, and their gradients, without copying the logits.
 
-    The forward pass overwrites the logits z with log p, where p = softmax(z). The backward pass overwrites log p with
-    the gradient, using d log p_t / dz = onehot(t) - p and dH / dz = -p (log p + H).
+    The backward pass overwrites the logits with their gradient. For scaled logits z and p = softmax(z), the derivatives
+    are d log p_t / dz = onehot(t) - p and dH / dz = -p (log p + H).
     """
 
     @staticmethod
     def forward(
-        ctx: Any, logits: Tensor, targets: Tensor, entropy_gradient: bool, certainty: bool
+        ctx: Any, logits: Tensor, targets: Tensor, temperature: float, entropy_gradient: bool, certainty: bool
     ) -> tuple[Tensor, ...]:
-        entropies = logits.new_empty(len(logits))
-        certainties = logits.new_empty(len(logits) if certainty else 0)
-        logprobs = logits.new_empty(len(logits))
-        num_rows = max(1, devices.DEVICES[logits.device.type].max_scored // logits.shape[-1])
-        for start in range(0, len(logits), num_rows):
-            rows = slice(start, start + num_rows)
-            log_p = torch.log_softmax(logits[rows], dim=-1)
-            logprobs[rows] = log_p.gather(-1, targets[rows].unsqueeze(-1)).squeeze(-1)
+        dtype = torch.promote_types(logits.dtype, torch.float32)
+        logprobs, entropies, certainties = (logits.new_empty(len(logits), dtype=dtype) for _ in range(3))
+        for rows, block in _scaled_blocks(logits, temperature):
+            log_p = block.log_softmax(-1)
+            logprobs[rows] = log_p.gather(-1, targets[rows, None]).squeeze(-1)
             if certainty:
                 certainties[rows] = -log_p.mean(-1) - math.log(logits.shape[-1])
-            log_p.clamp_min_(torch.finfo(log_p.dtype).min)  # Clamp -inf so that 0 * log p is 0 instead of NaN.
-            logits[rows] = log_p
-            entropies[rows] = -log_p.mul_(log_p.exp()).sum(-1)
+            entropies[rows] = -_finite(log_p).mul_(block.softmax(-1)).sum(-1)
         ctx.save_for_backward(logits, targets, entropies)
         ctx.mark_non_differentiable(*((certainties,) if entropy_gradient else (entropies, certainties)))
-        ctx.entropy_gradient = entropy_gradient
+        ctx.temperature, ctx.entropy_gradient = temperature, entropy_gradient
         return logprobs, entropies, certainties
 
     @staticmethod
     def backward(ctx: Any, logprob_grad: Tensor, entropy_grad: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
-        log_p, targets, entropies = ctx.saved_tensors
-        factor = -logprob_grad.unsqueeze(-1)
-        if ctx.entropy_gradient:
-            factor = (log_p + entropies.unsqueeze(-1)).mul_(entropy_grad.unsqueeze(-1)).sub_(factor).neg_()
-        grad = log_p.exp_().mul_(factor)
-        grad.scatter_add_(-1, targets.unsqueeze(-1), logprob_grad.unsqueeze(-1))
-        return grad, None, None, None
+        logits, targets, entropies = ctx.saved_tensors
+        logprob_grad, entropy_grad = (grad[:, None] / ctx.temperature for grad in (logprob_grad, entropy_grad))
+        for rows, block in _scaled_blocks(logits, ctx.temperature):
+            factor = -logprob_grad[rows]
+            if ctx.entropy_gradient:
+                centered = _finite(block.log_softmax(-1)).add_(entropies[rows, None])
+                factor = centered.mul_(-entropy_grad[rows]).add_(factor)
+            logits[rows] = block.softmax(-1).mul_(factor).scatter_add_(-1, targets[rows, None], logprob_grad[rows])
+        return logits, None, None, None, None
 
 
 # ---- The policy
@@ -164,7 +181,8 @@ class Policy(nn.Module):
                 distribution that was sampled.
             autocast: the autocast data type for float32 weights. With None, the model computes in its weights' type.
             use_reentrant: whether to use reentrant activation checkpointing, which ZeRO-3 requires.
-            max_logits: the maximum number of logit elements held in memory at a time.
+            max_logits: the maximum number of float32 logits held in memory at a time. Twice as many half-precision
+                logits are allowed.
         """
         super().__init__()
         self.model = model
@@ -202,9 +220,10 @@ class Policy(nn.Module):
             return False
         return device.type == "cpu" or devices.has_varlen_kernel(device, self.compute_dtype)
 
-    def num_chunks(self, num_tokens: int) -> int:
+    def num_chunks(self, num_tokens: int, device: str = "cpu") -> int:
         """Return the number of chunks needed to compute the logits of `num_tokens` positions within `max_logits`."""
-        return max(1, -(-num_tokens // self.max_chunk))
+        is_half = self.compute_dtype in _HALF and not devices.has_float32_product(torch.device(device))
+        return max(1, -(-num_tokens // (self.max_chunk * (2 if is_half else 1))))
 
     def forward(
         self,
@@ -284,10 +303,7 @@ class Policy(nn.Module):
             weight.ds_grad_is_ready = is_complete
 
     def _score(self, logits: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
-        logits = logits.float()
-        if self.temperature != 1.0:
-            logits = logits / self.temperature
-        return score(logits, targets, *options)
+        return score(logits, targets, *options, temperature=self.temperature)
 
 
 def load_policy_model(
@@ -370,7 +386,7 @@ class Forward:
         row, positions, targets = (
             torch.from_numpy(array).to(self._device) for array in (batch.input_ids, batch.positions, batch.targets)
         )
-        num_chunks = self._policy.num_chunks(batch.row_tokens)
+        num_chunks = self._policy.num_chunks(batch.row_tokens, row.device.type)
         if groups() is None:
             inputs = (row, batch.lengths, positions, targets, num_chunks)
             return self._module.forward(*inputs, continues=batch.continues, **options)
@@ -423,14 +439,15 @@ def score_groups(
     Both values are 0 for an empty completion. Each forward pass holds at most `max_tokens` tokens. All ranks must call
     this together, even a rank without groups, because all ranks must run the same number of forward passes.
     """
-    rows = []
-    for i, group in enumerate(groups):
+    rows, prefixes = [], common_prefixes([prefix_hashes(group.prompt_token_ids) for group in groups])
+    for i, (group, prefix) in enumerate(zip(groups, prefixes, strict=True)):
         prompt = len(group.prompt_token_ids)
         for one in group.completions:
             if sampled := len(one.token_ids):
                 observed = one.num_observation_tokens
-                rows.append(Row(i, one.index, prompt + sampled + observed, prompt, observation_tokens=observed))
-    [own] = plan_rows(rows, 1, max_tokens, may_share=policy.may_share())
+                total = prompt + sampled + observed
+                rows.append(Row(i, one.index, total, prompt, observation_tokens=observed, prefix=prefix))
+    [own] = plan_rows(rows, 1, max_tokens, may_share=policy.may_share(), device=device.type)
     found = [np.zeros((2, len(group.completions))) for group in groups]
     for micro_batch, row_tokens in _align_across_ranks(own, device):
         batch = collate(micro_batch, dict(enumerate(groups)), row_tokens)

@@ -10,7 +10,7 @@ from quorum.configs.safe_mode import EFFECTS
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import DataError, LearnerError, LearnerOutOfMemory, QuorumError, first_line
-from quorum.learner.batching import micro_batch_tokens
+from quorum.learner.micro_batches import micro_batch_tokens
 from quorum.utils.storage import write_atomic
 
 from ..records.run_dir import RunDir

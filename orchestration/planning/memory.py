@@ -8,15 +8,9 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.learner.batching import (
-    MAX_COALESCED_BYTES,
-    MIN_REPEATED_SHARE,
-    REPEATED_WEIGHT,
-    bucket_elements,
-    micro_batch_tokens,
-    needs_reference,
-)
+from quorum.learner.batching import MAX_COALESCED_BYTES, bucket_elements, needs_reference
 from quorum.learner.devices import DEVICES
+from quorum.learner.micro_batches import MIN_REPEATED_SHARE, micro_batch_tokens, reuse_charge
 from quorum.voting.resolve import needs_scores
 
 from ..cluster.resources import started_teacher
@@ -117,7 +111,7 @@ class MicroBatchSize:
     num_repeated_tokens: int = 0
     """Prompt tokens that skip the forward pass because several completions share the prompt.
 
-    They still need memory, because their keys and values are copied for each completion.
+    On a GPU they still need memory, because their keys and values are copied for each completion.
     """
 
 
@@ -126,10 +120,10 @@ def largest_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
     section = config.learner
     prompt, completion = config.data.max_prompt_tokens, config.rollout.max_completion_tokens
     longest, part = prompt + completion, section.sequence_parallel_size
-    tokens = max(longest, micro_batch_tokens(section, device))
+    tokens = max(longest, micro_batch_tokens(section, device, prompt))
     once = prompt / config.rollout.completions_per_prompt
     if part == 1 and prompt - once > MIN_REPEATED_SHARE * longest:
-        num_rows = tokens / (completion + once + (prompt - once) / REPEATED_WEIGHT)
+        num_rows = tokens / (completion + once + (1 - once / prompt) * reuse_charge(prompt, device))
         return MicroBatchSize(*(math.ceil(num_rows * each) for each in (completion + once, completion, prompt)))
     return MicroBatchSize(-(-tokens // part), -(-(tokens * completion // longest) // part))
 
@@ -146,8 +140,7 @@ def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
 
     `kind` is the precision mode. The layer saves these tensors:
 
-    - Attention: the queries and keys after rotary embedding, the values, the output and the log-sum-exp. On a CPU, the
-      output is saved twice, because concatenating the packed sequences copies it.
+    - Attention: the queries and keys after rotary embedding, the values, the output, and on a GPU the log-sum-exp.
     - MLP: the gate projection, its SiLU, the up projection and the product of the last two.
     - Each of the two norms, in "float32" mode: its input and output, and on a CPU also the normalized value.
     - Each norm in "bfloat16" mode: a float32 copy of its input, and the normalized value.
@@ -155,8 +148,7 @@ def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
       uses the output.
     """
     size = FLOAT if kind == "float32" else HALF
-    outputs = 1 if on_gpu else 2
-    attention = size * ((1 + outputs) * shape.query_size + 2 * shape.kv_size) + FLOAT * shape.heads
+    attention = 2 * size * (shape.query_size + shape.kv_size) + on_gpu * FLOAT * shape.heads
     norms = {
         "float32": (4 if on_gpu else 6) * FLOAT,
         "bfloat16": 2 * (FLOAT + 2 * HALF),
@@ -178,7 +170,7 @@ def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize
     """
     kind, tokens = _precision_mode(section), load.num_tokens
     size, inner = HALF if kind == "bfloat16" else FLOAT, FLOAT if kind == "float32" else HALF
-    copies = 2 * inner * shape.kv_size * load.num_repeated_tokens
+    copies = 2 * inner * shape.kv_size * load.num_repeated_tokens if on_gpu else 0
     layer = _layer_bytes(shape, kind, on_gpu) * tokens + copies
     mlp = (2 * inner * shape.intermediate + size * shape.hidden) * tokens
     backward = float(max(mlp, 2 * inner * (shape.query_size + shape.kv_size) * tokens + copies))
@@ -202,7 +194,7 @@ def _logits(shape: ModelShape, num_tokens: int, inner: int, on_gpu: bool) -> tup
     chunk = max(1, device.max_logits // shape.vocabulary)
     num_chunks = -(-num_tokens // chunk)
     width = FLOAT * shape.vocabulary * -(-num_tokens // max(1, num_chunks))
-    # Logits are scored in place. Half-precision logits are first copied to float32.
+    # Logits are scored in place. In half precision, the output layer's backward pass rounds a copy of their gradient.
     logits = width + (width / 2 if inner == HALF else 0)
     scoring = logits + 2 * min(width, FLOAT * device.max_scored)
     return scoring, scoring if num_chunks > 1 else logits

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 
 from quorum.configs.schema import RunConfig
-from quorum.learner.batching import MIN_REPEATED_SHARE, REPEATED_WEIGHT, micro_batch_tokens, needs_reference
+from quorum.learner.batching import needs_reference
 from quorum.learner.devices import DEVICES, USABLE_SPARE_SHARE
+from quorum.learner.micro_batches import MIN_REPEATED_SHARE, REPEATED_WEIGHT, micro_batch_tokens
 
 from .gpu_budget import HEADROOM, learner_gpu_bytes
 from .memory import layer_activation_bytes

@@ -16,7 +16,16 @@ from numpy.typing import NDArray
 from quorum.configs.reward_sections import VERIFIER, VOTE
 from quorum.configs.schema import VotingSection
 from quorum.errors import VotingError
-from quorum.types import Float32Array, Outcome, Resolution, RolloutGroup, ScoredGroup, ScoreReceipt, Tally
+from quorum.types import (
+    Float32Array,
+    Outcome,
+    Resolution,
+    RolloutGroup,
+    ScoredGroup,
+    ScoreReceipt,
+    Tally,
+    prefix_hashes,
+)
 
 from ..rules import make_rule, mix_minority_rewards
 from ..sources import make_source
@@ -158,6 +167,7 @@ def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
     return ScoreReceipt(
         group_id=scored.group.group_id,
         prompt_tokens=len(scored.group.prompt_token_ids),
+        prompt_hashes=prefix_hashes(scored.group.prompt_token_ids),
         completion_tokens=tuple(len(completion.token_ids) for completion in scored.group.completions),
         trained=tuple(bool(used) for used in scored.train_mask),
         truncated=tuple(completion.finish_reason == "length" for completion in scored.group.completions),

@@ -27,7 +27,8 @@ from quorum.benchmarks.models import SyntheticBatch
 from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.errors import DataError
-from quorum.learner.batching import RankBatchPlan, computed_tokens
+from quorum.learner.batching import RankBatchPlan
+from quorum.learner.micro_batches import computed_tokens
 from quorum.learner.rank import RankSettings
 from quorum.orchestration.cluster.diagnostics import Gpu
 from quorum.orchestration.planning.gpu_budget import sampler_memory

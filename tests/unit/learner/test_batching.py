@@ -10,16 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorum.configs.schema import LearnerSection
-from quorum.learner.batching import (
-    MIN_BUCKET_ELEMENTS,
-    MIN_REPEATED_SHARE,
-    REPEATED_WEIGHT,
-    Row,
-    bucket_elements,
-    computed_tokens,
-    plan_rows,
-    plan_step,
-)
+from quorum.learner.batching import MIN_BUCKET_ELEMENTS, bucket_elements, plan_step
+from quorum.learner.micro_batches import MIN_REPEATED_SHARE, REPEATED_WEIGHT, Row, computed_tokens, plan_rows
 from quorum.learner.model.packed import collate
 from quorum.types import TrainingBatch
 from tests.support.builders import make_group, make_prompt, make_receipt, make_scored
@@ -46,7 +38,7 @@ def test_every_row_is_planned_once_and_ranks_get_equally_many_micro_batches(rows
     assert len(plan) == num_ranks and len(set(map(len, plan))) == 1
     for batch in (batch for rank in plan for batch in rank):
         assert len(batch) <= 1 or size(batch) <= max_tokens
-        assert list(batch) == sorted(batch, key=lambda row: -row.num_tokens)
+        assert list(batch) == sorted(batch, key=lambda row: (row.shared_segments, -row.num_tokens))
 
 
 def size(batch):

@@ -11,7 +11,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from quorum.configs.load import load_config  # noqa: E402
-from quorum.learner.batching import computed_tokens, plan_step  # noqa: E402
+from quorum.learner.batching import plan_step  # noqa: E402
+from quorum.learner.micro_batches import computed_tokens  # noqa: E402
 from quorum.learner.update_size import MIN_RATE_FACTOR, next_rate_factor  # noqa: E402
 from tests.support.builders import make_group, make_scored  # noqa: E402
 from tests.support.integration.learner_processes import make_batch, make_config  # noqa: E402

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
+from quorum.learner.devices import DEVICES  # noqa: E402
 from quorum.learner.model.attention import PACKED, Packing, packed_attention, variable_length_attention  # noqa: E402
 from quorum.learner.model.packed import choose_attention, run_model  # noqa: E402
 from tests.support.learner.fast_kernels import variable_lengths_by_hand  # noqa: E402
@@ -73,7 +74,9 @@ def check(model, alone, lengths, continues=(), seed=0):
     weights = torch.randn(sum(lengths), 40, generator=generator)
     parts = ids[0].split(list(lengths))
     parents = continues or (-1,) * len(parts)
-    whole = [part if i < 0 else torch.cat([parts[i], part]) for part, i in zip(parts, parents, strict=True)]
+    whole = []
+    for part, i in zip(parts, parents, strict=True):
+        whole.append(part if i < 0 else torch.cat([whole[i], part]))
     each_alone = [alone(input_ids=sequence[None], use_cache=False).logits[0] for sequence in whole]
     wanted = torch.cat([logits[-length:] for logits, length in zip(each_alone, lengths, strict=True)])
     outputs, gradients = (run_model(model, ids, lengths, continues), wanted), []
@@ -112,9 +115,7 @@ def grouped():
 @given(st.data())
 def test_random_shared_prefix_layouts_match_unpacked(grouped, data):
     lengths = data.draw(st.lists(st.integers(1, 9), min_size=1, max_size=9))
-    num_roots = data.draw(st.integers(1, len(lengths)))
-    parents = st.integers(-1, num_roots - 1)
-    continues = [-1] * num_roots + [data.draw(parents) for _ in lengths[num_roots:]]
+    continues = [data.draw(st.integers(-1, index - 1)) for index in range(len(lengths))]
     check(*grouped, tuple(lengths), tuple(continues), data.draw(st.integers(0, 9)))
 
 
@@ -128,14 +129,17 @@ def test_a_completion_sees_its_prompt_and_no_other_completion():
     assert (reach[0].abs().sum(-1) > 0).tolist() == [True, True, True, False, False, True, True]
 
 
-def test_nested_shared_prefix_is_rejected():
-    with pytest.raises(AssertionError, match="cannot have a prefix itself"):
-        Packing((3, 2, 2), torch.device("cpu"), (-1, 0, 1))
+@pytest.mark.parametrize("name", ["llama", "mistral", "gemma2"])
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_nested_prefixes_of_several_tiles_match_unpacked(monkeypatch, name, device):
+    """In float32, the GPU's code uses the per-length fallback."""
+    monkeypatch.setitem(DEVICES, "cpu", DEVICES[device])
+    check(*make(CONFIGS[name]), (130, 64, 3, 65, 1, 2, 2), (-1, 0, 0, 1, 1, 2, 2))
 
 
 @pytest.mark.parametrize("window", [0, 3])
-@pytest.mark.parametrize("continues", [(), (-1, -1, 0, 0, 1, -1)])
-def test_variable_length_kernel_matches_the_per_length_fallback(monkeypatch, window, continues):
+@pytest.mark.parametrize("continues", [(), (-1, -1, 0, 0, 2, -1)])
+def test_variable_length_kernel_matches_tiled_attention(monkeypatch, window, continues):
     monkeypatch.setattr("quorum.learner.model.attention.varlen_attn", variable_lengths_by_hand)
     packing = Packing((5, 3, 4, 2, 2, 1), torch.device("cpu"), continues)
     torch.manual_seed(0)

@@ -7,7 +7,8 @@ import math
 import pytest
 
 from quorum.configs.schema import ModelSection
-from quorum.learner.batching import Row, computed_tokens
+from quorum.learner.devices import DEVICES
+from quorum.learner.micro_batches import Row, computed_tokens
 from quorum.learner.model.attention import PACKED
 from quorum.learner.model.packed import collate
 from quorum.learner.model.policy import Forward, Policy, load_policy_model, score
@@ -69,13 +70,15 @@ def by_hand(logits, targets):
     return chosen, -(log_p.exp() * log_p).sum(-1), -log_p.mean(-1) - math.log(logits.shape[-1])
 
 
-def test_scores_and_their_gradients_equal_those_of_plain_autograd_in_float64():
+@pytest.mark.parametrize("temperature", [1.0, 0.7])
+def test_scores_and_their_gradients_equal_those_of_plain_autograd_in_float64(monkeypatch, temperature):
+    monkeypatch.setitem(DEVICES, "cpu", DEVICES["cpu"]._replace(max_scored=4 * 9))
     torch.manual_seed(0)
     logits, targets = (torch.randn(6, 9).double() * 3).requires_grad_(), torch.tensor([0, 1, 2, 3, 8, 8])
     weights = torch.randn(2, 6).double()
-    expected = by_hand(logits, targets)
+    expected = by_hand(logits / temperature, targets)
     (wanted,) = torch.autograd.grad((weights[0] * expected[0] + weights[1] * expected[1]).sum(), logits)
-    logprobs, entropies, certainties = score(logits.clone(), targets, True, True)
+    logprobs, entropies, certainties = score(logits.clone(), targets, True, True, temperature=temperature)
     torch.testing.assert_close((logprobs, entropies, certainties), expected)
     (got,) = torch.autograd.grad((weights[0] * logprobs + weights[1] * entropies).sum(), logits)
     torch.testing.assert_close(got, wanted)

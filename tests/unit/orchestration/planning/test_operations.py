@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from quorum.configs.load import load_config
-from quorum.learner.batching import Row, computed_tokens, plan_rows
+from quorum.learner.micro_batches import Row, computed_tokens, plan_rows
 from quorum.orchestration.planning.auto_defaults import with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner
 from quorum.orchestration.planning.fit_suggestions import Hardware

@@ -1,0 +1,149 @@
+"""Packed attention on a CPU, computed for one tile of consecutive tokens at a time.
+
+torch's CPU kernel is slow in bfloat16, and needs a copy of a shared prefix for every sequence that continues it. Here,
+all tokens of a tile read a shared prefix together. A tile skips the keys that none of its tokens can see, and its
+scores fit in the processor's cache. The backward pass recomputes the scores. All arithmetic is in float32.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+TILE_TOKENS = 64
+"""The largest number of tokens in a tile. Larger tiles compute more masked scores, and smaller ones need more calls."""
+
+
+class Tile(NamedTuple):
+    """Consecutive tokens of a packed row, with the keys that they attend to."""
+
+    queries: slice
+    keys: Tensor
+    """The indices in the row of the keys that any of the tokens can see. Keys that all of them can see come first."""
+    mask: Tensor
+    """[tokens, 1, M] the amount, 0 or -inf, to add to the scores of the last M keys."""
+
+
+def plan_tiles(lengths: Sequence[int], contexts: Sequence[NDArray[np.int64]], window: int) -> list[Tile]:
+    """Divide a packed row into tiles.
+
+    Args:
+        lengths: the length of each sequence.
+        contexts: for each sequence, the indices in the row of its prefix's tokens, followed by those of its own.
+        window: how many tokens each token attends to, including itself. 0 means no limit.
+    """
+    tiles, start = [], 0
+    for pieces in _pieces(lengths, contexts):
+        keys = np.unique(np.concatenate([context for _, context in pieces]))
+        is_visible = np.zeros((sum(count for count, _ in pieces), len(keys)), dtype=np.bool_)
+        first = 0
+        for count, context in pieces:
+            distances = np.arange(len(context) - count, len(context))[:, None] - np.arange(len(context))
+            is_near = (distances >= 0) & (distances < (window or len(context)))
+            is_visible[first : first + count, np.searchsorted(keys, context)] = is_near
+            first += count
+        is_common = is_visible.all(axis=0)
+        is_masked = is_visible.any(axis=0) & ~is_common
+        mask = np.where(is_visible[:, None, is_masked], np.float32(0), np.float32("-inf"))
+        ordered = torch.from_numpy(np.r_[keys[is_common], keys[is_masked]])
+        tiles.append(Tile(slice(start, start + first), ordered, torch.from_numpy(mask).contiguous()))
+        start += first
+    return tiles
+
+
+def _pieces(
+    lengths: Sequence[int], contexts: Sequence[NDArray[np.int64]]
+) -> Iterator[list[tuple[int, NDArray[np.int64]]]]:
+    """Cut long sequences into pieces and combine short ones, and yield the pieces of each tile.
+
+    A piece is (number of tokens, the sequence's context up to the piece's last token).
+    """
+    pieces: list[tuple[int, NDArray[np.int64]]] = []
+    used = 0
+    for length, context in zip(lengths, contexts, strict=True):
+        for start in range(0, length, TILE_TOKENS):
+            count = min(TILE_TOKENS, length - start)
+            if used + count > TILE_TOKENS:
+                yield pieces
+                pieces, used = [], 0
+            pieces.append((count, context[: len(context) - length + start + count]))
+            used += count
+    yield pieces
+
+
+def tiled_attention(
+    tiles: Sequence[Tile], query: Tensor, key: Tensor, value: Tensor, scaling: float | None, softcap: float | None
+) -> Tensor:
+    """Compute the attention of a packed row. All tensors and the result have the shape [1, T, heads, head_dim]."""
+    scale = query.shape[-1] ** -0.5 if scaling is None else scaling
+    output: Tensor = _TiledAttention.apply(query, key, value, tiles, scale, softcap)
+    return output
+
+
+def _by_key_head(states: Tensor, key_heads: int) -> Tensor:
+    """View [1, T, heads, head_dim] as [key_heads, T, heads per key head, head_dim]."""
+    return states[0].unflatten(1, (key_heads, -1)).transpose(0, 1)
+
+
+def _float(states: Tensor) -> Tensor:
+    """Convert a view from `_by_key_head` to a contiguous float32 tensor [key_heads, rows, head_dim]."""
+    return states.to(torch.float32, memory_format=torch.contiguous_format, copy=True).flatten(1, 2)
+
+
+def _probabilities(tile: Tile, queries: Tensor, keys: Tensor, softcap: float | None) -> tuple[Tensor, Tensor | None]:
+    """Return a tile's attention probabilities, and the derivative of the soft cap if there is one."""
+    scores, slopes = queries @ keys.mT, None
+    if softcap is not None:
+        capped = torch.tanh(scores / softcap)
+        scores, slopes = softcap * capped, 1 - capped.square()
+    count, _, num_masked = tile.mask.shape
+    scores.unflatten(1, (count, -1))[..., len(tile.keys) - num_masked :].add_(tile.mask)
+    return scores.softmax(-1), slopes
+
+
+class _TiledAttention(torch.autograd.Function):
+    """The forward and backward passes of `tiled_attention`."""
+
+    @staticmethod
+    @torch.autocast("cpu", enabled=False)
+    def forward(
+        ctx: Any, query: Tensor, key: Tensor, value: Tensor, tiles: Sequence[Tile], scale: float, softcap: float | None
+    ) -> Tensor:
+        ctx.save_for_backward(query, key, value)
+        ctx.options = tiles, scale, softcap
+        output = query.new_empty(*query.shape[:3], value.shape[3])
+        q, k, v, out = (_by_key_head(one, key.shape[2]) for one in (query, key, value, output))
+        k, v = _float(k).mul_(scale), _float(v)
+        for tile in tiles:
+            weights, _ = _probabilities(tile, _float(q[:, tile.queries]), k.index_select(1, tile.keys), softcap)
+            out[:, tile.queries] = (weights @ v.index_select(1, tile.keys)).unflatten(1, (len(tile.mask), -1))
+        return output
+
+    @staticmethod
+    @torch.autocast("cpu", enabled=False)
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        query, key, value = ctx.saved_tensors
+        tiles, scale, softcap = ctx.options
+        query_grad = torch.empty_like(query)
+        q, k, v, out_grad, q_grad = (
+            _by_key_head(one, key.shape[2]) for one in (query, key, value, gradient, query_grad)
+        )
+        k, v = _float(k).mul_(scale), _float(v)
+        k_grad, v_grad = torch.zeros_like(k), torch.zeros_like(v)
+        for tile in tiles:
+            queries, upstream = _float(q[:, tile.queries]), _float(out_grad[:, tile.queries])
+            keys, values = k.index_select(1, tile.keys), v.index_select(1, tile.keys)
+            weights, slopes = _probabilities(tile, queries, keys, softcap)
+            score_grad = torch._softmax_backward_data(upstream @ values.mT, weights, -1, weights.dtype)
+            if slopes is not None:
+                score_grad *= slopes
+            q_grad[:, tile.queries] = (score_grad @ keys).unflatten(1, (len(tile.mask), -1))
+            k_grad.index_add_(1, tile.keys, score_grad.mT @ queries)
+            v_grad.index_add_(1, tile.keys, weights.mT @ upstream)
+        key_grad, value_grad = (one.transpose(0, 1)[None].to(key.dtype) for one in (k_grad.mul_(scale), v_grad))
+        return query_grad, key_grad, value_grad, None, None, None
