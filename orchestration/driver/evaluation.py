@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
-from functools import partial
 from typing import Any
 
 from quorum.configs.schema import RunConfig
@@ -146,21 +145,23 @@ class Evaluator:
 
         `passes` holds the sampling settings of each pass. The other arguments are those of `run`.
         """
-        drawn: dict[Role, list[Group]] = {}
+        drawn: dict[Role, list[Group]] = {role: [] for role in passes}
         count = len(self._prompts)
         model = f"the model after {step} step{'s' * (step > 1)}" if step else "the base model"
         subject = f"{model} on {count:,} held-out prompt{'s' * (count != 1)}"
 
-        def show(num_passes_done: int, num_prompts_done: int) -> None:
-            show_progress(f"{subject}, {(num_passes_done + num_prompts_done / max(1, count)) / len(passes):.0%} done")
+        def show(num_done: int) -> None:
+            show_progress(f"{subject}, {num_done / max(1, count * len(passes)):.0%} done")
 
         show_progress(subject)
-        for role, sampling in passes.items():
-            requests = [
-                self._rollout.request(GroupKey(self._branch, role, index), prompt, sampling, version)
-                for index, prompt in enumerate(self._prompts)
-            ]
-            drawn[role] = self._rollout.run(requests, step, recovered, partial(show, len(drawn)))
+        # All passes run together, so that the samplers wait only once for the longest completions.
+        requests = [
+            self._rollout.request(GroupKey(self._branch, role, index), prompt, sampling, version)
+            for role, sampling in passes.items()
+            for index, prompt in enumerate(self._prompts)
+        ]
+        for group in self._rollout.run(requests, step, recovered, show):
+            drawn[group.key.role].append(group)
         # The main pass is saved last. Once its file exists, readers can rely on the files of the other passes.
         for role, groups in reversed(drawn.items()):
             self._log.close_step(step, self._branch, role, groups)

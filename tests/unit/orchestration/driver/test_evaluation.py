@@ -227,6 +227,7 @@ def test_greedy_pass_is_generated_last_and_saved_first(tmp_path: Path, overrides
     for step in (0, 10, 20):
         evaluator.run(step, 0)
     roles = [[Role.EVAL, Role.GREEDY] if step in steps else [Role.EVAL] for step in (0, 10, 20)]
+    assert [[one.key.role for one in call.args[0]] for call in policy.run.call_args_list] == roles, "one submission"
     requests = [call.args for call in policy.request.call_args_list]
     assert [key.role for key, *_ in requests] == [role for passes in roles for role in passes]
     assert [call.args[2] for call in log.close_step.call_args_list] == [role for one in roles for role in one[::-1]]
@@ -235,7 +236,13 @@ def test_greedy_pass_is_generated_last_and_saved_first(tmp_path: Path, overrides
 
 def test_progress_names_the_model_and_covers_all_passes(tmp_path: Path) -> None:
     policy, shown = mock.Mock(wraps=Policy(60)), []
-    policy.run.side_effect = lambda requests, step, recovered, show: (show(1), show(2), requests)[-1]
+
+    def run(requests, step, recovered, show):
+        for num_done in range(len(requests)):
+            show(num_done + 1)
+        return requests
+
+    policy.run.side_effect = run
     evaluator = Evaluator(configured(tmp_path, "run.num_steps=20"), policy, mock.Mock(), PROMPTS[:2], 0, 0, True)
     for step in (0, 10):
         evaluator.run(step, 0, show_progress=shown.append)
