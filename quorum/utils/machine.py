@@ -47,6 +47,23 @@ def gc_paused() -> Iterator[None]:
         gc.enable()
 
 
+_RARE_GC_OBJECTS = 500_000
+
+
+@contextmanager
+def gc_reduced() -> Iterator[None]:
+    """Collect garbage rarely within the context, which speeds up large imports.
+
+    Unlike `gc_paused`, this has no lasting effect, so it suits the user's own process.
+    """
+    usual = gc.get_threshold()
+    gc.set_threshold(_RARE_GC_OBJECTS)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*usual)
+
+
 # Names of the (limit, usage) memory files in cgroup v2 and cgroup v1.
 _LIMITS = (("memory.max", "memory.current"), ("memory.limit_in_bytes", "memory.usage_in_bytes"))
 
@@ -111,6 +128,13 @@ def enable_thread_spinning(environ: MutableMapping[str, str]) -> None:
     """Make OpenMP threads spin while waiting, unless a wait policy is already set. Call this before importing torch."""
     if "OMP_WAIT_POLICY" not in environ:
         environ.setdefault("GOMP_SPINCOUNT", SPINS)
+
+
+def end_openmp_threads() -> None:
+    """End OpenMP's idle threads before a fork. GNU OpenMP would wait forever for them in the child."""
+    libraries, soft_pause = ctypes.CDLL(None), 1
+    if hasattr(libraries, "omp_pause_resource_all"):
+        libraries.omp_pause_resource_all(soft_pause)
 
 
 def disable_spinning_if_busy(environ: MutableMapping[str, str]) -> None:

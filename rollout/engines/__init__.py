@@ -5,11 +5,11 @@ from __future__ import annotations
 from quorum.registry import Entry, Registry
 
 from .fake import FakeEngine, FakeOptions
-from .vllm import VllmEngine
+from .vllm import create_engine
 from .vllm_options import VllmOptions
 
 ENGINES: Registry = {
-    "vllm": Entry(target=VllmEngine, options=VllmOptions),
+    "vllm": Entry(target=create_engine, options=VllmOptions),
     "fake": Entry(target=FakeEngine, options=FakeOptions),
 }
 """The inference engines by name. Each `Entry` holds a callable `(settings, options)` that creates an `Engine`."""

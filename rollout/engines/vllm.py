@@ -20,22 +20,26 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
 
+from quorum.configs.load import import_plugins
 from quorum.device_failures import DEVICE_FAILURE, find_crash, is_device_failure
 from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError, first_line
 from quorum.registry import Options
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup, VersionSpan
+from quorum.utils.machine import end_openmp_threads
 
-from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
+from ..engine import Engine, EngineProbe, SamplerSettings, group_of, version_spans
 from ..transfer import register
 from ..transfer.progress import ProgressFile
+from .engine_host import HostedEngine
 from .vllm_completions import draft_arguments, finished_text, sampling_params
-from .vllm_options import engine_arguments, set_environment
+from .vllm_options import can_fork, engine_arguments, set_environment, set_host_environment
 
 # ---- Capturing the output of vLLM's processes
 
@@ -130,12 +134,28 @@ _SLEEP_SECONDS = 120.0
 T = TypeVar("T")
 
 
+def create_engine(settings: SamplerSettings, options: Options) -> Engine:
+    """Create a sampler's vLLM engine. It runs in a host process if that lets vLLM fork its engine core."""
+    if can_fork(settings):
+        return HostedEngine(partial(_create_in_host, settings, options), partial(set_host_environment, settings))
+    return VllmEngine(settings, options)
+
+
+def _create_in_host(settings: SamplerSettings, options: Options) -> Engine:
+    import_plugins(settings.plugins)  # A plug-in may register a model with vLLM.
+    os.register_at_fork(before=end_openmp_threads)
+    # Treat Ray as not installed. vLLM would import it only to find that this process is not an actor.
+    sys.modules.setdefault("ray", None)  # type: ignore[arg-type]
+    return VllmEngine(settings, options, forks=True)
+
+
 class VllmEngine:
     """A rollout engine backed by vLLM. `rollout.engine.Engine` documents the methods that have no docstring here."""
 
-    def __init__(self, settings: SamplerSettings, options: Options) -> None:
+    def __init__(self, settings: SamplerSettings, options: Options, *, forks: bool = False) -> None:
+        """Create an engine without starting it. With `forks`, vLLM forks its engine core instead of spawning it."""
         del options  # They are read from settings.engine_options. This argument only served to validate them.
-        self._settings = settings
+        self._settings, self._forks = settings, forks
         self._llm: Any = None
         self._tokenizer: Any = None
         self._lines: deque[str] = deque(maxlen=_KEPT_LINES)
@@ -180,12 +200,19 @@ class VllmEngine:
         set_environment(self._settings, os.environ)
         self._temporary_folder = os.environ.get("TMPDIR")  # The sampler's watchdog removes this folder.
         from vllm import AsyncEngineArgs, SamplingParams
+        from vllm.usage.usage_lib import UsageContext
         from vllm.v1.engine.async_llm import AsyncLLM
 
         register()
         with overheard(self._lines):
             try:
-                self._llm = llm = AsyncLLM.from_engine_args(AsyncEngineArgs(**engine_arguments(self._settings)))
+                args = AsyncEngineArgs(**engine_arguments(self._settings))
+                config = args.create_engine_config(UsageContext.ENGINE_CONTEXT)
+                if self._forks:  # Creating a CPU configuration sets this variable to "spawn".
+                    os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
+                self._llm = llm = AsyncLLM.from_vllm_config(
+                    config, enable_log_requests=args.enable_log_requests, disable_log_stats=args.disable_log_stats
+                )
                 self._tokenizer = llm.get_tokenizer()
                 await self._answer(llm.update_weight_version(self.stamp), _REPLY_SECONDS)
                 await self._answer(llm.collective_rpc("quorum_empty_cache"), _REPLY_SECONDS)

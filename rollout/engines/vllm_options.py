@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import importlib.util
+import os
+import re
 import sys
 from collections.abc import Mapping, MutableMapping
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 from typing import Any, get_type_hints
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
@@ -135,6 +138,37 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
         environ["OMP_NUM_THREADS"] = str(settings.num_threads)
         enable_thread_spinning(environ)
         environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # It would override kv_cache_memory_bytes with whole GiB.
+
+
+def can_fork(settings: SamplerSettings) -> bool:
+    """Return whether vLLM may fork its engine core, which holds for a CPU engine whose only worker is in that core.
+
+    Separate CPU workers must be spawned, because OpenMP reads their thread binding when a process starts.
+    """
+    has_workers = settings.tensor_parallel_size > 1 or "distributed_executor_backend" in settings.engine_options
+    return settings.device == "cpu" and not has_workers and os.environ.get("VLLM_WORKER_MULTIPROC_METHOD") != "spawn"
+
+
+def set_host_environment(settings: SamplerSettings, environ: MutableMapping[str, str]) -> None:
+    """Set the environment of a process that forks a CPU engine core.
+
+    vLLM preloads its allocator and PyTorch's OpenMP into a spawned core. A forked core must inherit them instead.
+    """
+    set_environment(settings, environ)
+    given = environ.get("LD_PRELOAD", "")
+    allocator = "" if "libtcmalloc" in given else _bundled_library("vllm", "libs/libtcmalloc*.so*")
+    has_openmp = re.search("lib[gi]?omp", given)
+    openmp = "" if has_openmp else _bundled_library("torch", "../torch.libs/libgomp*.so*", "lib/libgomp*.so*")
+    environ["LD_PRELOAD"] = ":".join(filter(None, (allocator, given, openmp)))
+
+
+def _bundled_library(package: str, *patterns: str) -> str:
+    """Return the first file in a package's folder that matches a pattern, or "". The package is not imported."""
+    spec = importlib.util.find_spec(package)
+    if spec is None or spec.origin is None:
+        return ""
+    folder = Path(spec.origin).parent
+    return next((str(path) for pattern in patterns for path in sorted(folder.glob(pattern))), "")
 
 
 def _would_compile(settings: SamplerSettings) -> bool:

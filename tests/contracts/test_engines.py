@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
@@ -14,6 +15,7 @@ import pytest
 from quorum.errors import RolloutError, WeightSyncError
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines import ENGINES
+from quorum.rollout.engines.engine_host import HostedEngine
 from quorum.sync.messages import TensorMeta, TransferInit, WeightManifest, WeightUpdate
 from quorum.types import Completion, GroupKey, GroupRequest, Role, RolloutGroup, SamplingSettings, VersionSpan
 from tests.support.integration.engine_weights import EngineSender
@@ -21,6 +23,7 @@ from tests.support.rollouts import make_request
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 MARKS = {"vllm": (pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("engine"))}
+HOSTED = ("hosted fake",)
 OPTIONS = {"fake": {"max_thinking_tokens": 80, "seconds_per_token": 0.006}}
 SAMPLING = SamplingSettings(num_completions=4, temperature=0.8, top_p=0.9, max_completion_tokens=24)
 REQUEST = make_request(5, version=3, sampling=SAMPLING)
@@ -88,10 +91,10 @@ class Subject:
         return task
 
 
-@pytest.fixture(scope="module", params=[pytest.param(name, marks=MARKS.get(name, ())) for name in ENGINES])
+@pytest.fixture(scope="module", params=[pytest.param(name, marks=MARKS.get(name, ())) for name in (*ENGINES, *HOSTED)])
 def subject(request: pytest.FixtureRequest) -> Iterator[Subject]:
-    name = request.param
-    if name == "vllm":
+    name = request.param.removeprefix("hosted ")
+    if request.param == "vllm":
         warm = request.getfixturevalue("warm_engine")
         warm.renew()
         yield Subject(warm.engine, warm.run, warm.base, warm.epochs)
@@ -99,7 +102,8 @@ def subject(request: pytest.FixtureRequest) -> Iterator[Subject]:
     entry, options = ENGINES[name], OPTIONS.get(name, {})
     settings = SamplerSettings(sampler_id="s", model="none", max_model_len=128, engine=name, engine_options=options)
     loop = asyncio.new_event_loop()
-    built = entry.target(settings, entry.options(**options))
+    create = partial(entry.target, settings, entry.options(**options))
+    built = HostedEngine(create, lambda environment: None) if request.param in HOSTED else create()
     loop.run_until_complete(built.start())
     yield Subject(built, loop.run_until_complete, None)
     loop.run_until_complete(built.stop())
