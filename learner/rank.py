@@ -153,6 +153,16 @@ class Rank:
     def _report(self, phase: str) -> None:
         self._progress = Progress(self._progress.num_done + 1, phase)
 
+    @gc_paused()
+    def import_libraries(self) -> None:
+        """Import the libraries that use no GPU memory, so that this can overlap with the start of a colocated engine.
+
+        DeepSpeed and the model's code are imported later, because their imports may create a CUDA context.
+        """
+        self._report("importing")
+        import torch._dynamo  # noqa: F401
+        import transformers.configuration_utils  # noqa: F401
+
     def open_rendezvous(self) -> tuple[str, int]:
         """Start the rendezvous store on rank 0 and return its host and port."""
         seconds = self.settings.config.deadlines.start_seconds

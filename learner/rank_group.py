@@ -104,6 +104,7 @@ class LearnerRanks:
         actor_options: Sequence[Mapping[str, Any]] | None = None,
         namespace: str | None = None,
         keeps_average: bool = False,
+        wait_for_devices: Callable[[], None] = lambda: None,
     ) -> LearnerRanks:
         """Schedule all ranks and start them in parallel, within `deadlines.start_seconds`.
 
@@ -113,6 +114,8 @@ class LearnerRanks:
             actor_options: Ray resources and placement for each rank. None requests `cpus_per_rank` CPUs for each.
             namespace: the Ray namespace in which ranks are named "learner-rank-N". None leaves them unnamed.
             keeps_average: whether to keep a moving average of the policy that can be sent to samplers.
+            wait_for_devices: returns once the ranks may use their devices. Until then, they only import libraries.
+                The wait does not count towards the timeout.
 
         Raises:
             ResourceError: a rank could not be scheduled.
@@ -132,13 +135,15 @@ class LearnerRanks:
             )
         group = cls(config, actors, device)
         try:
-            group._bring_up(options)
+            group._bring_up(options, wait_for_devices)
         except BaseException:
             group.kill()
             raise
         return group
 
-    def _bring_up(self, options: Sequence[Mapping[str, Any]]) -> None:
+    def _bring_up(
+        self, options: Sequence[Mapping[str, Any]], wait_for_devices: Callable[[], None] = lambda: None
+    ) -> None:
         import ray
 
         seconds, began = self.config.deadlines.start_seconds, time.monotonic()
@@ -158,12 +163,17 @@ class LearnerRanks:
         self.pids = self._collect(refs, "placement", left())
         placed = time.monotonic() - began
         self._output_files = self._call_all("output_file", limit=left())
+        self._call_all("import_libraries", limit=left())
+        imported = time.monotonic() - began
+        wait_for_devices()
+        began = time.monotonic() - imported
         [address] = self._collect([self.actors[0].open_rendezvous.remote()], "the rendezvous", left())
         started: list[tuple[dict[str, float], bool]] = self._call_all("start", *address, limit=left())
         self._relay_messages()
         self._may_share = started[0][1]
         slowest = max((took for took, _ in started), key=lambda took: sum(took.values()))
         self.start_seconds = {"process": placed, **slowest}
+        self.start_seconds["importing"] = slowest.get("importing", 0.0) + imported - placed
 
     def _relay_messages(self) -> None:
         for rank, messages in enumerate(self._call_all("take_messages", limit=self._sync_timeout())):

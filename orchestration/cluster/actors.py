@@ -1,6 +1,6 @@
 """Starts and stops the Ray actors of a run: samplers, learner ranks and voting workers.
 
-The actors start in parallel, except that learner ranks wait for any samplers that share their GPUs.
+The actors start in parallel. Learner ranks that share GPUs with samplers load their model once those samplers sleep.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
 from quorum.types import Role
+from quorum.utils.machine import gc_reduced
 from quorum.utils.signals import StopSignals
 from quorum.voting.service import VotingService
 
@@ -91,6 +92,7 @@ class RunActors:
     _has_warned_of_memory: bool = False
 
     @classmethod
+    @gc_reduced()
     def start(cls, request: ActorsRequest) -> RunActors:
         """Start Ray, then all actors in parallel.
 
@@ -122,10 +124,10 @@ class RunActors:
                 parts["teachers"] = executor.submit(_start_pool, config, cluster, fleet, count, min_samplers=1)
             parts["voting"] = executor.submit(_start_voting, config, plan, request.namespace)
             if plan.num_ranks:
-                # vLLM measures the GPU's free memory while it starts, so colocated ranks start afterwards.
+                # vLLM measures the GPU's free memory while it starts, so colocated ranks load afterwards.
                 before = parts.get("samplers") if plan.colocate else None
-                start = partial(start_learner, config, request.namespace, request.checkpoint)
-                parts["learner"] = executor.submit(_start_after, before, config.deadlines.start_seconds, start)
+                asleep = partial(_wait_until_asleep, before, config.deadlines.start_seconds)
+                parts["learner"] = executor.submit(start_learner, config, request.namespace, request.checkpoint, asleep)
             for name, future in parts.items():
                 future.add_done_callback(partial(_record_seconds, times.parts, name, began))
             turns = 2 if plan.colocate and plan.num_ranks else 1  # Each turn may take deadlines.start_seconds.
@@ -336,13 +338,10 @@ def _start_voting(config: RunConfig, plan: ResourcePlan, namespace: str) -> Voti
     )
 
 
-def _start_after(
-    colocated: Future[SamplerPool] | None, seconds: float, start: Callable[[], LearnerRanks]
-) -> LearnerRanks:
-    """Start the learner. If samplers share its GPUs, first wait for them to start and put them to sleep."""
+def _wait_until_asleep(colocated: Future[SamplerPool] | None, seconds: float) -> None:
+    """If samplers share the learner's GPUs, wait for them to start and put them to sleep."""
     if colocated is not None:
         colocated.result(timeout=seconds + OWN_DEADLINE_MARGIN).sleep_after_start()
-    return start()
 
 
 def _start_learner(
@@ -352,9 +351,15 @@ def _start_learner(
     config: RunConfig,
     namespace: str,
     checkpoint: Path | None,
+    wait_for_devices: Callable[[], None] = lambda: None,
 ) -> LearnerRanks:
     learner = LearnerRanks.start(
-        config, device=device, actor_options=options, namespace=namespace, keeps_average=keeps_average
+        config,
+        device=device,
+        actor_options=options,
+        namespace=namespace,
+        keeps_average=keeps_average,
+        wait_for_devices=wait_for_devices,
     )
     if checkpoint is not None:
         learner.load(str(checkpoint))

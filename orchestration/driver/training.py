@@ -33,6 +33,7 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
+from quorum.utils.machine import gc_reduced
 from quorum.utils.signals import StopSignals, signals_postponed
 from quorum.utils.storage import write_atomic
 
@@ -106,8 +107,9 @@ def run_training(
     times = times or StartTimes()
     times.mark(IMPORTS)
     with StopSignals() as signals:
-        resolved, path = config_of_run(config, overrides, resume)
-        checked = preflight(resolved, new_run=path is None)
+        with gc_reduced():  # The checks import PyTorch and transformers.
+            resolved, path = config_of_run(config, overrides, resume)
+            checked = preflight(resolved, new_run=path is None)
         resolved = changed(resolved, checked.overrides)
         notes = resume_notes(path, resolved, checked) if path is not None else []
         check_copy_to(resolved, new_run=path is None)

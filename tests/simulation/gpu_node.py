@@ -308,6 +308,9 @@ class SimulatedRank(Rank):
     def pid(self):
         return NO_PROCESS
 
+    def import_libraries(self):
+        pass
+
     def open_rendezvous(self):
         return "127.0.0.1", 0
 

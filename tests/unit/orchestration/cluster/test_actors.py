@@ -43,16 +43,15 @@ def test_transfer_backend_follows_device_and_colocation() -> None:
     assert [resolve_backend(shared, "cuda", "average"), resolve_backend(shared, "cpu")] == ["nccl", "gloo"]
 
 
-def test_colocated_learner_starts_after_the_samplers_have_started_and_gone_to_sleep():
+def test_colocated_learner_waits_until_the_samplers_have_started_and_gone_to_sleep():
     samplers, calls = Future(), []
     samplers.set_result(SimpleNamespace(sleep_after_start=lambda: calls.append("sleep")))
-    actors._start_after(samplers, 1.0, lambda: calls.append("learner"))
-    assert calls == ["sleep", "learner"]
-    assert actors._start_after(None, 1.0, lambda: "learner") == "learner"
+    actors._wait_until_asleep(samplers, 1.0)
+    assert calls == ["sleep"]
     failed: Future = Future()
     failed.set_exception(ResourceError("no memory"))
     with pytest.raises(ResourceError, match="no memory"):
-        actors._start_after(failed, 1.0, lambda: pytest.fail("it was started"))
+        actors._wait_until_asleep(failed, 1.0)
 
 
 def test_ranks_alone_get_an_absolute_model_path_and_stop_before_ray(monkeypatch, tmp_path):
