@@ -18,7 +18,7 @@ from quorum.analysis.report.run_view import RunView
 from quorum.analysis.report.summary import _describe_training
 from quorum.api import train
 from quorum.configs.load import load_config
-from quorum.errors import ConfigError, Interrupted, RolloutError, StageError
+from quorum.errors import ConfigError, EngineDied, Interrupted, RolloutError, StageError
 from quorum.offline.distill import DistillOptions, distill
 from quorum.offline.replay import batch_of, read_step, vote_on
 from quorum.orchestration.cluster.cluster import Cluster
@@ -236,6 +236,27 @@ def test_failed_second_wave_leaves_no_log_file(tmp_path, simulation):
     dropped = {row.group_id: row.tokens_hash for row in read_ledger(run) if row.end_state is EndState.QUARANTINED}
     assert refused and dropped == dict.fromkeys(refused, "")
     assert list(run.glob("groups/*.arrow")) == []
+
+
+@pytest.mark.parametrize("schedule", [(), ASYNC], ids=["synchronous", "asynchronous"])
+def test_spread_groups_survive_a_sampler_failure(tmp_path, simulation, monkeypatch, schedule):
+    settings = ("run.num_steps=3", "rollout.num_samplers=2", "cluster.colocate=false", *schedule)
+    failures = [EngineDied("killed")]
+
+    async def fail_once(request):
+        if failures and request.key.group_id >= NUM_PROMPTS:
+            raise failures.pop()
+
+    monkeypatch.setattr("quorum.rollout.pool.MAX_PREFILL_SHARE", 1000)  # The simulated completions are very short.
+    monkeypatch.setattr(Cluster, "reserve", lambda *_: None)
+    simulation.before_generating = fail_once
+    spread = simulation.run(tmp_path / "spread", *settings, "rollout.dispatch.split_groups=spread")
+    assert not failures and {WAVE // 2, K // 2} <= {len(drawn) for _, drawn in simulation.requests}
+    states = [row.end_state for row in read_ledger(spread)]
+    assert len(states) == 3 * NUM_PROMPTS and EndState.QUARANTINED not in states
+    assert list(spread.glob("groups/*.arrow")) == []
+    if not schedule:  # Only synchronous runs are reproducible.
+        assert results(spread) == results(simulation.run(tmp_path / "unsplit", *settings))
 
 
 def test_scaling_between_two_waves_changes_no_result(tmp_path, simulation, monkeypatch):
