@@ -94,6 +94,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
     The test models are too small for more threads, and idle threads would spin and slow down other workers.
     """
+    # An engine in this process sets the variable. Runs that inherited it would start their samplers without a host.
+    os.environ.pop("VLLM_WORKER_MULTIPROC_METHOD", None)
     if (torch := sys.modules.get("torch")) is not None:
         torch.set_num_threads(1)
     if not hasattr(item.getparent(pytest.Module).obj, "local_ray"):

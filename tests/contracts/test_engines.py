@@ -23,7 +23,8 @@ from tests.support.rollouts import make_request
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 MARKS = {"vllm": (pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("engine"))}
-HOSTED = ("hosted fake",)
+HOSTED = ("hosted fake", "hosted vllm")
+MARKS["hosted vllm"] = (*MARKS["vllm"], pytest.mark.all)
 OPTIONS = {"fake": {"max_thinking_tokens": 80, "seconds_per_token": 0.006}}
 SAMPLING = SamplingSettings(num_completions=4, temperature=0.8, top_p=0.9, max_completion_tokens=24)
 REQUEST = make_request(5, version=3, sampling=SAMPLING)
@@ -99,6 +100,9 @@ def subject(request: pytest.FixtureRequest) -> Iterator[Subject]:
         warm.renew()
         yield Subject(warm.engine, warm.run, warm.base, warm.epochs)
         return
+    if name == "vllm":
+        yield from hosted_vllm(request.getfixturevalue("warm_engine"))
+        return
     entry, options = ENGINES[name], OPTIONS.get(name, {})
     settings = SamplerSettings(sampler_id="s", model="none", max_model_len=128, engine=name, engine_options=options)
     loop = asyncio.new_event_loop()
@@ -109,6 +113,22 @@ def subject(request: pytest.FixtureRequest) -> Iterator[Subject]:
     loop.run_until_complete(built.stop())
     loop.run_until_complete(built.stop())
     loop.close()
+
+
+def hosted_vllm(warm: Any) -> Iterator[Subject]:
+    """Start an engine as a CPU sampler does, and check that it generates the same bits as one without a host."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("VLLM_WORKER_MULTIPROC_METHOD", raising=False)  # Starting the warm engine has set it.
+        built = ENGINES["vllm"].target(warm.engine._settings, ENGINES["vllm"].options())
+    assert isinstance(built, HostedEngine)
+    warm.renew()
+    warm.run(built.start())
+    try:
+        hosted, direct = (warm.run(engine.generate(LONG, 3))[0] for engine in (built, warm.engine))
+        assert hosted.content_hash() == direct.content_hash()
+        yield Subject(built, warm.run, warm.base)
+    finally:
+        warm.run(built.stop())
 
 
 def tokens(group: RolloutGroup) -> list[list[int]]:
