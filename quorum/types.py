@@ -83,6 +83,17 @@ class EndState(StrEnum):
     QUARANTINED = "quarantined"
 
 
+class CallStatus(StrEnum):
+    """The outcome of one tool call."""
+
+    OK = "ok"
+    MALFORMED = "malformed"
+    """The call was not run, because it cannot be parsed, names no known tool or has unsuitable arguments."""
+    ERROR = "error"
+    """The tool raised an exception, or its process died."""
+    TIMED_OUT = "timed_out"
+
+
 FinishReason = Literal["stop", "length", "abort"]
 Device = Literal["cpu", "cuda"]
 WeightBackend = Literal["gloo", "nccl", "ipc"]
@@ -243,11 +254,50 @@ class GroupRequest:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ToolResult:
+    """One tool call that the model made, and the text that it got back."""
+
+    name: str
+    """The name of the tool. It may be empty if the call is malformed."""
+    arguments: str
+    """The arguments as the text of a JSON object. A malformed call may have any text here."""
+    output: str
+    """The tool's output, or an error message unless the status is OK."""
+    status: CallStatus
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observation:
+    """The tokens that were inserted into a completion after a turn that called tools. They are never trained on."""
+
+    position: int
+    """The number of sampled tokens before the observation.
+
+    It is at least 1, and greater than the position of the previous observation.
+    """
+    token_ids: Int32Array
+    """The inserted token IDs: the tools' output with its markup.
+
+    At least one sampled token follows them. If the completion ended before the model read the output, the array is
+    empty and `position` is the completion's length.
+    """
+    turn_text: str = ""
+    """The text that the model wrote in the turn before the observation, including its calls."""
+    text: str = ""
+    """The inserted tokens as text."""
+    results: tuple[ToolResult, ...] = ()
+    """The turn's calls and their output, in the order in which the model wrote them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Completion:
     """One sampled response of the model, with its exact tokens and their log-probabilities.
 
     `token_ids` includes the EOS token if the model produced it (finish reason "stop"), and the loss covers that token.
     `text` omits special tokens. A completion truncated at the token limit has finish reason "length".
+
+    A completion that calls tools (an episode) has several turns. `token_ids` then holds the sampled tokens of all turns
+    and no tool output. `text` holds only the final turn, so a tool's output cannot vote.
     """
 
     index: int
@@ -260,6 +310,24 @@ class Completion:
     """Why generation ended. "abort" means that the vote was already decided; such completions are not trained on."""
     spans: tuple[VersionSpan, ...]
     """The version of the policy weights that sampled each range of tokens. The first range starts at token 0."""
+    observations: tuple[Observation, ...] = ()
+    """The tool output that the model received between its turns, in order."""
+
+    @property
+    def num_observation_tokens(self) -> int:
+        return sum(len(observation.token_ids) for observation in self.observations)
+
+    @property
+    def transcript(self) -> str:
+        """The text of all turns, with the tools' output between them."""
+        return "".join(observation.turn_text + observation.text for observation in self.observations) + self.text
+
+    def observation_bytes(self) -> bytes:
+        """Encode the observations' positions and tokens for hashing and comparing. The result is empty without any."""
+        return b"".join(
+            np.concatenate([[seen.position, len(seen.token_ids)], seen.token_ids]).astype(np.int32).tobytes()
+            for seen in self.observations
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -312,6 +380,8 @@ class RolloutGroup:
             digest.update(np.int64(len(completion.token_ids)).tobytes())
             digest.update(np.ascontiguousarray(completion.token_ids, dtype=np.int32).tobytes())
             digest.update(np.ascontiguousarray(completion.rollout_logprobs, dtype=np.float32).tobytes())
+            if completion.observations:
+                digest.update(completion.observation_bytes())
         return digest.hexdigest()
 
 
@@ -566,6 +636,8 @@ class ScoreReceipt:
     """Factor on this prompt's whole loss, which makes up for the prompts that adaptive sampling left out."""
     originals: tuple[int, ...] = ()
     """[k] For each completion, the index of the first one with the same tokens. If empty, all count as distinct."""
+    observation_tokens: tuple[int, ...] = ()
+    """[k] Tokens of tool output in each completion, which `completion_tokens` omits. Empty if the group has none."""
 
     @property
     def reward_sum(self) -> float:
@@ -632,7 +704,8 @@ _HEAD = tuple(name for name in RolloutGroup.__dataclass_fields__ if name != "com
 def _packed_group(group: RolloutGroup) -> tuple[Any, ...]:
     """Flatten one prompt's completions into a few arrays, which are faster to pickle.
 
-    The result is (fields of the group, scalar fields of each completion, all token IDs, all log-probabilities).
+    The result is (fields of the group, scalar fields of each completion, all token IDs, all log-probabilities). If a
+    completion called tools, the observations of each completion follow.
     """
     head, completions = {name: getattr(group, name) for name in _HEAD}, group.completions
     scalars = [
@@ -642,13 +715,19 @@ def _packed_group(group: RolloutGroup) -> tuple[Any, ...]:
     if not completions:
         return head, scalars, np.zeros(0, np.int32), np.zeros(0, np.float32)
     tokens = np.concatenate([np.asarray(c.token_ids, np.int32) for c in completions])
-    return head, scalars, tokens, np.concatenate([np.asarray(c.rollout_logprobs, np.float32) for c in completions])
+    packed = head, scalars, tokens, np.concatenate([np.asarray(c.rollout_logprobs, np.float32) for c in completions])
+    observations = [c.observations for c in completions]
+    return (*packed, observations) if any(observations) else packed
 
 
 def _unpacked_group(
-    head: Mapping[str, Any], scalars: Sequence[Any], token_ids: Int32Array, logprobs: Float32Array
+    head: Mapping[str, Any],
+    scalars: Sequence[Any],
+    token_ids: Int32Array,
+    logprobs: Float32Array,
+    observations: Sequence[tuple[Observation, ...]] = (),
 ) -> RolloutGroup:
-    completions = []
+    completions: list[Completion] = []
     token = value = 0
     for index, text, finish_reason, spans, num_tokens, num_logprobs in scalars:
         completions.append(
@@ -659,6 +738,7 @@ def _unpacked_group(
                 rollout_logprobs=logprobs[value : value + num_logprobs],
                 finish_reason=finish_reason,
                 spans=tuple(VersionSpan(*span) for span in spans),
+                observations=observations[len(completions)] if observations else (),
             )
         )
         token, value = token + num_tokens, value + num_logprobs
