@@ -396,6 +396,25 @@ class PromptData(NamedTuple):
         return replace(group, columns=self.columns, messages=self.messages)
 
 
+class ToolUse(NamedTuple):
+    """Counts of the tool calls in one prompt's completions."""
+
+    num_callers: int
+    """Number of completions with at least one call."""
+    num_tokens: int
+    """Number of tokens of tool output."""
+    status_counts: Mapping[CallStatus, int]
+    """Number of calls with each status."""
+
+    @classmethod
+    def of(cls, completions: Sequence[Completion]) -> ToolUse | None:
+        """Count the calls in `completions`. Return None if there is none."""
+        if not (callers := [one for one in completions if one.observations]):
+            return None
+        statuses = Counter(result.status for one in callers for seen in one.observations for result in seen.results)
+        return cls(len(callers), sum(one.num_observation_tokens for one in callers), dict(statuses))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutMetadata:
     """Statistics that a sampler reports to the driver after it has generated one prompt's completions."""
@@ -415,6 +434,7 @@ class RolloutMetadata:
     seconds: float
     """Time from the request until the last completion finished."""
     content_hash: str
+    tool_use: ToolUse | None = None
 
     @classmethod
     def of(cls, group: RolloutGroup, *, sampler_id: str, num_prefilled_tokens: int, seconds: float) -> RolloutMetadata:
@@ -430,6 +450,7 @@ class RolloutMetadata:
             versions=tuple(sorted({span.version for completion in completions for span in completion.spans})),
             seconds=seconds,
             content_hash=group.content_hash(),
+            tool_use=ToolUse.of(completions),
         )
 
 
@@ -635,7 +656,10 @@ class ScoreReceipt:
     loss_weight: float = 1.0
     """Factor on this prompt's whole loss, which makes up for the prompts that adaptive sampling left out."""
     originals: tuple[int, ...] = ()
-    """[k] For each completion, the index of the first one with the same tokens. If empty, all count as distinct."""
+    """[k] For each completion, the index of the first one with the same tokens and the same tool output.
+
+    If the tuple is empty, all completions count as distinct.
+    """
     observation_tokens: tuple[int, ...] = ()
     """[k] Tokens of tool output in each completion, which `completion_tokens` omits. Empty if the group has none."""
 

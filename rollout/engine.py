@@ -23,6 +23,8 @@ from quorum.types import (
     WeightBackend,
 )
 
+from .tools.interface import ToolSettings
+
 # ---- Sampler settings. The driver builds them, so this module must not import any heavy library.
 
 NO_VERSION = -1
@@ -91,6 +93,8 @@ class SamplerSettings:
     """
     speculates: bool = False
     """Whether to use speculative decoding, with drafts taken from earlier completions of the same prompt."""
+    tools: ToolSettings | None = None
+    """The tools that the model may call. The sampler runs them, and sends each turn to the engine as a request."""
     driver: tuple[str, int] | None = None
     """The driver's Ray node ID and process ID. A sampler on the driver's node exits when the driver process exits."""
 
@@ -103,6 +107,8 @@ class EngineProbe:
     """The total number of completion tokens generated since startup, including those of unfinished completions."""
     num_running: int
     """The number of unfinished completions in the engine."""
+    num_tool_calls: int = 0
+    """The number of unfinished tool calls, which the sampler fills in. They count as progress until they time out."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,6 +144,7 @@ class Engine(Protocol):
         """Generate a group (the completions of one prompt), or only some of its completions.
 
         `request.drawn` lists the indices of the completions to generate. Completion i uses the seed `request.seed + i`.
+        With tools, each turn of each completion is a separate call, so concurrent calls can have the same key.
 
         Args:
             request: the prompt and sampling settings of the group.

@@ -13,9 +13,10 @@ import pickle
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from quorum.configs.load import import_plugins
@@ -29,7 +30,11 @@ from quorum.utils.worker_log import Message, WorkerLog
 from . import watchdog
 from .engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings
 from .engines import ENGINES
+from .episodes import Episodes
 from .packed_request import unpacked_request
+from .tools.formats import make_format
+from .tools.interface import ToolSettings
+from .tools.runner import ToolRunner
 
 _LOG = logging.getLogger(__name__)
 ANSWER_SECONDS = 10.0
@@ -69,15 +74,17 @@ class Sampler:
         self._has_complained = False
         self._mark = watchdog.new_mark("sampler")
         self._engine: Engine | None = None
+        self._tools: ToolRunner | None = None
+        self._episodes: Episodes | None = None
         self._watchdog: int | None = None
         self._log: WorkerLog | None = None
         self._has_messages = asyncio.Event()
 
     async def start(self) -> SamplerInfo:
-        """Start the engine and a watchdog that cleans up its processes.
+        """Start the engine, any tools, and a watchdog that cleans up their processes.
 
         Raises:
-            ResourceError: the engine did not start. The message ends with the engine's last error line.
+            ResourceError: the engine or the tools did not start. The message ends with their last error line.
         """
         settings, began, pid, node_id = self._settings, time.perf_counter(), os.getpid(), _node_id()
         loop, notify = asyncio.get_running_loop(), self._has_messages.set
@@ -90,15 +97,31 @@ class Sampler:
         watched = [settings.driver[1]] if settings.driver is not None and settings.driver[0] == node_id else []
         folder = tempfile.mkdtemp(prefix="quorum-sampler-")
         self._watchdog = watchdog.start(self._mark, *watched, folder=folder)
+        starting = f"{settings.engine} engine"
         try:
             with watchdog.marking(self._mark, folder), gc_paused():
                 await engine.start()
+                if settings.tools is not None:  # The engine must set its environment before transformers is imported.
+                    starting = "tools"
+                    await self._start_tools(settings.tools, engine)
         except ResourceError as exc:
             self._sweep()
-            raise ResourceError(f"{self._name}: its {settings.engine} engine did not start: {exc}") from exc
+            raise ResourceError(f"{self._name}: its {starting} did not start: {exc}") from exc
         self._engine = engine
         seconds = time.perf_counter() - began
         return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
+
+    async def _start_tools(self, tools: ToolSettings, engine: Engine) -> None:
+        from transformers import AutoTokenizer
+
+        settings = self._settings
+        tokenizer = AutoTokenizer.from_pretrained(
+            settings.model, revision=settings.revision, trust_remote_code=settings.trust_remote_code
+        )
+        self._tools = ToolRunner(tools)
+        await self._tools.start()
+        self._episodes = Episodes(engine, make_format(tools, tokenizer), self._tools.run, tools.calls.max_turns)
+        self._episodes.set_version(self._version)
 
     async def next_messages(self) -> list[Message]:
         """Wait until this sampler logs something, and return the new messages. After a long wait, return none."""
@@ -156,12 +179,17 @@ class Sampler:
         Completions that are used only for voting, not for training, are stopped once the majority answer is certain.
         """
         engine = self._running_engine()
+        generate: Callable[..., Awaitable[tuple[RolloutGroup, int]]] = (
+            partial(engine.generate, request, self._version)
+            if self._episodes is None
+            else partial(self._episodes.generate, request)
+        )
         if request.voter is None or not request.vote_only:
-            return await engine.generate(request, self._version)
+            return await generate()
         finished: asyncio.Queue[Completion] = asyncio.Queue()
         asking = asyncio.ensure_future(self._stop_decided(request, finished))
         try:
-            return await engine.generate(request, self._version, finished.put_nowait)
+            return await generate(finished.put_nowait)
         finally:
             asking.cancel()
 
@@ -183,7 +211,7 @@ class Sampler:
                     continue
                 answer = request.voter.decided.remote(list(texts), num_completions, request.prompt.extractor)
                 if await asyncio.wait_for(answer, ANSWER_SECONDS):
-                    self._running_engine().stop_completions(request.key, stoppable)
+                    (self._episodes or self._running_engine()).stop_completions(request.key, stoppable)
                     return
         except Exception as exc:  # noqa: BLE001 - After any voting failure, the group is generated in full.
             if not self._has_complained:  # Warn only once, because every group would hit the same error.
@@ -212,7 +240,7 @@ class Sampler:
         try:
             if not await self._finish_update(self._update_ends - time.monotonic()):
                 raise EngineTimeout(f"{self._name}: timed out waiting for its weight update to finish.")
-            await self._running_engine().abandon()
+            await (self._episodes or self._running_engine()).abandon()
             async with asyncio.timeout(_ABANDON_SECONDS):
                 while self._num_groups:
                     await asyncio.sleep(0.002)
@@ -230,8 +258,9 @@ class Sampler:
             await self._running_engine().check(seconds)
 
     async def probe(self) -> EngineProbe:
-        """Return the numbers of generated tokens and running completions, without waiting for the engine."""
-        return self._running_engine().probe()
+        """Return the numbers of generated tokens, running completions and tool calls, without waiting."""
+        probe = self._running_engine().probe()
+        return probe if self._episodes is None else replace(probe, num_tool_calls=self._episodes.num_calls)
 
     async def sleep(self) -> None:
         """Free the engine's GPU memory for the learner. This discards the weights.
@@ -240,7 +269,7 @@ class Sampler:
             WeightSyncError: the sampler is still generating or updating its weights.
         """
         self._require_idle("it can sleep")
-        self._version = NO_VERSION
+        self._set_version(NO_VERSION)
         await self._running_engine().sleep()
 
     async def wake(self) -> None:
@@ -284,10 +313,10 @@ class Sampler:
         # This is an upper bound, because the timeout applies to each bucket and each other phase separately.
         self._update_ends = time.monotonic() + update.timeout_seconds * (len(update.manifest.buckets) + _UPDATE_STEPS)
         self._updated = asyncio.Event()
-        self._version = NO_VERSION
+        self._set_version(NO_VERSION)
         try:
             receipt = await engine.update_weights(update, self._settings.sampler_id)
-            self._version = version
+            self._set_version(version)
         except WeightSyncError as exc:
             raise _with_prefix(f"{self._name}, version {version}", exc) from exc
         finally:
@@ -325,13 +354,21 @@ class Sampler:
             self._sweep()
 
     def _sweep(self) -> None:
-        """Kill the engine's remaining processes and remove their shared memory and temporary files."""
+        """Kill the engine's and the tools' processes, and remove their shared memory and temporary files."""
         if self._log is not None:
             self._log.stop()
+        if self._tools is not None:
+            self._tools.stop()
+        self._tools = self._episodes = None
         watchdog.end_marked(self._mark)
         pid, self._watchdog = self._watchdog, None
         if pid is not None:
             watchdog.dismiss(pid)
+
+    def _set_version(self, version: int) -> None:
+        self._version = version
+        if self._episodes is not None:
+            self._episodes.set_version(version)
 
     @property
     def _is_updating(self) -> bool:

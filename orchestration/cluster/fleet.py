@@ -30,6 +30,7 @@ from .resources import (
     bundle_of,
     shortfall,
 )
+from .tool_settings import tool_settings
 
 # ---- Reservations: each sampler stays on one node, and ranks use as few nodes as possible.
 
@@ -323,6 +324,7 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
         initial_version=initial_version,
         stop_seconds=config.deadlines.stop_seconds,
         is_batch_invariant=os.environ.get("VLLM_BATCH_INVARIANT") == "1",
+        tools=tool_settings(config),
     )
 
 

@@ -36,6 +36,12 @@ rollout/tokens_per_second | tokens/s | Completion tokens per second of rollout, 
 asynchronous training
 rollout/prefilled_ratio | ratio | Prefilled tokens divided by prompt tokens; near 1 when each prompt is prefilled \
 only once
+rollout/tool_call_share | share | Fraction of completions that call a tool
+rollout/tool_calls_mean | count | Mean number of tool calls per completion
+rollout/tool_tokens_mean | tokens | Mean number of tokens of tool output per completion
+rollout/tool_malformed_share | share | Fraction of tool calls that were malformed and did not run
+rollout/tool_error_share | share | Fraction of tool calls that raised an exception or crashed
+rollout/tool_timeout_share | share | Fraction of tool calls that exceeded their time limit
 rollout/num_groups | count | Number of groups in the step
 rollout/num_recovered | count | Number of groups recovered from the write-ahead log instead of being generated
 rollout/num_generated_tokens | tokens | Number of completion tokens that the policy generated for the step
@@ -165,6 +171,12 @@ eval/pass_accuracy | share | Fraction of held-out prompts with at least one corr
 eval/generation_verification_gap | share | Majority accuracy minus average accuracy on held-out prompts
 eval/abstain_share | share | Fraction of evaluation completions without an answer
 eval/completion_tokens_mean | tokens | Mean length of an evaluation completion
+eval/tool_call_share | share | Fraction of evaluation completions that call a tool
+eval/tool_calls_mean | count | Mean number of tool calls per evaluation completion
+eval/tool_tokens_mean | tokens | Mean number of tokens of tool output per evaluation completion
+eval/tool_malformed_share | share | Fraction of evaluation tool calls that were malformed and did not run
+eval/tool_error_share | share | Fraction of evaluation tool calls that raised an exception or crashed
+eval/tool_timeout_share | share | Fraction of evaluation tool calls that exceeded their time limit
 eval/reference_similarity | share | Mean similarity of held-out records, tool calls or texts to the ground truth
 eval/num_prompts | count | Number of evaluation prompts that have a ground-truth answer
 """

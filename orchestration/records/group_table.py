@@ -24,6 +24,7 @@ from quorum.types import (
     EndState,
     FinishReason,
     GroupKey,
+    Observation,
     Outcome,
     Resolution,
     Role,
@@ -35,6 +36,7 @@ from quorum.types import (
 )
 
 from .jsonl import as_fields
+from .observation_column import OBSERVATION, read_observation, stored_observations
 from .rollbacks import Rollbacks
 
 ARROW_BYTES = (1 << 31) - 1
@@ -116,6 +118,7 @@ GROUP_SCHEMA = pa.schema(
         ("completions", _list_of(COMPLETION)),
         *VOTE_FIELDS,
         ("loss_weight", pa.float64()),
+        ("observations", _list_of(_list_of(OBSERVATION))),
     ],
     metadata={"quorum.groups": "2"},
 )
@@ -372,8 +375,11 @@ def record_slices(groups: Sequence[RolloutGroup], most: int) -> Iterator[slice]:
 
 def _size_of(completion: Completion) -> int:
     """Return the size in bytes of a completion's text or of its token IDs, whichever is larger."""
-    text = completion.text
-    return max(len(text) if text.isascii() else len(text.encode("utf-8", "replace")), completion.token_ids.nbytes)
+    text, token_bytes = completion.text, completion.token_ids.nbytes
+    for seen in completion.observations:
+        text += seen.turn_text + seen.text + "".join(one.arguments + one.output for one in seen.results)
+        token_bytes += seen.token_ids.nbytes
+    return max(len(text) if text.isascii() else len(text.encode("utf-8", "replace")), token_bytes)
 
 
 def to_batch(
@@ -397,7 +403,8 @@ def to_batch(
                 f"The record of group {tuple(record.key)} was paired with group {tuple(group.key)}. "
                 "Pass the records in the same order as the groups."
             )
-        rows.append(_row(step, incarnation, record) | {name: getattr(group, name) for name in _GROUP_FIELDS})
+        own = {name: getattr(group, name) for name in _GROUP_FIELDS} | {"observations": stored_observations(group)}
+        rows.append(_row(step, incarnation, record) | own)
     large = {
         "prompt_token_ids": _lists([group.prompt_token_ids for group in groups], np.int32),
         "completions": _completions(groups),
@@ -440,7 +447,7 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
     """Convert stored rows back to rollout groups, with bit-identical tokens and log-probabilities.
 
     `rows` may have been read with only some fields of each completion. The fields `index`, `text` and `finish_reason`
-    are required. Token IDs, log-probabilities and policy versions are left empty if `rows` lacks them.
+    are required. Token IDs, log-probabilities, policy versions and observations are left empty if `rows` lacks them.
 
     Raises:
         DataError: a completion has a finish reason that this release does not know.
@@ -457,6 +464,8 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
     spans = fields["spans"].to_pylist() if "spans" in fields else [()] * len(flat)
     tokens = _arrays(fields.get("token_ids"), len(flat), np.int32)
     logprobs = _arrays(fields.get("rollout_logprobs"), len(flat), np.float32)
+    ends = lists.offsets.to_numpy() - lists.offsets[0].as_py()
+    observations = _observations(rows, ends.tolist())
     plain = zip(fields["index"].to_pylist(), fields["text"].to_pylist(), reasons, spans, strict=True)
     completions = [
         Completion(
@@ -466,10 +475,10 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
             rollout_logprobs=logprobs[place],
             finish_reason=reason,
             spans=tuple(VersionSpan(**span) for span in own),
+            observations=observations.get(place, ()),
         )
         for place, (index, text, reason, own) in enumerate(plain)
     ]
-    ends = lists.offsets.to_numpy() - lists.offsets[0].as_py()
     names = rows.schema.names
     prompts = _arrays(
         _contiguous_column(rows, "prompt_token_ids") if "prompt_token_ids" in names else None, len(rows), np.int32
@@ -483,6 +492,16 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
         )
         for row, values in enumerate(entries)
     ]
+
+
+def _observations(rows: pa.Table | pa.RecordBatch, starts: Sequence[int]) -> dict[int, tuple[Observation, ...]]:
+    """Return the observations by completion. The completions of row i are numbered from `starts[i]`."""
+    stored = rows.column("observations").to_pylist() if "observations" in rows.schema.names else []
+    return {
+        place: tuple(map(read_observation, own))
+        for row, group in enumerate(stored)
+        for place, own in enumerate(group or (), starts[row])
+    }
 
 
 def _contiguous_column(rows: pa.Table | pa.RecordBatch, name: str) -> pa.Array:

@@ -67,6 +67,7 @@ def evaluate(
         raise ConfigError(f"--temperature must be between 0 (greedy) and 2, got {wrong[0]:g}.")
     from quorum.data.model_files import has_training_template
     from quorum.orchestration.monitoring.audit.audit_scores import score_table
+    from quorum.orchestration.monitoring.tool_metrics import describe_tool_use
 
     from ..offline.evaluate_model import evaluate as run_evaluation
 
@@ -82,6 +83,8 @@ def evaluate(
     for value, row in result.scores.items():
         print_escaped(f"temperature {value:g}" if value else "greedy")
         print_escaped(score_table(row))
+        if tool_use := describe_tool_use(row):
+            print_escaped(tool_use)
         if (unanswered := row.get("eval/abstain_share", 0.0)) >= MANY_UNANSWERED:
             print_escaped(
                 f"{unanswered:.0%} of the completions have no extractable answer and count as wrong. If they were "

@@ -30,7 +30,7 @@ from ..utils.storage import storage_errors, write_atomic
 
 _COLUMNS = (
     *("branch", "group_id", "prompt_token_ids", "cluster", "sizes", "label_cluster", "provenance"),
-    *("completions.token_ids", "completions.finish_reason"),
+    *("completions.token_ids", "completions.finish_reason", "observations"),
 )
 
 
@@ -307,7 +307,7 @@ def read_voted(run_path: Path, steps: range | None = None) -> Iterator[dict[str,
     Prompts that were not voted on are skipped. `steps` limits the steps to read, and None reads all of them.
 
     Raises:
-        DataError: none of the selected steps has completed, or a file cannot be read.
+        DataError: none of the selected steps has completed, a file cannot be read, or a completion calls tools.
     """
     reader = RunReader(run_path)
     if not any(steps is None or step in steps for step in reader.files()):
@@ -315,6 +315,11 @@ def read_voted(run_path: Path, steps: range | None = None) -> Iterator[dict[str,
             f"Run {run_path} has no completed training step{'' if steps is None else f' in {steps_text(steps)}'}."
         )
     for rows in reader.groups(_COLUMNS, steps=steps):
+        if rows["observations"].null_count < len(rows):
+            raise DataError(
+                f"Run {run_path} has completions that call tools (rollout.tools), which `quorum distill` does not "
+                "support. To train on them, use `quorum train` with run.mode=train_only."
+            )
         yield from (row for row in rows.to_pylist() if row["cluster"] is not None)
 
 

@@ -119,7 +119,8 @@ class EvaluationResult:
     scores: dict[float, dict[str, Any]] = field(default_factory=dict)
     """The accuracy metrics for each sampling temperature.
 
-    Each value is a row of `audit/eval.jsonl`, whose fields docs/reference/formats.md describes.
+    Each value is a row of `audit/eval.jsonl`, whose fields docs/reference/formats.md describes. If the model has
+    tools, the row also holds the `eval/tool_*` metrics.
     """
     checks: dict[float, MajorityCheck] = field(default_factory=dict)
     """Maps each sampling temperature to a comparison of the majority answer with one sample and greedy decoding.
@@ -205,9 +206,11 @@ def measure(
             asked = {"temperature": temperature, "completions_per_prompt": num_completions}
             at = config.model_copy(update={"evaluation": config.evaluation.model_copy(update=asked)})
             session.display.phase("evaluate", f"temperature {temperature:g}")
-            Evaluator(at, session.rollout, session.log, prompts, branch=0).run(index, version=0, with_greedy=True)
+            evaluator = Evaluator(at, session.rollout, session.log, prompts, branch=0)
+            values = evaluator.run(index, version=0, with_greedy=True)
+            tool_use = {name: value for name, value in values.items() if name.startswith("eval/tool_")}
             seconds = config.deadlines.vote_seconds + len(prompts) * (num_completions + 1) / SLOWEST_SCORING
-            result.scores[temperature] = _wait_for_scores(audit, index, seconds, data)
+            result.scores[temperature] = _wait_for_scores(audit, index, seconds, data) | tool_use
             if has_vote and temperature:
                 result.checks[temperature] = check_majority(session.path, index, prompts)
     return result

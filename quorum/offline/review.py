@@ -18,6 +18,7 @@ from quorum.configs import trust
 from quorum.configs.load import ONE_VIEW, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
+from quorum.configs.tool_sections import tool_name
 from quorum.data.sources.columns import detect_prompt_column, prompt_columns, read_question, require
 from quorum.data.sources.identity import resolved, row_ids, source_identities
 from quorum.data.sources.rows import columns_of, content_fingerprint, read_rows, source_format
@@ -281,12 +282,14 @@ def _answer_settings(config: RunConfig) -> dict[str, Any]:
         source["path"] = Path(source["path"]).name
         if source["part"] == "all":  # Earlier releases stored their answers without this setting.
             del source["part"]
+    calls = config.rollout.tool_calls.model_dump(mode="json", exclude={"max_concurrent"})
     return {
         "evaluation": sources,
         "model": config.model.model_dump(mode="json"),
         "data": config.data.model_dump(mode="json", exclude={"train"}),
         "limits": [config.evaluation_completion_tokens, config.rollout.stop],
         "voting": config.voting.model_dump(mode="json", include={"extractor", "equivalence", "truncated"}),
+        **({"tools": [list(map(tool_name, config.rollout.tools)), calls]} if config.rollout.tools else {}),
     }
 
 

@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from numbers import Real
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import numpy as np
 
@@ -55,6 +55,9 @@ class ScoringRequest(TypedDict):
     prompt: str | list[dict[str, str]]
     """The prompt as text or as chat messages. A TRL function receives the completions in the same form."""
     texts: list[str]
+    """The text of each completion, including any tool calls and their output."""
+    messages: NotRequired[list[list[dict[str, Any]]]]
+    """Each completion as chat messages. Present only if the prompt is a chat and a completion called a tool."""
     token_ids: list[list[int]] | None
     """The tokens of each completion, or None if only the texts are known."""
     labels: Sequence[Any]
@@ -167,11 +170,10 @@ def _call_trl(function: Function, request: ScoringRequest) -> tuple[Any, list[di
     if None in request["labels"]:
         names &= parameters_of(function).keys()
     logged: dict[str, Any] = {}
+    single_turns = [text if isinstance(prompt, str) else [{"role": "assistant", "content": text}] for text in texts]
     arguments |= {name: list(request["labels"]) for name in sorted(names)} | {
         "prompts": [prompt] * len(texts),
-        "completions": [
-            text if isinstance(prompt, str) else [{"role": "assistant", "content": text}] for text in texts
-        ],
+        "completions": request.get("messages", single_turns),
         "completion_ids": request["token_ids"],
         "log_extra": _ignore,
         "log_metric": partial(_log_metric, logged),

@@ -41,6 +41,7 @@ from .reward_signatures import (
     unfilled_parameters,
     usual_label_names,
 )
+from .transcripts import transcript_ids, transcript_messages
 
 RETRY_SECONDS = 1.0
 """The pause before the first retry of a failed call. It doubles with each retry, up to the call's time limit."""
@@ -257,8 +258,8 @@ class RewardFunctions:
         has_tokens = any(len(completion.token_ids) for completion in completions)
         request = ScoringRequest(
             prompt=function.prompt_for(group),
-            texts=[completion.text for completion in completions],
-            token_ids=[completion.token_ids.tolist() for completion in completions] if has_tokens else None,
+            texts=[completion.transcript for completion in completions],
+            token_ids=list(map(transcript_ids, completions)) if has_tokens else None,
             labels=[label and fill_template(settings.label_template, label) for label in labels.values()],
             label_names=function.label_names,
             data_source=group.data_source,
@@ -266,6 +267,8 @@ class RewardFunctions:
             options=settings.options,
             seconds=service.reward_seconds + 1,  # The caller's timeout comes first, because its message is clearer.
         )
+        if not isinstance(request["prompt"], str) and any(completion.observations for completion in completions):
+            request["messages"] = list(map(transcript_messages, completions))
         call = self._call_in_thread if settings.function in self._callables else self._call_in_worker
         late = f"did not return within {service.reward_seconds:g} s (setting voting.service.reward_seconds)."
         result = await call(function, request) or ScoringResult(error=f"{function.title} {late}")

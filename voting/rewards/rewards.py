@@ -153,14 +153,16 @@ def apply_verifier(tally: Tally) -> Tally:
 
 def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
     """Summarize one prompt's completions for the training loop: rewards, masks and token counts, but no tokens."""
-    first: dict[bytes, int] = {}
-    originals = [first.setdefault(one.token_ids.tobytes(), i) for i, one in enumerate(scored.group.completions)]
+    completions, first = scored.group.completions, dict[tuple[bytes, bytes], int]()
+    has_calls = any(one.observations for one in completions)
+    keys = ((one.token_ids.tobytes(), one.observation_bytes() if has_calls else b"") for one in completions)
+    originals = [first.setdefault(key, index) for index, key in enumerate(keys)]
     return ScoreReceipt(
         group_id=scored.group.group_id,
         prompt_tokens=len(scored.group.prompt_token_ids),
-        completion_tokens=tuple(len(completion.token_ids) for completion in scored.group.completions),
+        completion_tokens=tuple(len(completion.token_ids) for completion in completions),
         trained=tuple(bool(used) for used in scored.train_mask),
-        truncated=tuple(completion.finish_reason == "length" for completion in scored.group.completions),
+        truncated=tuple(completion.finish_reason == "length" for completion in completions),
         rewards=tuple(map(float, scored.rewards)),
         reward_hash=reward_hash(scored.rewards, scored.train_mask, scored.weight, scored.penalty),
         kl_mask=scored.kl_mask,
@@ -169,6 +171,7 @@ def summarize_scores(scored: ScoredGroup) -> ScoreReceipt:
         penalty=scored.penalty,
         vote_rewards=scored.vote_rewards,
         originals=tuple(originals),
+        observation_tokens=tuple(one.num_observation_tokens for one in completions) if has_calls else (),
     )
 
 

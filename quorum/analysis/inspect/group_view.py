@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from functools import lru_cache
 from html import escape, unescape
 from typing import TYPE_CHECKING, Any
@@ -19,7 +20,7 @@ from quorum.voting.answers.sql_execution import RESULT
 from quorum.voting.ineligible import count_ineligible
 
 from ...errors import DataError
-from ...types import Role, VersionSpan
+from ...types import Observation, Role, VersionSpan
 from ..report.report_page import answer_html, cut
 from .index import RoleIndex
 
@@ -184,7 +185,8 @@ def group_json(index: RoleIndex, step: int, group_id: int) -> str:
             "votes": len(places),
             "is_elected": view.is_elected(number),
             "completions": [
-                {"text": text, "completions": identical} for text, identical in view.by_text(places).items()
+                {"text": text, "completions": identical, **view.tool_calls(identical[0])}
+                for text, identical in view.by_text(places).items()
             ],
         }
         for number, places in view.clusters.items()
@@ -219,7 +221,7 @@ class _Group:
         self.row: dict[str, Any] = index.table.slice(place, 1).to_pylist()[0]
         """The summary values, such as agreement and label, that the list page shows for this prompt."""
         stored = read_file(index.files[step].path, row=self.row["row"])
-        self.columns: dict[str, Any] = stored.drop_columns(["completions"]).to_pylist()[0]
+        self.columns: dict[str, Any] = stored.drop_columns(["completions", "observations"]).to_pylist()[0]
         self._completions = groups_of(stored)[0].completions
         self.clusters = by_cluster(self.columns["cluster"] or [-1] * len(self._completions))
         self._has_formulas = index.has_short_answers
@@ -271,8 +273,13 @@ class _Group:
         """
         identical: dict[str, list[int]] = {}
         for place in places:
-            identical.setdefault(self._completions[place].text, []).append(place)
+            identical.setdefault(self._completions[place].transcript, []).append(place)
         return dict(sorted(identical.items(), key=lambda item: (-len(item[1]), item[1][0])))
+
+    def tool_calls(self, place: int) -> dict[str, Any]:
+        """Return the JSON entry that lists the tool calls of completion `place`, or no entry if it made none."""
+        calls = [asdict(one) for seen in self._completions[place].observations for one in seen.results]
+        return {"tool_calls": calls} if calls else {}
 
     def votes(self) -> str:
         """Render an HTML table that shows each answer's vote count as a bar."""
@@ -318,7 +325,8 @@ class _Group:
         place, *others = identical
         text = self.render_text(self._completions[place].text, self._column_value("answers", place))
         count = f" and {len(others):,} identical" if others else ""
-        made = f'<p class="note">{self._facts(place, count)}</p><pre>{text}</pre>'
+        turns = "".join(map(_render_turn, self._completions[place].observations))
+        made = f'<p class="note">{self._facts(place, count)}</p>{turns}<pre>{text}</pre>'
         if not others:
             return made
         lines = "".join(
@@ -342,11 +350,23 @@ class _Group:
             "" if weight is None else f"vote weight {weight:.3g}",
             made.finish_reason,
             f"{len(made.token_ids)} tokens",
+            f"{made.num_observation_tokens} tokens of tool output" if made.observations else "",
             f"mean logprob {made.rollout_logprobs.mean():.3f}" if len(made.rollout_logprobs) else "",
             "" if entropy is None else f"entropy {entropy:.3f}",
             versions(made.spans),
         ]
         return escape(" | ".join(filter(None, facts)))
+
+
+def _render_turn(observation: Observation) -> str:
+    """Render a turn that called tools, and each call's status and output, as HTML."""
+    unread = "" if len(observation.token_ids) else " | not read by the model"
+    outputs = "".join(
+        f'<p class="note">tool {escape(cut(one.name, 60))} | {one.status}{unread}</p>'
+        f"<pre>{escape(cut(one.output, SHOWN_CHARACTERS))}</pre>"
+        for one in observation.results
+    )
+    return f"<pre>{escape(cut(observation.turn_text, SHOWN_CHARACTERS))}</pre><blockquote>{outputs}</blockquote>"
 
 
 def versions(spans: Sequence[VersionSpan]) -> str:

@@ -34,6 +34,7 @@ _COLUMNS = (
     "representatives",
     "ineligible",
     "completions.text",
+    "observations",
 )
 ANSWERS_SHOWN = 6
 
@@ -44,6 +45,8 @@ class SampleGroup:
     def __init__(self, step: int, row: Row) -> None:
         self.step, self.prompt_text = step, row["prompt_text"]
         self.texts = [completion["text"] for completion in row["completions"]]
+        for place, observations in enumerate(row["observations"] or ()):
+            self.texts[place] = "".join(seen["turn_text"] + seen["text"] for seen in observations) + self.texts[place]
         self.answers = row["answers"]
         """The answer extracted from each completion, or None for a completion without an answer."""
         clusters = by_cluster(row["cluster"])
