@@ -56,6 +56,23 @@ def is_file_source(source: str) -> bool:
     return source.endswith(".py")
 
 
+def is_function_address(address: str) -> bool:
+    """Return whether a text has the form `module:function` or `file.py:function`."""
+    source, _, name = address.rpartition(":")
+    dotted = name if is_file_source(source) else f"{source}.{name}"
+    return all(part.isidentifier() for part in dotted.split("."))
+
+
+def source_of(address: str) -> str:
+    """Return the name of the module, or the path of the file, in a function's address."""
+    return address.rsplit(":", 1)[0]
+
+
+def absolute_address(address: str) -> str:
+    """Make the path in `file.py:function` absolute. An address with a module's name is returned unchanged."""
+    return str(Path(os.path.expanduser(address)).absolute()) if is_file_source(source_of(address)) else address
+
+
 class RewardFunction(Section):
     """A Python function that scores completions. It has the signature of a reward function of TRL or verl."""
 
@@ -104,9 +121,7 @@ class RewardFunction(Section):
 
     @model_validator(mode="after")
     def _check_function(self) -> RewardFunction:
-        module, _, name = self.function.rpartition(":")
-        dotted = name if is_file_source(module) else f"{module}.{name}"
-        if not self.is_built_in and not all(part.isidentifier() for part in dotted.split(".")):
+        if not self.is_built_in and not is_function_address(self.function):
             raise ValueError(
                 f"{self.function!r} is not of the form module:function or file.py:function. For the function `score` "
                 f"in the file my/rewards.py, write my/rewards.py:score. voting.rewards also accepts {VOTE} and "
@@ -121,7 +136,7 @@ class RewardFunction(Section):
     @property
     def module(self) -> str:
         """The name of the module, or the path of the file, that defines the function."""
-        return self.function.rsplit(":", 1)[0]
+        return source_of(self.function)
 
     @property
     def display_name(self) -> str:
@@ -132,7 +147,7 @@ class RewardFunction(Section):
         """Return these settings with the path of the function's file made absolute. A module's name is unchanged."""
         if not is_file_source(self.module):
             return self
-        return self.model_copy(update={"function": str(Path(os.path.expanduser(self.function)).absolute())})
+        return self.model_copy(update={"function": absolute_address(self.function)})
 
 
 class RewardTerm(RewardFunction):
