@@ -25,6 +25,7 @@ BENCHES = {
     "learn": ("learn", "one optimizer step at four model sizes, compared with TRL's trainer"),
     "pipeline": ("pipeline", "a whole step, compared with plain vLLM and a plain training loop"),
     "pipeline --schedule": ("schedule", "synchronous and asynchronous steps with simulated durations"),
+    "pipeline --tools": ("slow_tools", "asynchronous training with slow tool calls, compared with instant ones"),
     "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer"),
     "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
     "rollout --speculate": (
@@ -121,6 +122,7 @@ def bench(
     schedule: Annotated[
         bool, typer.Option("--schedule", help="Mode `pipeline`: compare synchronous with asynchronous training.")
     ] = False,
+    tools: Annotated[bool, typer.Option("--tools", help="Mode `pipeline`: time slow tool calls.")] = False,
     speculate: Annotated[bool, typer.Option("--speculate", help="Mode `rollout`: time speculative decoding.")] = False,
     against: Annotated[
         list[str] | None,
@@ -158,7 +160,8 @@ def bench(
     from quorum.benchmarks.results import read_baseline
 
     files = [file for file in against or [] if file != "trl"]
-    flags = {"--schedule": schedule, "--speculate": speculate, "--against trl": "trl" in (against or [])}
+    flags = {"--schedule": schedule, "--tools": tools, "--speculate": speculate}
+    flags["--against trl"] = "trl" in (against or [])
     mode, job = _select_mode(name, flags), JobOptions(address, working_dir, env, runtime_env)
     given = {"config": config, "overrides": overrides or None, "samplers": _parse_counts(samplers)}
     options = _resolve_options(mode, given | {"steps": steps, "warm_up": warm_up, "workload": workload, "model": model})
