@@ -70,7 +70,7 @@ def as_override(setting: Setting) -> str:
             return item.tolist()
         raise ConfigError(
             f"{name} cannot hold a value of the type {type(item).__name__}. Use text, numbers, lists and dictionaries. "
-            "Pass data sets and functions to quorum.train as train_dataset, eval_dataset and rewards."
+            "Pass data sets and functions to quorum.train as train_dataset, eval_dataset, rewards and tools."
         )
 
     return f"{name}={write_yaml_value(json.loads(json.dumps(value, default=plain)))}"

@@ -554,6 +554,7 @@ class RunConfig(Section):
             *self._transfer_problems(),
             *self._dither_problems(),
             *rollout.problems(),
+            *self._tool_problems(),
             *self._overlap_problems(),
             *self._checkpoint_problems(),
             *self._guard_problems(),
@@ -623,6 +624,18 @@ class RunConfig(Section):
             yield f"sync.backend={sync.backend} needs GPUs, but cluster.device is cpu; set sync.backend=auto"
         if sync.lora == "adapters" and not self.learner.lora.rank:
             yield "sync.lora=adapters needs LoRA, which is off; set learner.lora.rank, or set sync.lora=merged"
+
+    def _tool_problems(self) -> Iterator[str]:
+        if not self.rollout.tools:
+            return
+        if self.rollout.speculate is True:
+            yield "rollout.speculate=true does not support rollout.tools; set rollout.speculate=false"
+        for source in (*self.data.train, *self.evaluation.data):
+            if source.columns.tools is not None:
+                yield (
+                    f"{source.path}: columns.tools={source.columns.tools} would offer the model tools that it cannot "
+                    "run, because only the functions in rollout.tools are executed; remove one of the two settings"
+                )
 
     def _overlap_problems(self) -> Iterator[str]:
         rollout, learner = self.rollout, self.learner

@@ -2,7 +2,7 @@
 
 A run directory may come from someone else, so its contents are untrusted. These actions need approval:
 
-- executing a model's custom code, a reward or similarity function, or a Python module inside a run directory;
+- executing a model's custom code, a tool, a reward or similarity function, or a Python module inside a run directory;
 - downloading from the Hugging Face Hub;
 - uploading to an object store;
 - following a symlink that points outside the run directory.
@@ -29,7 +29,7 @@ from typing import Any
 from quorum.errors import ConfigError, DataError
 from quorum.utils.terminal import shell_quote
 
-from .reward_sections import is_file_source
+from .reward_sections import is_file_source, source_of
 from .schema import RunConfig
 
 TRUSTED = "QUORUM_TRUSTED"
@@ -117,6 +117,9 @@ def _function_needs(config: RunConfig) -> Iterator[ApprovalRequest]:
     for one in config.voting.functions.values():
         yield ApprovalRequest(one.function, f"calls the function {one.function}", repr(sorted(one.options.items())))
         yield from module_files_in_runs(one.module)
+    for tool in config.rollout.tools:
+        yield ApprovalRequest(tool, f"lets the model call the function {tool}")
+        yield from module_files_in_runs(source_of(tool))
     if function := config.voting.similarity_function:
         yield ApprovalRequest(function, f"calls the function {function}")
         yield from module_files_in_runs(function.partition(":")[0])

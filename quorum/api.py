@@ -74,6 +74,7 @@ def train(
     train_dataset: Any = None,
     eval_dataset: Any = None,
     rewards: Sequence[str | Callable[..., Any] | Mapping[str, Any]] | None = None,
+    tools: Sequence[str | Callable[..., Any]] | None = None,
     callbacks: Sequence[Callable[[Step], object]] = (),
     resume: str | Path | bool | None = None,
     live: bool | None = None,
@@ -90,6 +91,8 @@ def train(
         eval_dataset: held-out prompts, in the same forms.
         rewards: the terms of the reward. A term is "vote", a reward function of TRL or verl, or a dictionary such as
             `{"function": f, "weight": 0.5}`. The functions run in other processes.
+        tools: functions that the model may call while it generates. As in TRL, each needs type hints and a docstring,
+            and may be asynchronous. The functions run in other processes.
         callbacks: functions that receive each finished `Step` in this process. If one raises an exception, the run
             saves a checkpoint and the exception propagates.
         resume: the directory or name of a run to continue, or the URL of its remote copy (`run.copy_to`), which is
@@ -111,7 +114,7 @@ def train(
     on_step = Callbacks(callbacks or ())
     datasets = {"train_dataset": train_dataset, "eval_dataset": eval_dataset}
     source, words, resumed = resolve_arguments(
-        config, overrides, resume=resume, model=model, rewards=rewards, **datasets
+        config, overrides, resume=resume, model=model, rewards=rewards, tools=tools, **datasets
     )
     with run_training(
         source, words, resume=resumed, live=live, times=times, open_stack=open_stack, callbacks=on_step

@@ -114,7 +114,7 @@ FAULTS = (
     ),
     Fault(
         "a wait has no timeout",
-        "voting/workers/pool.py",
+        "quorum/utils/forked_workers.py",
         "self._process.wait(timeout=timeout)",
         "self._process.wait()",
         f"{_UNIT}/test_architecture.py",

@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any
 
+from quorum.utils.response_templates import CALL_TOKENS
+
 from .extract import BoundExtractor, ChainOptions
 from .extractors.marked import RegexOptions
-from .extractors.response_templates import CALL_TOKENS
 from .extractors.tool_call import ToolCallOptions
 
 _PARSER: Any = re._parser  # type: ignore[attr-defined]  # The standard library has no public parser for patterns.

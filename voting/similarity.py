@@ -26,10 +26,11 @@ from quorum.configs.voting_sections import ElectionSection, VotingSection
 from quorum.errors import VotingError
 from quorum.registry import Options
 from quorum.types import Float32Array, Outcome, Resolution, Tally
+from quorum.utils.strict_json import parse_json
 
 from .election import NOBODY, Ballots, elect_shared
 from .equivalence import outcome_of
-from .extractors.json_record import canonical_json, leaves, parse_json
+from .extractors.json_record import canonical_json, leaves
 from .sources import make_source
 from .workers.job_runner import Ask, Steps
 

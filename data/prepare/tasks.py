@@ -1,8 +1,8 @@
-"""Write three small tasks with known answers: `python -m quorum.data.prepare.tasks [runs/tasks]`.
+"""Write four small tasks with known answers: `python -m quorum.data.prepare.tasks [runs/tasks]`.
 
-The tasks are JSON extraction (`records/`), classification (`sentiment/`) and text-to-SQL (`queries/`). Each directory
-has a `train.jsonl` without answers and a `test.jsonl` with answers. No test prompt occurs in training. The prompts are
-filled-in templates, so their answers are correct by construction.
+The tasks are JSON extraction (`records/`), classification (`sentiment/`), text-to-SQL (`queries/`) and multiplication
+with a tool (`calculator/`). Each directory has a `train.jsonl` without answers and a `test.jsonl` with answers. No test
+prompt occurs in training. The prompts are filled-in templates, so their answers are correct by construction.
 """
 
 from __future__ import annotations
@@ -139,10 +139,31 @@ def write_database(path: Path, seed: int) -> None:
         database.executemany("INSERT INTO staff VALUES (?, ?, ?, ?, ?)", rows)
 
 
+# ---- Multiplication. Only half of the worked examples call the calculator, which leaves the model room to learn.
+
+WORKED_PRODUCTS = """\
+Q: 312*457
+A: <calc>312*457</calc><result>142584</result> 142584
+Q: 846*129
+A: 109134
+Q: 573*268
+A: <calc>573*268</calc><result>153564</result> 153564
+Q: 924*631
+A: 583044
+"""
+
+
+def product_example(rng: random.Random) -> Example:
+    """Create a prompt that asks for the product of two three-digit numbers."""
+    a, b = rng.randint(101, 999), rng.randint(101, 999)
+    return f"{WORKED_PRODUCTS}Q: {a}*{b}\nA:", str(a * b)
+
+
 def write_tasks(directory: Path) -> None:
-    """Write all three tasks into subdirectories of `directory`. The output is deterministic."""
+    """Write all tasks into subdirectories of `directory`. The output is deterministic."""
     for name, create in (("records", record_example), ("sentiment", sentiment_example), ("queries", query_example)):
         _write_task(directory / name, create)
+    _write_task(directory / "calculator", product_example)
     for seed in (1, 2):
         write_database(directory / "queries" / f"staff-{seed}.db", seed)
 

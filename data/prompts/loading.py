@@ -35,7 +35,7 @@ from ..sources.columns import (
 from ..sources.conversation import ParsedPrompt
 from ..sources.identity import resolved, row_ids, source_identities
 from ..sources.rows import columns_of, read_rows
-from ..sources.tools import read_tools
+from ..sources.tools import Tools, read_tools
 from ..sources.unused_columns import is_missing_from, question_columns, unused_column_note
 from ..sources.voting_columns import columns_to_read, encode_columns
 from .order import Part, PromptOrder
@@ -141,6 +141,7 @@ def load_prompts(
     folder: Path | None = None,
     extractor: str | None = None,
     columns: Sequence[str] = (),
+    tools: Tools = (),
 ) -> PromptSet:
     """Read, render and tokenize the prompts of all sources.
 
@@ -156,6 +157,7 @@ def load_prompts(
         extractor: The value of `voting.extractor`. It is used to omit the suffix's format instruction from prompts that
             already request an answer format. None always appends the full suffix, as older runs did.
         columns: The value of `voting.columns`, which names the data columns to store in `Prompt.columns`.
+        tools: Tool definitions that the chat template inserts into every prompt.
 
     Raises:
         DataError: The data is unreadable or empty, a column is missing, a row key is repeated, a prompt is too long
@@ -166,13 +168,14 @@ def load_prompts(
     path = table = None
     if folder is not None:
         asked = extractor if section.prompt_suffix or any(source.prompt_suffix for source in sources) else None
-        path = cache_path(folder, sources, section, tokenizer, identities, max_prompt_tokens, stop, asked, columns)
+        others = (identities, max_prompt_tokens, stop, asked, columns, *map(json.dumps, tools))
+        path = cache_path(folder, sources, section, tokenizer, *others)
     if path is not None:
         with suppress(OSError, pa.ArrowException, ValueError, KeyError, TypeError):  # missing or incomplete cache file
             table = read_cache(path)
             os.utime(path)  # eviction goes by modification time
     if table is None:
-        loader = _Loader(sources, section, tokenizer, stop, max_prompt_tokens, extractor)
+        loader = _Loader(sources, section, tokenizer, stop, max_prompt_tokens, extractor, tools)
         batches = loader.batches(identities, columns)
         table = PromptTable(batches, loader.facts) if path is None else write_cache(path, batches, loader.facts)
     return PromptSet(table, table.facts.num_dropped_too_long)
@@ -198,10 +201,11 @@ class _Loader:
         stop: Sequence[str],
         limit: int,
         extractor: str | None,
+        tools: Tools,
     ) -> None:
         self._sources, self._section, self._stop = sources, section, stop
         self._renderers = [Renderer(tokenizer, section, stop, source) for source in sources]
-        self._limit, self._extractor = limit, extractor
+        self._limit, self._extractor, self._tools = limit, extractor, tools
         # Maps each prompt ID to its row location, for sources that could contain duplicate IDs.
         self._seen: dict[str, str] = {}
         # Hashes of the prompt texts that were kept.
@@ -297,7 +301,7 @@ class _Loader:
             is_continued=source.continue_final_message,
         )
         if source.columns.tools is None:
-            return asked
+            return asked._replace(tools=self._tools) if self._tools else asked
         tools = lookup(row.values, source.columns.tools)
         self._has_tools |= tools is not MISSING
         return asked if tools is MISSING else asked._replace(tools=read_tools(tools, row.where))

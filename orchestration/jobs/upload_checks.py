@@ -15,7 +15,7 @@ from typing import Any
 
 from quorum.configs.identity import is_path_setting
 from quorum.configs.load import find_file, preset_names, read_tree
-from quorum.configs.reward_sections import is_file_source
+from quorum.configs.reward_sections import is_file_source, source_of
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed, flattened
 from quorum.data.sources.voting_columns import columns_by_prompt
@@ -143,6 +143,7 @@ def _input_paths(config: RunConfig, working_dir: Path) -> Iterator[tuple[str, st
         yield "data.groups", os.path.join("runs", run)
     modules = [("run.plugins", module) for module in config.run.plugins]
     modules += [(f"The function {one.function}", one.module) for one in config.voting.functions.values()]
+    modules += [(f"The tool {tool}", source_of(tool)) for tool in config.rollout.tools]
     if function := config.voting.similarity_function:
         modules.append((f"The function {function}", function.partition(":")[0]))
     for setting, module in modules:
@@ -167,7 +168,7 @@ def _local_prompt_columns(config: RunConfig, working_dir: Path) -> Iterator[Mapp
 
 def _is_keyword(setting: str, value: str) -> bool:
     """Return whether the value of a path setting is a keyword rather than a path, as in `learner.kl.reference=base`."""
-    if setting.endswith(".function"):
+    if setting.endswith(".function") or setting.startswith("rollout.tools."):
         return True  # The file of a function is checked together with the modules.
     return setting == "learner.kl.reference" and value in ("base", "average")
 

@@ -20,6 +20,7 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.records.remote_copy import is_url
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
+from quorum.rollout.tools.schemas import describe_tool
 from quorum.voting.rewards.reward_functions import name_callables
 
 from ..errors import ConfigError
@@ -48,6 +49,7 @@ def resolve_arguments(
     resume: str | Path | bool | None = None,
     model: str | Path | None = None,
     rewards: Any = None,
+    tools: Any = None,
     **datasets: Any,
 ) -> Request:
     """Save the objects among the arguments of `quorum.train`, and return the equivalent request.
@@ -61,7 +63,8 @@ def resolve_arguments(
             f"model has the type {type(model).__name__}, but the workers load the model themselves. Pass a Hub name, "
             "or a directory that holds the model and its tokenizer (see save_pretrained)."
         )
-    settings += [one for one in (("model.path", model), ("voting.rewards", rewards)) if one[1] is not None]
+    named = (("model.path", model), ("voting.rewards", rewards), ("rollout.tools", tools))
+    settings += [one for one in named if one[1] is not None]
     run = _Run(source, settings, resume)
     settings = [one if isinstance(one, str) else (one[0], run.with_saved_functions(*one)) for one in settings]
     for argument, data in datasets.items():
@@ -73,7 +76,7 @@ def resolve_arguments(
     words = list(map(as_override, settings))
     if rewards is not None:  # A setting such as voting.rewards.1.weight applies to `rewards`, so it goes last.
         words.sort(key=lambda word: word.startswith("voting.rewards."))
-    for name in ("voting.rewards", "voting.verifier"):  # Workers cannot import a function from the user's script.
+    for name in ("voting.rewards", "voting.verifier", "rollout.tools"):  # Workers cannot import the user's script.
         if _SCRIPT in str(value := given_value(source, words, name)):
             words.append(as_override((name, run.with_saved_functions(name, value))))
     if run.changes:
@@ -85,7 +88,7 @@ def resolve_arguments(
 
 
 def _with_script_function(term: Any) -> Any:
-    """Replace a name such as `__main__:score` in a reward term with the function itself."""
+    """Replace a name such as `__main__:score` in a reward term or a tool with the function itself."""
     if isinstance(term, Mapping) and "function" in term:
         return {**term, "function": _with_script_function(term["function"])}
     try:
@@ -151,18 +154,34 @@ class _Run:
             return self._saved_terms([value])[0]
         if name == "voting.verifier.function":
             return self._saved_terms([value])[0]["function"]
+        if name == "rollout.tools":
+            return [self._saved_tool(tool) for tool in (value if isinstance(value, list | tuple) else [value])]
         return value
 
-    def _saved_terms(self, given: Sequence[Any]) -> list[Any]:
+    def _saved_tool(self, given: Any) -> Any:
+        from .functions import evaluated_annotations
+
+        if not callable(tool := _with_script_function(given)):
+            return tool
+        name = getattr(tool, "__name__", type(tool).__name__)
+        describe_tool(tool, name)
+        with evaluated_annotations(tool):
+            return self._saved_function(tool, name)
+
+    def _saved_function(self, function: Any, name: str) -> str:
         from .functions import save_function  # The base install has no cloudpickle.
 
+        address = save_function(function, name, self._folder())
+        if stored := self._stored():
+            known = [*(one.function for one in stored.voting.functions.values()), *stored.rollout.tools]
+            if Path(address).name not in [Path(one).name for one in known]:
+                self.changes.append(f"the function {name} (its code or a value that it uses)")
+        return address
+
+    def _saved_terms(self, given: Sequence[Any]) -> list[Any]:
         terms, functions = name_callables(list(map(_with_script_function, given)))
         for term in terms:
             if (function := functions.get(str(term.get("function")))) is not None:
                 name = re.sub(r"\W|^(?=\d)", "_", term["function"].partition(":")[2])
-                term["function"] = save_function(function, name, self._folder())
-                if stored := self._stored():
-                    known = [Path(one.function).name for one in stored.voting.functions.values()]
-                    if Path(term["function"]).name not in known:
-                        self.changes.append(f"the function {name} (its code or a value that it uses)")
+                term["function"] = self._saved_function(function, name)
         return terms

@@ -1,14 +1,16 @@
-"""Saves a function object as a Python file, which the voting workers load like any other reward file."""
+"""Saves a function object as a Python file, which the workers load like any other file of functions."""
 
 from __future__ import annotations
 
 import functools
+import inspect
 import io
 import pickle
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
 
 import cloudpickle
 
@@ -47,6 +49,23 @@ class _WorkerUnpickler(pickle.Unpickler):
         return super().find_class(module, name)
 
 
+@contextmanager
+def evaluated_annotations(function: Callable[..., Any]) -> Iterator[None]:
+    """Temporarily replace type hints that are strings with their values.
+
+    A pickle omits the script's names that only such hints use, so a worker could not evaluate the hints.
+    """
+    outer = getattr(function, "__func__", function)
+    originals = {one: one.__annotations__ for one in (outer, inspect.unwrap(outer))}
+    try:
+        for one in originals:
+            one.__annotations__ = get_type_hints(one, include_extras=True)
+        yield
+    finally:
+        for one, annotations in originals.items():
+            one.__annotations__ = annotations
+
+
 def save_function(function: Callable[..., Any], name: str, folder: Path) -> str:
     """Save a function with the values that it uses, and return its address, `folder/name_HASH.py:name`.
 
@@ -60,7 +79,7 @@ def save_function(function: Callable[..., Any], name: str, folder: Path) -> str:
         path = folder / f"{name}_{fingerprint(function)}.py"
     except Exception as error:  # A user's object can raise anything when it is pickled.
         raise ConfigError(
-            f"The function {name} cannot be sent to the voting workers: {one_line(error)}. Create objects such as "
+            f"The function {name} cannot be sent to the workers: {one_line(error)}. Create objects such as "
             "clients, locks and open files inside the function, or move the function to a module."
         ) from error
     with storage_errors(folder):

@@ -33,6 +33,6 @@ def servers() -> set[int]:
             command = path.with_name("cmdline").read_bytes()
         except (OSError, IndexError):
             continue
-        if parent == os.getpid() and b"voting.workers.server" in command and is_running(int(path.parent.name)):
+        if parent == os.getpid() and b"utils.fork_server" in command and is_running(int(path.parent.name)):
             found.add(int(path.parent.name))
     return found

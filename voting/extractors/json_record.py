@@ -9,13 +9,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
-from decimal import Decimal
 from functools import cached_property
 from typing import Any
 
 from pydantic import field_validator
 
 from quorum.registry import Options
+from quorum.utils.strict_json import parse_json
 
 from ..ineligible import NOTHING
 from .boxed import after_thinking
@@ -250,11 +250,6 @@ def bracket_end(text: str, start: int) -> int:
     raise ValueError(f"The bracket at index {start} is unclosed, or its content is too long or too deeply nested.")
 
 
-def parse_json(text: str) -> Any:
-    """Parse JSON, reading 2.0 as the integer 2. Raises ValueError for invalid JSON or a repeated key."""
-    return json.loads(text, parse_float=_number, object_pairs_hook=_unique_keys)
-
-
 def canonical_json(value: Any) -> str:
     """Write a value as compact JSON with sorted keys. Raises ValueError for NaN, infinity or invalid Unicode."""
     return (
@@ -274,16 +269,3 @@ def leaves(value: Any, path: tuple[str | int, ...] = ()) -> Iterator[tuple[tuple
             yield from leaves(inner, (*path, key))
     else:
         yield path, value
-
-
-def _number(text: str) -> int | float:
-    number = float(text)
-    if not number.is_integer():
-        return number
-    return int(number) if abs(number) < 2**53 else round(Decimal(text))  # Larger floats lose digits.
-
-
-def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(made := dict(pairs)) < len(pairs):
-        raise ValueError("A JSON object repeats a key, so its value is ambiguous.")
-    return made

@@ -16,12 +16,13 @@ from typing import Any, Literal
 
 from quorum.errors import ConfigError
 from quorum.registry import Options
+from quorum.utils.response_templates import FORMATS, find_format, load_templates, parameter_schemas, parse_calls
+from quorum.utils.strict_json import parse_json
 
 from ..ineligible import NOTHING
 from .boxed import after_thinking
-from .json_record import MAX_CHARACTERS, RECORD_START, bracket_end, canonical_json, parse_json
+from .json_record import MAX_CHARACTERS, RECORD_START, bracket_end, canonical_json
 from .repetition import without_loop
-from .response_templates import FORMATS, find_format, load_templates, parameter_schemas, parse_calls
 from .structure import TOOL_MARKUP
 
 Call = dict[str, Any]

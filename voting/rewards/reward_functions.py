@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from typing import Any
 
+from quorum.configs.functions import load_function, resolve_function
 from quorum.configs.reward_sections import (
     OBJECT_PREFIX,
     SELF_CERTAINTY,
@@ -29,7 +30,6 @@ from quorum.utils.terminal import print_status
 from ..resolve import uses_past_votes
 from ..workers.job_runner import Budget, JobStatus, Lane
 from ..workers.pool import WorkerPool
-from .function_loader import load_function, resolve_function
 from .reward_calls import ScoringRequest, ScoringResult, score
 from .reward_output import captured_output
 from .reward_signatures import (
@@ -96,7 +96,7 @@ def load_functions(section: VotingSection, callables: Mapping[str, Function] | N
         target = (callables or {}).get(settings.function)
         if target is None:
             try:
-                target = load_function(settings, setting)
+                target = load_function(settings.function, setting)
             except ConfigError as error:
                 problems += error.problems
                 continue

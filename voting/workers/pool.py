@@ -18,22 +18,19 @@ import math
 import os
 import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from quorum.errors import VotingError
-from quorum.utils.machine import copy_environment
+from quorum.utils.fork_server import DONE, encode_line
+from quorum.utils.forked_workers import START_SECONDS as START_SECONDS
+from quorum.utils.forked_workers import Server, Worker
 
 from .job_runner import Budget, JobResult, JobStatus, Lane
-from .server import CONTROL, DONE, FORK, REAP, REPLY, encode_line
 
 GIB = 1 << 30
 QUICK_SECONDS = 0.04
@@ -51,10 +48,6 @@ WALL_FACTOR = 10
 
 That time is this factor times the CPU limit of one job. It applies only to jobs that run with the full CPU limit.
 """
-START_SECONDS = 120.0
-"""The timeout for starting the server that forks workers. It allows for slow imports on a busy machine."""
-CONTROL_SECONDS = 30.0
-"""The timeout for a request to the fork server. Requests normally take milliseconds."""
 SEND_SECONDS = 10.0
 """The timeout for sending jobs to an idle worker, which reads them immediately unless it is suspended."""
 IDLE_SECONDS = 600.0
@@ -64,121 +57,6 @@ _MAX_CHARGED_SECONDS = 0.2
 _MAX_RESTARTS_IN_A_ROW = 2
 _MAX_SENT_TOGETHER = 16
 _MAX_SENT_CHARACTERS = 1 << 17
-_BOOT = "import sys, json; sys.path[:] = json.loads(sys.argv[1]); from quorum.voting.workers.server import main; "
-_BOOT += "main(int(sys.argv[2]), json.loads(sys.argv[3]))"
-
-
-class Server:
-    """A handle to the fork server process (see `server.py`) and the workers that it has forked."""
-
-    def __init__(self, settings: dict[str, Any], timeout: float) -> None:
-        """Start the fork server and wait for it. Raise `VotingError` if it is not ready within `timeout` seconds."""
-        self.workers: list[Worker] = []
-        self.idle: list[Worker] = []
-        self._control, remote = socket.socketpair()
-        settings = {**settings, "parent": os.getpid()}
-        with remote:
-            # -P prevents files in the working directory from shadowing standard library modules.
-            command = [sys.executable, "-P", "-W", "ignore", "-c", _BOOT]
-            arguments = [json.dumps(sys.path, default=str), str(remote.fileno()), json.dumps(settings)]
-            self._process = subprocess.Popen(
-                command + arguments,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                env=copy_environment(),
-                pass_fds=[remote.fileno()],
-                start_new_session=True,
-            )
-        self.pid = self._process.pid
-        try:
-            self._control.settimeout(timeout)
-            self._read_reply()
-        except OSError as error:
-            self.stop(timeout=1.0)
-            raise VotingError(
-                f"The voting worker server (pid {self.pid}) did not start: {error}. Its exit code is "
-                f"{self._process.poll()}, and the startup timeout was {timeout:g} s. See the server's error output "
-                "for the cause."
-            ) from error
-        self._control.settimeout(CONTROL_SECONDS)
-
-    def _read_reply(self) -> int:
-        data = self._control.recv(REPLY.size, socket.MSG_WAITALL)
-        if len(data) < REPLY.size:
-            raise ConnectionResetError("the server process exited without replying")
-        return int(REPLY.unpack(data)[0])
-
-    def fork(self, lane: Lane) -> Worker:
-        """Fork a new worker process. Raise `OSError` if the server has died.
-
-        A worker for `Lane.FAST` runs jobs under a short time limit. A worker for `Lane.SLOW` reruns the jobs that
-        exceeded that limit, at a low priority.
-        """
-        ours, theirs = socket.socketpair()
-        with theirs:
-            socket.send_fds(self._control, [CONTROL.pack(FORK, lane)], [theirs.fileno()])
-        ours.setblocking(False)
-        worker = Worker(self._read_reply(), ours, self, lane)
-        self.workers.append(worker)
-        return worker
-
-    def end(self, worker: Worker) -> int | None:
-        """Kill a worker and return its exit code, which is negative if a signal ended it.
-
-        Return None if the worker already exited together with the server. Raise `OSError` if the server has died.
-        """
-        worker.connection.close()
-        if worker not in self.workers:
-            return None
-        self.workers.remove(worker)
-        self._control.sendall(CONTROL.pack(REAP, worker.pid))
-        return self._read_reply()
-
-    def stop(self, timeout: float) -> None:
-        """Stop the server and all of its workers."""
-        for worker in self.idle:  # An event loop may still be reading the sockets of busy workers.
-            worker.connection.close()
-        self.workers, self.idle = [], []
-        self._control.close()
-        try:
-            self._process.wait(timeout=timeout)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait(timeout=CONTROL_SECONDS)
-
-
-@dataclass(eq=False, slots=True)
-class Worker:
-    """A handle to one forked worker process."""
-
-    pid: int
-    connection: socket.socket
-    server: Server
-    lane: Lane
-    wall_deadline: float = 0.0
-    """The `time.monotonic` time by which the worker's next result is due."""
-    is_asleep: bool = False
-    """Whether the worker is considered blocked because its result did not arrive by `wall_deadline`."""
-    cpu_ticks_seen: int = 0
-    next_look: asyncio.TimerHandle | None = None
-
-    def is_dead(self) -> bool:
-        """Return whether this idle worker has died."""
-        try:
-            return not self.connection.recv(1, socket.MSG_PEEK)
-        except BlockingIOError:
-            return False
-        except OSError:
-            return True
-
-    def used_cpu(self) -> bool:
-        """Return whether the worker used CPU time since the last call. This tells a slow job from a blocked one."""
-        try:
-            fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        except OSError:
-            return False
-        before, self.cpu_ticks_seen = self.cpu_ticks_seen, int(fields[11]) + int(fields[12])
-        return self.cpu_ticks_seen > before
 
 
 class Call:
@@ -280,7 +158,10 @@ class WorkerPool:
         """
         if self._server is not None:
             return self._server
-        server = Server({"memory_bytes": self._memory_bytes, "preload": self._preload}, timeout)
+        try:
+            server = Server({"memory_bytes": self._memory_bytes, "preload": self._preload}, timeout)
+        except ChildProcessError as error:
+            raise VotingError(f"The voting {error}") from error
         try:
             server.idle = [server.fork(Lane.FAST) for _ in range(self._num_workers)]
         except OSError as error:

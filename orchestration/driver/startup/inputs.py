@@ -25,6 +25,7 @@ from ..groups.stored_groups import GroupSource, find_groups
 from ..guard_actions import switched
 from .labels import check_pairs, needs_pairs
 from .model_checks import check_fit
+from .tool_checks import check_tools, prompt_tools
 
 
 def choose_teacher(config: RunConfig) -> Teacher | None:
@@ -106,6 +107,7 @@ def load_run_prompts(config: RunConfig, sources: Sequence[DataSource], tokenizer
             folder=config.run_path.absolute().parent / FOLDER,
             extractor=suffix_reader(config),
             columns=config.voting.columns,
+            tools=prompt_tools(config, tokenizer),
         )
 
 
@@ -118,5 +120,7 @@ def with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher 
         return teacher
     section = ModelSection(path=teacher.model, trust_remote_code=config.model.trust_remote_code)
     check_fit(config.model_copy(update={"model": section}), check_model_dir(section))
-    prompts = load_run_prompts(config, config.data.train, load_tokenizer(section))
+    tokenizer = load_tokenizer(section)
+    check_tools(config, tokenizer)
+    prompts = load_run_prompts(config, config.data.train, tokenizer)
     return replace(teacher, prompts={prompt.prompt_id: prompt for prompt in prompts.prompts})

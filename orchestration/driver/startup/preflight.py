@@ -45,6 +45,7 @@ from .model_checks import check_fit, check_tokens, check_torchvision, check_weig
 from .notes import answer_notes, setting_notes
 from .prompt_notes import check_formats, prompt_notes
 from .reward_trial import reward_notes
+from .tool_checks import check_tools, tool_notes
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -139,7 +140,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
         attempt(check_weights, config, mode)
         if mode != "train_only":
             attempt(check_torchvision, config, model)
-    tokenizer = attempt(load_tokenizer, config.model) if model is not None else None
+    tokenizer = attempt(_checked_tokenizer, config, problems) if model is not None else None
     train, evaluation, dispenser, source = PromptSet((), 0), None, None, None
     base: Mapping[str, float] = {}
     if model is not None and tokenizer is not None:
@@ -169,10 +170,17 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     assert plan is not None and model is not None
     plan = with_gpu_budget(changed(config, overrides), plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
-    told = (*notes, *unread, *reward_notes(config.voting))
+    told = (*notes, *unread, *reward_notes(config.voting), *tool_notes(config, tokenizer, [train, evaluation]))
     return Preflight(
         plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, overrides
     )
+
+
+def _checked_tokenizer(config: RunConfig, problems: _Problems) -> Any:
+    """Load the tokenizer, and add an error to `problems` if the run's tools cannot be called with it."""
+    tokenizer = load_tokenizer(config.model)
+    problems.attempt(check_tools, config, tokenizer)
+    return tokenizer
 
 
 def _fit_in_memory(
@@ -233,6 +241,7 @@ def _combine_errors(problems: list[QuorumError]) -> QuorumError:
 
     The result is a `ConfigError` if any of the errors is one. The next choices are `DataError`, then `ResourceError`.
     """
+    problems = list({str(problem): problem for problem in problems}.values())  # Several checks load the tools.
     for kind in (ConfigError, DataError, ResourceError):
         if any(isinstance(problem, kind) for problem in problems):
             break

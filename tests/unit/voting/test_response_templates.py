@@ -17,10 +17,10 @@ from quorum.data.sources.voting_columns import encode_columns
 from quorum.errors import ConfigError
 from quorum.orchestration.driver.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.vllm_completions import finished_text
+from quorum.utils.response_templates import CALL_TOKENS
 from quorum.voting.api import Voting, vote
 from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import canonical_json
-from quorum.voting.extractors.response_templates import CALL_TOKENS
 from quorum.voting.inputs import with_columns
 from tests.support.rollouts import make_request
 from tests.support.votes import section_of

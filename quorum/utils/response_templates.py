@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
 
-from .json_record import parse_json
+from .strict_json import parse_json
 
 CALL_TOKENS = (
     *("<|tool_call>", "<tool_call|>", '<|"|>', "<|channel>", "<channel|>"),  # Gemma 4
@@ -132,7 +132,7 @@ def parse_calls(text: str, format_name: str, tools: Mapping[str, Mapping[str, An
         if any(isinstance(value, list) for _, arguments in calls for value in arguments.values()):
             raise ValueError("A tool call must name each argument exactly once.")
         calls = [
-            (name, {key: _guess_type(value, tools.get(name, {}).get(key)) for key, value in arguments.items()})
+            (name, {key: guess_type(value, tools.get(name, {}).get(key)) for key, value in arguments.items()})
             for name, arguments in (_parse(text, format_name, tools) if tools else calls)
         ]
     return [(name, parse_json(given if isinstance(given, str) else json.dumps(given))) for name, given in calls]
@@ -146,7 +146,7 @@ def _parse(text: str, format_name: str, tools: Mapping[str, Mapping[str, Any]]) 
     return [(call["function"]["name"], call["function"]["arguments"]) for call in message.get("calls", ())]
 
 
-def _guess_type(value: Any, schema: Any) -> Any:
+def guess_type(value: Any, schema: Any) -> Any:
     """Parse an argument that is still text, unless its schema declares a string. Other values are returned as is."""
     return value if _allows_string(schema) else _decode(value)
 

@@ -1,7 +1,7 @@
-"""The server process that forks voting workers. It imports slow modules once, so that each worker starts quickly.
+"""The server process that forks workers for votes and tools. It imports slow modules once, so workers start quickly.
 
 This module uses only the standard library. The server runs in a fresh interpreter, so it never re-executes the user's
-main script. The server and its workers exit when their owner, a `WorkerPool`, closes the control socket or dies.
+main script. The server and its workers exit when the pool that owns them closes the control socket or dies.
 
 The kernel kills a worker with SIGPROF when a job exceeds its CPU time limit. The limit counts CPU time and not
 wall-clock time, so machine load cannot change a result.
@@ -56,7 +56,7 @@ def main(control_fd: int, settings: dict[str, Any]) -> None:
     control = socket.socket(fileno=control_fd)
     for spec in settings["preload"]:
         if os.path.isabs(spec):
-            _function("quorum.voting.rewards.function_loader:load_source")(spec)
+            _function("quorum.configs.functions:load_source")(spec)
         elif ":" in spec:
             _function(spec)()
         else:

@@ -1,0 +1,46 @@
+"""Checks a run's tools against its chat template, stop strings and prompts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from quorum.configs.schema import RunConfig
+from quorum.configs.tool_sections import tool_name
+from quorum.data.prompts.loading import PromptSet
+from quorum.data.sources.tools import Tools
+from quorum.errors import ConfigError
+from quorum.rollout.tools.formats import make_format, uses_tags
+
+from ...cluster.tool_settings import tool_settings
+
+
+def check_tools(config: RunConfig, tokenizer: Any) -> None:
+    """Raise ConfigError unless a model with this tokenizer can call the functions in `rollout.tools`."""
+    if config.run.mode == "train_only" or (settings := tool_settings(config)) is None:
+        return
+    form = make_format(settings, tokenizer)
+    for stop in config.rollout.stop:
+        if example := next((call for call in form.example_calls if stop in call[:-1]), None):
+            raise ConfigError(
+                f"rollout.stop contains {stop!r}, which would end a completion inside a tool call such as {example!r}. "
+                "Remove that stop string."
+            )
+
+
+def prompt_tools(config: RunConfig, tokenizer: Any) -> Tools:
+    """Return the tool definitions that the chat template inserts into every prompt. Plain tags have none."""
+    settings = tool_settings(config)
+    return () if settings is None or uses_tags(settings, tokenizer) else settings.schemas
+
+
+def tool_notes(config: RunConfig, tokenizer: Any, sets: Sequence[PromptSet | None]) -> list[str]:
+    """Warn about each tool that is called with plain tags, if no prompt shows its tag."""
+    if config.run.mode == "train_only" or prompt_tools(config, tokenizer):
+        return []
+    return [
+        f"No prompt contains <{name}>, so the model may never call the tool {name}. Show a call such as "
+        f"<{name}>ARGUMENTS</{name}><result>OUTPUT</result> in the prompts or in data.system_prompt."
+        for name in map(tool_name, config.rollout.tools)
+        if not any(f"<{name}>" in text for prompts in sets if prompts for text in prompts.column("text"))
+    ]

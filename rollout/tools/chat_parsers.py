@@ -1,0 +1,56 @@
+"""Reads tool calls in the formats of chat models, with the response parser of transformers.
+
+Each parser returns no calls for a final answer, and raises an exception for a call that is malformed or unfinished.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from quorum.utils.response_templates import FORMATS, parameter_schemas, parse_calls
+from quorum.utils.strict_json import parse_json
+
+Calls = list[tuple[Any, Any]]
+"""The name and the arguments of each call."""
+Parser = Callable[[str], Calls]
+
+_JSON_IN_TAGS = {"open": "<tool_call>", "close": "</tool_call>", "content": "json", "repeats": True}
+_BARE_JSON = re.compile(r'<\|python_tag\|>|(?=\{\s*+"(?:name|type)"(?s:.*)"parameters"\s*+:)')
+
+
+def candidate_parsers(tokenizer: Any, schemas: Sequence[Mapping[str, Any]]) -> Iterator[Parser]:
+    """Yield a parser for each known format. The last one uses the tokenizer's own response template, if it has one."""
+    for name in FORMATS:
+        yield partial(_parse_format, name, parameter_schemas(schemas))
+    yield partial(_parse_template, {"start_anchor": "assistant", "fields": {"tool_calls": _JSON_IN_TAGS}}, schemas)
+    yield _parse_bare_json
+    if template := getattr(tokenizer, "response_template", None):
+        yield partial(_parse_template, template, schemas)
+
+
+def _parse_format(name: str, parameters: Mapping[str, Mapping[str, Any]], text: str) -> Calls:
+    return parse_calls(text, name, parameters) if any(opener in text for opener in FORMATS[name].openers) else []
+
+
+def _parse_template(template: dict[str, Any], schemas: Sequence[Any], text: str) -> Calls:
+    from transformers.utils.chat_parsing import parse_response
+
+    field = template["fields"]["tool_calls"]
+    opening, closing = field.get("open"), field.get("close")
+    if isinstance(opening, str) and isinstance(closing, str) and text.rfind(opening) > text.rfind(closing):
+        raise ValueError("The last call is unfinished.")  # transformers would accept it.
+    found = parse_response(text, template, prefix="", tools=list(schemas)).get("tool_calls") or []
+    functions = [call.get("function", call) for call in (found if isinstance(found, list) else [found])]
+    return [(function["name"], function.get("arguments", {})) for function in functions]
+
+
+def _parse_bare_json(text: str) -> Calls:
+    """Read the format of Llama 3, in which the whole turn is one JSON object."""
+    text = text.strip()
+    if (start := _BARE_JSON.match(text)) is None:
+        return []
+    call = parse_json(text[start.end() : text.rfind("}") + 1])
+    return [(call["name"], call["parameters"])]
