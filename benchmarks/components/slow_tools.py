@@ -45,7 +45,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
     slow, steps = _train(root / "slow", instant, repeats * WINDOW, seed)
     calls = (root / "slow" / "calls").read_text()
     return {
-        "throughput_over_instant": instant / slow,
+        "share_of_instant_throughput": instant / slow,
         "instant_step_seconds": instant,
         "slow_step_seconds": slow,
         "staleness_bound": STALENESS_BOUND,
