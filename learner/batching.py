@@ -71,12 +71,14 @@ class Row(NamedTuple):
     """The index of the completion's prompt in the step's batch."""
     completion: int
     num_tokens: int
-    """Total number of prompt and completion tokens."""
+    """Total number of tokens: those of the prompt, the completion and any tool output."""
     prompt_tokens: int
     is_shared: bool = False
     """Whether the model runs on the prompt only once for all of that prompt's completions in the micro-batch."""
     copies: tuple[int, ...] = ()
     """The indices of the prompt's other completions that have the same tokens and reuse this sequence's outputs."""
+    observation_tokens: int = 0
+    """The number of tokens of tool output. The model reads them, but is not trained on them."""
 
     @property
     def key(self) -> RowKey:
@@ -84,7 +86,8 @@ class Row(NamedTuple):
 
     @property
     def completion_tokens(self) -> int:
-        return self.num_tokens - self.prompt_tokens
+        """The number of sampled tokens."""
+        return self.num_tokens - self.prompt_tokens - self.observation_tokens
 
 
 MicroBatch = tuple[Row, ...]
@@ -108,7 +111,7 @@ def computed_tokens(micro_batch: Iterable[Row]) -> int:
     """Count the tokens of a micro-batch after packing. A shared prompt counts only once."""
     rows = list(micro_batch)
     shared = {row.group: row.prompt_tokens for row in rows if row.is_shared}
-    return sum(row.completion_tokens if row.is_shared else row.num_tokens for row in rows) + sum(shared.values())
+    return sum(row.num_tokens - row.is_shared * row.prompt_tokens for row in rows) + sum(shared.values())
 
 
 def plan_rows(
@@ -242,7 +245,9 @@ class StepTable:
     is_trained: NDArray[np.bool_]
     """[prompts, completions] whether each completion is included in the loss."""
     num_tokens: NDArray[np.int64]
-    """[prompts, completions] the length of each completion in tokens."""
+    """[prompts, completions] the number of sampled tokens in each completion."""
+    observation_tokens: NDArray[np.int64]
+    """[prompts, completions] the number of tokens of tool output in each completion."""
     has_kl: NDArray[np.bool_]
     """For each prompt in the step, whether the KL penalty applies to its completions."""
     weights: NDArray[np.float64]
@@ -285,6 +290,7 @@ class StepTable:
             rewards=np.zeros(shape),
             is_trained=np.zeros(shape, dtype=np.bool_),
             num_tokens=np.zeros(shape, dtype=np.int64),
+            observation_tokens=np.zeros(shape, dtype=np.int64),
             has_kl=np.array([receipt.kl_mask for receipt in receipts], dtype=np.bool_),
             weights=np.array([receipt.weight for receipt in receipts], dtype=np.float64),
             penalties=np.array([receipt.penalty for receipt in receipts], dtype=np.float64),
@@ -297,9 +303,11 @@ class StepTable:
             tokens = np.asarray(receipt.completion_tokens, dtype=np.int64)
             is_left_out = np.asarray(receipt.truncated) & overlong.mask
             table.num_tokens[position, own] = tokens
+            table.observation_tokens[position, own] = receipt.observation_tokens or 0
+            lengths = tokens + table.observation_tokens[position, own]  # Tool output counts toward the limit.
             table.originals[position, : len(receipt.originals)] = receipt.originals
             table.is_trained[position, own] = np.asarray(receipt.trained) & (tokens > 0) & ~is_left_out
-            table.rewards[position, own] = np.asarray(receipt.rewards) - overlong_penalty(tokens, overlong, limit)
+            table.rewards[position, own] = np.asarray(receipt.rewards) - overlong_penalty(lengths, overlong, limit)
         return table
 
     @property
@@ -349,12 +357,16 @@ class StepTable:
 
     def rows(self, positions: Iterable[int]) -> list[Row]:
         """Return a `Row` for each completion to train on. `positions` selects the prompts by their batch index."""
-        return [
-            Row(group, completion, self.prompt_tokens[group] + num_tokens, self.prompt_tokens[group])
-            for group in positions
-            for completion, num_tokens in enumerate(self.num_tokens[group].tolist())
-            if self.is_trained[group, completion]
-        ]
+        rows = []
+        for group in positions:
+            prompt = self.prompt_tokens[group]
+            lengths = zip(self.num_tokens[group].tolist(), self.observation_tokens[group].tolist(), strict=True)
+            rows += [
+                Row(group, index, prompt + sampled + observed, prompt, observation_tokens=observed)
+                for index, (sampled, observed) in enumerate(lengths)
+                if self.is_trained[group, index]
+            ]
+        return rows
 
 
 def _can_predict_gradient(section: LearnerSection) -> bool:

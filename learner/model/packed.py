@@ -18,7 +18,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.masking_utils import eager_mask
 
-from quorum.types import RolloutGroup
+from quorum.types import Completion, RolloutGroup
 
 from ..batching import MicroBatch, Row, RowKey, with_copies
 from .attention import KINDS, PACKED, ULYSSES, Packing, local_slice, packed_attention, sequence_parallel_attention
@@ -288,13 +288,14 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
     place = {group: index for index, (_, group) in enumerate(shared)}
     sequences = [groups[group].prompt_token_ids for group in place]
     completions = [groups[row.group].completions[row.completion].token_ids for row in micro_batch]
-    for row, tokens in zip(micro_batch, completions, strict=True):
+    episodes = [_with_observations(groups[row.group].completions[row.completion]) for row in micro_batch]
+    for row, (tokens, _) in zip(micro_batch, episodes, strict=True):
         sequences.append(tokens if row.is_shared else np.concatenate([groups[row.group].prompt_token_ids, tokens]))
     ends = np.cumsum([len(sequence) for sequence in sequences], dtype=np.int64)
     continues = [place[row.group] if row.is_shared else -1 for row in micro_batch]
     positions = []
-    for row, tokens, end in zip(micro_batch, completions, ends[len(shared) :], strict=True):
-        positions.append(np.arange(end - len(tokens), end) - 1)
+    for row, (tokens, sampled), end in zip(micro_batch, episodes, ends[len(shared) :], strict=True):
+        positions.append(end - len(tokens) + sampled - 1)
         if row.is_shared:
             positions[-1][0] = ends[place[row.group]] - 1
     return Collated(
@@ -307,6 +308,15 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
         rows=_join([np.full(len(tokens), i) for i, tokens in enumerate(completions)], np.int64),
         continues=tuple([-1] * len(shared) + continues) if shared else (),
     )
+
+
+def _with_observations(completion: Completion) -> tuple[NDArray[Any], NDArray[np.int64]]:
+    """Return a completion's tokens with its tool output inserted, and the index of each sampled token among them."""
+    tokens, sampled = completion.token_ids, np.arange(len(completion.token_ids))
+    for observation in reversed(completion.observations):
+        tokens = np.insert(tokens, observation.position, observation.token_ids)
+        sampled[observation.position :] += len(observation.token_ids)
+    return tokens, sampled
 
 
 def _join(parts: Sequence[NDArray[Any]], dtype: type) -> NDArray[Any]:

@@ -423,12 +423,13 @@ def score_groups(
     Both values are 0 for an empty completion. Each forward pass holds at most `max_tokens` tokens. All ranks must call
     this together, even a rank without groups, because all ranks must run the same number of forward passes.
     """
-    rows = [
-        Row(i, completion.index, len(group.prompt_token_ids) + len(completion.token_ids), len(group.prompt_token_ids))
-        for i, group in enumerate(groups)
-        for completion in group.completions
-        if len(completion.token_ids)
-    ]
+    rows = []
+    for i, group in enumerate(groups):
+        prompt = len(group.prompt_token_ids)
+        for one in group.completions:
+            if sampled := len(one.token_ids):
+                observed = one.num_observation_tokens
+                rows.append(Row(i, one.index, prompt + sampled + observed, prompt, observation_tokens=observed))
     [own] = plan_rows(rows, 1, max_tokens, may_share=policy.may_share())
     found = [np.zeros((2, len(group.completions))) for group in groups]
     for micro_batch, row_tokens in _align_across_ranks(own, device):
