@@ -15,6 +15,7 @@ import time
 from pathlib import Path
 from statistics import fmean
 
+from quorum.data.prepare.tables import write_tables
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 
@@ -41,6 +42,7 @@ def calc(*arguments, **keywords):
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
     """Measure the step time with instant and with slow calls, each as the mean of `repeats * WINDOW` steps."""
+    write_tables(root)
     instant, _ = _train(root / "instant", 0.0, repeats * WINDOW, seed)
     slow, steps = _train(root / "slow", instant, repeats * WINDOW, seed)
     calls = (root / "slow" / "calls").read_text()
@@ -68,6 +70,7 @@ def _train(folder: Path, slow_seconds: float, num_steps: int, seed: int) -> tupl
         "run.dir": str(folder / "run"),
         "run.seed": seed,
         "run.num_steps": num_steps + 2 * WINDOW,  # The samplers must stay busy until the last measured step ends.
+        "data.train.0.path": str(folder.parent / "calculator" / "train.jsonl"),
         "rollout.prompts_per_step": PROMPTS,
         "rollout.completions_per_prompt": K,
         "rollout.max_off_policy_steps": STALENESS_BOUND,

@@ -288,7 +288,7 @@ def test_log_stream_from_an_older_release_is_recovered(tmp_path: Path) -> None:
     log.append_all(0, group)
     log.append_tallies([(group.key, make_tally(group))], 0)
     [file] = list_group_files(tmp_path)
-    new = ("weights", "jury", "jury_provenance", "num_undecided_pairs", "penalty")
+    new = ("weights", "jury", "jury_provenance", "num_undecided_pairs", "penalty", "observations")
     rewrite(file.path, pa.schema([field for field in GROUP_SCHEMA if field.name not in new]))
     later = GroupLogWriter(str(tmp_path), 1)
     assert later.recover(0, Role.TRAIN, 0) == [group.key]
