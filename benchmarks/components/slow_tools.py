@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from statistics import fmean
 
-from quorum.data.prepare.tables import write_tables
+from quorum.data.prepare.tasks import write_tasks
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 
@@ -42,7 +42,7 @@ def calc(*arguments, **keywords):
 
 def run(root: Path, repeats: int, seed: int) -> Figures:
     """Measure the step time with instant and with slow calls, each as the mean of `repeats * WINDOW` steps."""
-    write_tables(root)
+    write_tasks(root)
     instant, _ = _train(root / "instant", 0.0, repeats * WINDOW, seed)
     slow, steps = _train(root / "slow", instant, repeats * WINDOW, seed)
     calls = (root / "slow" / "calls").read_text()

@@ -9,17 +9,20 @@ from unittest import mock
 import pytest
 
 from quorum.api import train
+from quorum.benchmarks.run import measure
 from quorum.configs.load import load_config
 from quorum.errors import DataError
 from quorum.offline.distill import DistillOptions, _examples
 from quorum.offline.evaluate_model import evaluate
+from quorum.offline.label_model import label
+from quorum.offline.review import open_review
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import groups_of, read_groups
 from quorum.orchestration.records.run_dir import read_info
 from quorum.rollout.engines.fake import FakeOptions
 from quorum.types import Role
 from tests.simulation.gpu_node import SimulatedRank, SimulatedSampler
-from tests.simulation.settings import NO_GUARD, SMALL, node_of, overrides_for
+from tests.simulation.settings import NO_GUARD, NUM_STEPS, SMALL, node_of, overrides_for
 from tests.support.episodes import ANSWER, CALL, RESULT, byte_tokenizer
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]
@@ -76,6 +79,19 @@ def test_quorum_eval_uses_the_tools_of_a_run(colocated, tmp_path):
         result = evaluate(model, data, out=tmp_path / "eval", preset=str(colocated / "config.yaml"), live=False)
     [scores] = result.scores.values()
     assert scores["eval/tool_call_share"] == read_metrics(colocated)["eval/tool_call_share"][0].as_py()
+
+
+@pytest.mark.all
+def test_labeling_reviews_and_benchmarks_use_the_tools_of_a_run(colocated, tmp_path):
+    model, data, preset = (str(colocated.parent / name) for name in ("model", "eval.jsonl", "run/config.yaml"))
+    with node_of(SMALL, "h100", 1).running():
+        label(model, data, num_completions=K, temperature=1, out=tmp_path / "label", preset=preset, live=False)
+    assert any(one.observations for one in completions(tmp_path / "label", Role.LABEL))
+    replies = [same[0] for item in open_review(colocated, steps=[NUM_STEPS]).items for same in item.answers]
+    assert replies and {reply.completion for reply in replies} <= {ANSWER, "\\boxed{7}"}
+    with node_of(SMALL, "h100", 1).running():
+        measure(preset, [], [], steps=2, warm_up=0, keep=tmp_path)
+    assert hashes(tmp_path / "samplers-1")[:PROMPTS] == hashes(colocated)[:PROMPTS]
 
 
 @pytest.mark.all
