@@ -9,6 +9,12 @@ from typing import Any, Literal
 from quorum.types import CallStatus, RolloutMetadata
 
 _FAILURES = {"malformed": CallStatus.MALFORMED, "error": CallStatus.ERROR, "timeout": CallStatus.TIMED_OUT}
+TOOL_METRICS = frozenset(
+    f"{prefix}/tool_{name}"
+    for prefix in ("rollout", "eval")
+    for name in ("call_share", "calls_mean", "tokens_mean", *(f"{failure}_share" for failure in _FAILURES))
+)
+"""The names of all metrics that `tool_metrics` can return."""
 
 
 def tool_metrics(prefix: Literal["rollout", "eval"], groups: Iterable[RolloutMetadata | None]) -> dict[str, float]:

@@ -27,6 +27,7 @@ from quorum.orchestration.driver.groups.rollout_manager import RolloutManager
 from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
+from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
@@ -208,7 +209,7 @@ def measure(
             session.display.phase("evaluate", f"temperature {temperature:g}")
             evaluator = Evaluator(at, session.rollout, session.log, prompts, branch=0)
             values = evaluator.run(index, version=0, with_greedy=True)
-            tool_use = {name: value for name, value in values.items() if name.startswith("eval/tool_")}
+            tool_use = {name: value for name, value in values.items() if name in TOOL_METRICS}
             seconds = config.deadlines.vote_seconds + len(prompts) * (num_completions + 1) / SLOWEST_SCORING
             result.scores[temperature] = _wait_for_scores(audit, index, seconds, data) | tool_use
             if has_vote and temperature:

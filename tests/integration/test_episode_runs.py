@@ -15,7 +15,7 @@ from quorum.errors import DataError
 from quorum.offline.distill import DistillOptions, _examples
 from quorum.offline.evaluate_model import evaluate
 from quorum.offline.label_model import label
-from quorum.offline.review import open_review
+from quorum.offline.review import review
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import groups_of, read_groups
 from quorum.orchestration.records.run_dir import read_info
@@ -87,7 +87,7 @@ def test_labeling_reviews_and_benchmarks_use_the_tools_of_a_run(colocated, tmp_p
     with node_of(SMALL, "h100", 1).running():
         label(model, data, num_completions=K, temperature=1, out=tmp_path / "label", preset=preset, live=False)
     assert any(one.observations for one in completions(tmp_path / "label", Role.LABEL))
-    replies = [same[0] for item in open_review(colocated, steps=[NUM_STEPS]).items for same in item.answers]
+    replies = [same[0] for item in review(colocated, steps=[NUM_STEPS]).items for same in item.answers]
     assert replies and {reply.completion for reply in replies} <= {ANSWER, "\\boxed{7}"}
     with node_of(SMALL, "h100", 1).running():
         measure(preset, [], [], steps=2, warm_up=0, keep=tmp_path)

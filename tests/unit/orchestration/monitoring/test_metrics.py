@@ -14,6 +14,7 @@ import pytest
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.monitoring.alarms import ADVICE, GAP, MAX_GAP_LIMIT, Alarms, GapLimit
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, read_metrics
+from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.vote_metrics import OUTCOME_METRICS, vote_metrics
 from quorum.orchestration.records.jsonl import append_rows
@@ -99,7 +100,7 @@ def test_registry_matches_the_metric_names_used_in_the_source() -> None:
                 text = path.read_text()
                 # Skip the registry's own table.
                 logged |= set(literal.findall(text.partition("METRICS: dict")[2] or text))
-    logged |= {f"time/{part}_seconds" for part in TIME_PARTS} | {*OUTCOME_METRICS.values()}
+    logged |= {f"time/{part}_seconds" for part in TIME_PARTS} | {*OUTCOME_METRICS.values()} | TOOL_METRICS
     assert logged - METRICS.keys() == set()
     assert METRICS.keys() - logged == set()
 

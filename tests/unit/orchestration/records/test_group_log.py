@@ -229,7 +229,7 @@ from quorum.errors import StorageError
 from quorum.types import Role
 from tests.unit.orchestration.records.test_group_log import make_group
 log = GroupLogWriter(sys.argv[1], 0)
-resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, 20_000))
+resource.setrlimit(resource.RLIMIT_FSIZE, (30_000, 30_000))
 groups = []
 try:
     while True:
@@ -240,7 +240,7 @@ try:
     log.append_all(0, make_group(len(groups)))
 except StorageError as error:
     print("again")
-resource.setrlimit(resource.RLIMIT_FSIZE, (2_000, 20_000))
+resource.setrlimit(resource.RLIMIT_FSIZE, (2_000, 30_000))
 try:
     log.close_step(0, 0, Role.TRAIN, [StepRecord(group.key) for group in groups], *groups)
 except StorageError as error:

@@ -12,8 +12,7 @@ import pytest
 from quorum.analysis.inspect.group_view import group_json, group_part
 from quorum.analysis.inspect.index import RoleIndex
 from quorum.configs.schema import VotingSection
-from quorum.orchestration.monitoring.metrics import check_names
-from quorum.orchestration.monitoring.tool_metrics import describe_tool_use, tool_metrics
+from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS, describe_tool_use, tool_metrics
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import (
     StepRecord,
@@ -75,7 +74,7 @@ def test_completions_are_identical_only_if_their_observations_are():
 def test_metrics_count_completions_and_calls():
     groups = [RolloutMetadata.of(one, sampler_id="s", num_prefilled_tokens=0, seconds=0) for one in (PLAIN, GROUP)]
     values = tool_metrics("eval", groups)
-    check_names(values | tool_metrics("rollout", groups))
+    assert {*values, *tool_metrics("rollout", groups)} == TOOL_METRICS
     assert (values["eval/tool_calls_mean"], values["eval/tool_tokens_mean"]) == (4 / 6, 2)
     assert describe_tool_use(values) == (
         "50.0% of the completions called a tool. Of the calls, 0.0% were malformed, 0.0% failed and 25.0% timed out."
