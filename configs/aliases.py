@@ -72,6 +72,7 @@ _THEIRS = {
     "rollout.engine.options.gpu_memory_utilization": "gpu_memory_utilization vllm_gpu_memory_utilization",
     "rollout.max_completion_tokens": "generate_max_len max_completion_length max_new_tokens max_response_length "
     "sampling.max_tokens",
+    "rollout.tool_calls.max_turns": "max_tool_calling_iterations",
     "rollout.max_off_policy_steps": "async_queue_size async_train max_async_level",
     "rollout.num_samplers": "parallel.dp vllm_num_engines",
     "rollout.prompts_per_step": "batch_size generation_batch_size micro_rollout_batch_size rollout_batch_size "

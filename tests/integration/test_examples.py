@@ -42,3 +42,11 @@ def test_killed_script_resumes_to_the_same_weights(tmp_path):
     seconds_until_gone(children, 60)
     assert "After step 3" in run_example(name, tmp_path)
     assert history(tmp_path / "runs/sums") == history(tmp_path / "whole/runs/sums")
+
+
+@pytest.mark.all
+@pytest.mark.stack
+@pytest.mark.timeout(RUN_SECONDS)
+def test_model_learns_to_call_a_tool_from_the_script(tmp_path):
+    found = re.search(r"Sampled accuracy went from (\d+)% to (\d+)%", run_example("train_with_a_tool.py", tmp_path))
+    assert int(found[2]) > int(found[1])

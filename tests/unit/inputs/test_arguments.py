@@ -20,6 +20,8 @@ from quorum.inputs.fingerprint import fingerprint
 from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.rollout.tools.execution import execute
+from quorum.tools import calc
 from quorum.voting.rewards.reward_functions import load_functions
 
 ROWS = [{"prompt": "x \neq y\times \\neq \U0001f600", "answer": "1"}, {"prompt": "2+2", "answer": "4"}]
@@ -207,3 +209,50 @@ def test_function_from_a_script_loads_elsewhere_and_its_hash_ignores_only_the_la
     assert outputs[0] == outputs[1] and first != changed
     [loaded] = load_functions(quorum.load_config("demo", [first]).voting)
     assert (loaded.name, loaded.target(["yes!", "perhaps"])) == ("score", [2, 0])
+
+
+TOOL_SCRIPT = '''
+from __future__ import annotations
+from typing import Literal
+
+def scaled_by(factor):
+    async def scale(number: Literal[1, 2]) -> int:
+        """Scale a number.
+
+        Args:
+            number: The number.
+        """
+        return factor * number
+    return scale
+
+def undocumented(number: int): ...
+def variadic(*numbers: int): ...
+def generator(): yield
+nameless = lambda: 1
+'''
+
+
+@pytest.fixture
+def script():
+    exec(TOOL_SCRIPT, names := {"__name__": "__main__"})
+    return names
+
+
+def test_tool_of_a_script_is_saved_with_its_values_and_type_hints(script, monkeypatch):
+    tools = start(tools=[script["scaled_by"](3), calc]).rollout.tools
+    assert execute(tools[0], '{"number": 2}', 99) == ("ok", "6")
+    assert execute(tools[0], '{"number": 5}', 99)[0] == "malformed"
+    assert execute(tools[1], '{"expression": "1+1"}', 99) == ("ok", "2")
+    monkeypatch.setattr(sys.modules["__main__"], "scale", script["scaled_by"](3), raising=False)
+    assert configure(tools=["__main__:scale", calc], resume=True).rollout.tools == tools
+    with pytest.raises(ConfigError, match="changed since it started: the function scale"):
+        configure(tools=[script["scaled_by"](4), calc], resume=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "problem"),
+    [("undocumented", "no docstring"), ("variadic", "by name"), ("generator", "yielding"), ("nameless", "`def`")],
+)
+def test_unsuitable_tool_is_refused(script, name, problem):
+    with pytest.raises(ConfigError, match=problem):
+        configure(tools=[script[name]])

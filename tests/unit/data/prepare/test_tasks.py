@@ -1,4 +1,4 @@
-"""The small JSON, classification and SQL tasks: held-out prompts, and answers that the presets' extractors read."""
+"""The small generated tasks: held-out prompts, and answers that the presets' extractors read."""
 
 import json
 
@@ -8,7 +8,7 @@ from quorum import vote
 from quorum.data.prepare.tasks import is_grounded, write_tasks
 from quorum.orchestration.config_loader import load_run_config
 
-TASKS = ["records", "sentiment", "queries"]
+TASKS = ["records", "sentiment", "queries", "calculator"]
 
 
 @pytest.fixture(scope="module")
@@ -37,6 +37,14 @@ def test_every_reference_casts_a_vote_under_the_settings_of_its_preset(project, 
     groups = [[row["answer"]] * 2 for row in rows_of(project, task, "test")]
     results = vote(groups, extractor=voting.extractor, equivalence=voting.equivalence)
     assert [result.agreement for result in results] == [1.0] * 200
+
+
+def test_no_held_out_product_occurs_in_training_in_either_order(project):
+    train, test = (
+        {frozenset(row["prompt"].split()[-2].split("*")) for row in rows_of(project, "calculator", split)}
+        for split in ("train", "test")
+    )
+    assert len(test) == 200 and not train & test
 
 
 def test_verifier_rejects_invented_values_but_not_the_wrong_person():
