@@ -41,7 +41,7 @@ class ToolRunner:
         self._server: Server | None = None
         self._idle: list[Worker] = []
         self._is_stopped = False
-        self.num_running = 0
+        self._num_running = 0
         """The number of calls that are running or waiting for a process."""
 
     async def start(self) -> None:
@@ -75,16 +75,16 @@ class ToolRunner:
             problem = call.problem or f"there is no tool {call.name!r}. The tools are: {', '.join(self._addresses)}."
             status, output = CallStatus.MALFORMED, f"Error: {problem}"
         else:
-            self.num_running += 1
+            self._num_running += 1
             try:
                 # This timeout allows for the worst case, in which all earlier calls run one after another.
-                async with asyncio.timeout(self.num_running * (self._limits.timeout_seconds + _FORK_SECONDS)):
+                async with asyncio.timeout(self._num_running * (self._limits.timeout_seconds + _FORK_SECONDS)):
                     async with self._slots:
                         status, output = await self._run_in_worker(call)
             finally:
-                self.num_running -= 1
+                self._num_running -= 1
         texts = (call.name, call.arguments, limited(output, self._limits.max_output_characters))
-        name, arguments, output = (text.encode(errors="replace").decode() for text in texts)  # Drops lone surrogates.
+        name, arguments, output = (text.encode(errors="replace").decode() for text in texts)  # Replaces surrogates.
         return ToolResult(name=name, arguments=arguments, output=output, status=status)
 
     async def _run_in_worker(self, call: ToolCall) -> tuple[CallStatus, str]:

@@ -10,7 +10,8 @@ rollout:
   tools: ["quorum.tools:calc"]
   tool_calls: {max_turns: 1}
 voting: {extractor: last_number}
-learner: {learning_rate: 1.0e-5}
+# Without dithering, rounding to bfloat16 removes most of these few updates.
+learner: {learning_rate: 1.0e-5, dither: true}
 evaluation: {data: [{path: runs/tasks/calculator/test.jsonl}], completions_per_prompt: 1}
 sync: {verify_every: 0}
 checkpoint: {every_steps: 0}
