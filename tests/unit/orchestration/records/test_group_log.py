@@ -229,7 +229,7 @@ from quorum.errors import StorageError
 from quorum.types import Role
 from tests.unit.orchestration.records.test_group_log import make_group
 log = GroupLogWriter(sys.argv[1], 0)
-resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, 20_000))
+resource.setrlimit(resource.RLIMIT_FSIZE, (30_000, 30_000))
 groups = []
 try:
     while True:
@@ -240,7 +240,7 @@ try:
     log.append_all(0, make_group(len(groups)))
 except StorageError as error:
     print("again")
-resource.setrlimit(resource.RLIMIT_FSIZE, (2_000, 20_000))
+resource.setrlimit(resource.RLIMIT_FSIZE, (2_000, 30_000))
 try:
     log.close_step(0, 0, Role.TRAIN, [StepRecord(group.key) for group in groups], *groups)
 except StorageError as error:
@@ -288,7 +288,7 @@ def test_log_stream_from_an_older_release_is_recovered(tmp_path: Path) -> None:
     log.append_all(0, group)
     log.append_tallies([(group.key, make_tally(group))], 0)
     [file] = list_group_files(tmp_path)
-    new = ("weights", "jury", "jury_provenance", "num_undecided_pairs", "penalty")
+    new = ("weights", "jury", "jury_provenance", "num_undecided_pairs", "penalty", "observations")
     rewrite(file.path, pa.schema([field for field in GROUP_SCHEMA if field.name not in new]))
     later = GroupLogWriter(str(tmp_path), 1)
     assert later.recover(0, Role.TRAIN, 0) == [group.key]
