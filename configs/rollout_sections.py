@@ -29,10 +29,11 @@ class DispatchSection(Section):
     """Order in which a step's prompts are sent to the samplers. `admitted` keeps the prompts in order. `longest_first`
     starts with the prompts whose earlier completions were long.
     """
-    split_groups: Literal["never", "tail"] = "never"
+    split_groups: Literal["never", "tail", "spread"] = "never"
     """Whether the completions of one prompt may be generated on several samplers. `never` uses one sampler per prompt.
-    `tail` spreads the completions over samplers that would otherwise be idle, at the cost of repeating the prompt's
-    prefill on each of them. Adaptive sampling can use several samplers per prompt with either value.
+    `tail` also uses samplers that would otherwise be idle. `spread` divides a step's completions evenly among all
+    samplers, except for groups that `rollout.stop_decided` may stop early. Each of a prompt's samplers repeats its
+    prefill. Adaptive sampling can use several samplers per prompt with any value.
     """
 
 

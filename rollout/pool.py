@@ -7,7 +7,7 @@ If a sampler crashes, hangs or leaves, another sampler generates its groups from
 A group can itself be the cause of crashes. If several samplers fail while generating the same group, that group is
 retried on a sampler that generates nothing else. If it keeps crashing those samplers too, the group is dropped.
 
-A large group can be split across idle samplers, and `SamplerPool.join` then merges its parts.
+A group can be split across samplers, and `SamplerPool.join` then merges its parts.
 """
 
 from __future__ import annotations
@@ -58,6 +58,14 @@ MAX_REFUSALS = 2
 """A generation request is dropped after samplers have rejected it with an error this many times."""
 MAX_PART_SHARE = 0.25
 """A second wave of adaptive sampling is split if it exceeds this fraction of a sampler's mean remaining work."""
+SPREAD_PARTS_PER_SAMPLER = 16
+"""With `split_groups: spread`, groups are split until each sampler gets about this many parts.
+
+Some prompts have much longer completions than others, so a sampler needs a mix of prompts. More parts would improve
+the mix little, and each part costs the driver a call.
+"""
+MAX_PREFILL_SHARE = 0.25
+"""With `split_groups: spread`, the most prompt tokens that a part may repeat per token that it generates."""
 # The states of samplers that can take work now or will be able to soon.
 _STAYING = (SamplerState.STARTING, *ALIVE)
 
@@ -151,12 +159,15 @@ class SamplerPool:
         """
         self._deadlines, self._most = deadlines, section.dispatch.max_completions_per_sampler
         self._splits_groups = section.dispatch.split_groups == "tail"
+        self._spreads_groups = section.dispatch.split_groups == "spread"
         self._inbox = Inbox()
         self.supervisor = SamplerSupervisor(placements, section, deadlines, namespace, self._inbox, self._requeue_all)
         self._backlog = Backlog(section.dispatch.order)
         self.join: Callable[[Sequence[tuple[RolloutMetadata, Any]]], tuple[Any, Any]] | None = None
         """Merges a group's parts, as `WriteAheadLog.join` does. No group is split until this is set."""
         self._joining: set[Work] = set()
+        # The parts that wait to be retried together, for each split group that has lost a sampler.
+        self._held_parts: dict[Work, list[Work]] = {}
         self._num_calls = count()
         self._finished: list[FinishedGroup] = []
         self._waits_since = time.monotonic()
@@ -217,9 +228,21 @@ class SamplerPool:
         Submit all of a training step's requests in one call. Otherwise the pool may spread the first few requests over
         all idle samplers, and leave none idle for the rest.
         """
-        for request in requests:
-            self._backlog.add(request)
+        if self._spreads_groups and self.join is not None:
+            self._queue_spread(requests)
+        else:
+            for request in requests:
+                self._backlog.add(request)
         self._dispatch()
+
+    def _queue_spread(self, requests: Sequence[GroupRequest]) -> None:
+        """Queue the requests in parts, so that every sampler gets an equal share of their completions."""
+        num_samplers = len(self.alive)
+        for work in map(self._backlog.new_work, requests):
+            num_parts = parts_for_spread(work, len(requests), num_samplers)
+            for number, part in enumerate(parts_of(work, num_parts) if num_parts > 1 else [work]):
+                part.order = (*work.order, -part.num_completions, number)  # Larger parts go to less loaded samplers.
+                self._backlog.put(part)
 
     def submit_rest(self, first: FinishedGroup) -> None:
         """Queue the completions that the partial group `first` lacks. `poll` later returns the complete group."""
@@ -401,6 +424,7 @@ class SamplerPool:
     def _forget(self) -> None:
         self._backlog.clear()
         self._joining.clear()
+        self._held_parts.clear()
         self._finished.clear()
 
     # ---- Dispatch and retries
@@ -544,7 +568,25 @@ class SamplerPool:
         else:
             self.num_requeued += 1
             work.request = replace(work.request, attempt=work.request.attempt + 1)
-            self._backlog.put(work)
+            if work.whole is None or not work.losses:
+                self._backlog.put(work)
+            elif work.whole in self._held_parts:
+                self._held_parts[work.whole].append(work)
+                self._retry_held_parts(work.whole)
+            else:  # One failure says little about the group, so its first lost part is retried immediately.
+                self._held_parts[work.whole] = []
+                self._backlog.put(work)
+
+    def _retry_held_parts(self, whole: Work) -> None:
+        """Queue the lost parts of the split request `whole` as one request, once its other parts have ended.
+
+        If the prompt itself crashes samplers, separate retries would crash one sampler per part each time.
+        """
+        held = self._held_parts.get(whole)
+        if held and len(held) == whole.num_parts_left:
+            self._backlog.put(merge_parts(held))
+            whole.num_parts_left = 1
+            held.clear()
 
     def _retire_if_idle(self, sampler: SamplerHandle) -> None:
         if sampler.state is SamplerState.DRAINING and sampler.is_idle:
@@ -562,7 +604,9 @@ class SamplerPool:
         else:
             whole.parts.append(part)
         if whole.num_parts_left:
+            self._retry_held_parts(whole)
             return
+        self._held_parts.pop(whole, None)
         if whole.is_given_up:
             self._finished.append(FinishedGroup(whole.request, None))
             return
@@ -614,6 +658,31 @@ def parts_for_balance(work: Work, samplers: Sequence[SamplerHandle]) -> int:
         return 1
     mean_load = (sum(sampler.load for sampler in samplers) + work.expected_tokens) / len(samplers)
     return min(math.ceil(work.expected_tokens / (MAX_PART_SHARE * mean_load)), work.max_parts, len(samplers))
+
+
+def parts_for_spread(work: Work, num_groups: int, num_samplers: int) -> int:
+    """Return into how many parts `split_groups: spread` splits `work`, one of `num_groups` that start together.
+
+    Each part repeats the prefill. A long prompt with short completions is therefore split only to occupy all samplers.
+    """
+    request = work.request
+    if request.voter is not None and request.vote_only:
+        return 1  # A sampler can stop a decided vote only if it sees most of the group's completions.
+    prompt_tokens = max(1, len(request.prompt.token_ids))
+    affordable = int(MAX_PREFILL_SHARE * (work.expected_tokens - prompt_tokens) / prompt_tokens)
+    for_mix = min(math.ceil(SPREAD_PARTS_PER_SAMPLER * num_samplers / num_groups), affordable)
+    return min(max(for_mix, math.ceil(num_samplers / num_groups)), num_samplers, work.num_completions)
+
+
+def merge_parts(parts: Sequence[Work]) -> Work:
+    """Combine parts of one group into one request. It keeps the failure counts of the part that failed least."""
+    first = min(parts, key=lambda part: part.losses)
+    request = replace(
+        first.request,
+        indices=tuple(sorted(index for part in parts for index in part.request.drawn)),
+        vote_only=tuple(sorted(index for part in parts for index in part.request.vote_only)),
+    )
+    return replace(first, request=request, expected_tokens=sum(part.expected_tokens for part in parts))
 
 
 def parts_of(whole: Work, num_parts: int) -> list[Work]:

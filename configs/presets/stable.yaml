@@ -3,6 +3,9 @@
 #   quorum train stable --model NAME --data prompts.csv
 # LoRA needs a higher rate. Try learner.learning_rate=5e-5.
 run: {dir: runs/stable}
+rollout:
+  # Every sampler gets work, even if a step has fewer prompts than there are samplers.
+  dispatch: {split_groups: spread}
 learner:
   learning_rate: 2.0e-6
   # The learner lowers the rate if a model changes faster than this.

@@ -9,6 +9,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from quorum.configs.rollout_sections import DispatchSection, RolloutSection
@@ -224,6 +225,71 @@ def test_dropped_part_drops_the_group_after_its_running_parts_end() -> None:
     finish(third, pool)
     [given_up] = pool.poll(0.0)
     assert given_up.receipt is None and given_up.request.indices is None and pool.num_unfinished == 0
+
+
+LONG_PROMPT = replace(make_request(0).prompt, token_ids=np.zeros(2000, np.int32))
+
+
+def spreading_pool(num_samplers: int) -> SamplerPool:
+    pool, joined = make_pool(num_samplers, split_groups="spread"), Future()
+    joined.set_result(receipt(1, 3))
+    pool.join = lambda parts: (answered(joined), "whole")
+    return pool
+
+
+def running_indices(pool: SamplerPool) -> list[tuple[int, ...]]:
+    return sorted(tuple(work.request.drawn) for one in pool.samplers for work in one.calls.values())
+
+
+@pytest.mark.parametrize("num_samplers", [1, 3, 8, 12, 48, 64])
+def test_spread_gives_idle_and_busy_samplers_equal_shares(num_samplers: int) -> None:
+    pool = spreading_pool(num_samplers)
+    for step in range(2):
+        pool.submit(*(make_request(16 * step + i, k=32) for i in range(16)))
+        counts = [one.num_completions for one in pool.samplers]
+        assert max(counts) - min(counts) <= 1 and sum(counts) == 512 * (step + 1)
+    works = [work for one in pool.samplers for work in one.calls.values()]
+    assert len({(work.group_id, index) for work in works for index in work.request.drawn}) == 1024
+
+
+@pytest.mark.parametrize(
+    ("num_groups", "changes", "num_calls"),
+    [
+        (4, {}, 16),
+        (64, {}, 64),
+        (4, {"prompt": LONG_PROMPT}, 4),
+        (2, {"prompt": LONG_PROMPT}, 4),
+        (2, {"voter": object(), "vote_only": (6, 7)}, 2),
+    ],
+    ids=["few groups", "many groups", "long prompts", "long prompts and idle samplers", "stop_decided"],
+)
+def test_spread_splits_only_where_it_helps(num_groups: int, changes: dict[str, Any], num_calls: int) -> None:
+    pool = spreading_pool(4)
+    pool.submit(*(replace(make_request(i, k=8), **changes) for i in range(num_groups)))
+    assert len(running_indices(pool)) == num_calls
+
+
+def test_spread_retries_one_lost_part_immediately_and_further_ones_together() -> None:
+    pool = spreading_pool(4)
+    pool.submit(make_request(1, k=4))
+    for sampler in pool.samplers[:3]:
+        lose(pool, sampler)
+    assert pool.poll(0.0) == [] and running_indices(pool) == [(0,), (3,)]
+    finish(pool.samplers[0], pool)
+    finish(pool.samplers[3], pool)
+    assert pool.poll(0.0) == [] and running_indices(pool) == [(1, 2)]
+    finish(pool.samplers[0], pool)
+    [done] = pool.poll(0.0)
+    assert done.group_ref == "whole" and pool.num_unfinished == 0
+
+
+def test_spread_prompt_that_crashes_engines_crashes_all_of_them_only_once() -> None:
+    pool = spreading_pool(32)
+    pool.submit(make_request(1, k=32))
+    while not (done := pool.poll(0.0)):
+        lose(pool, next(one for one in pool.samplers if one.calls))
+    assert done[0].receipt is None and pool.num_unfinished == 0
+    assert pool.supervisor.num_lost_last_hour == 32 + 2 + MOST_LOSSES_ALONE
 
 
 def test_first_waves_precede_the_other_requests_of_their_step() -> None:

@@ -213,10 +213,11 @@ def test_unschedulable_replacement_waits_while_others_work(ray_cluster: Any) -> 
         pool.finish_starting()  # This must not wait for an unschedulable sampler.
 
 
-def test_split_group_uses_all_samplers_and_equals_the_unsplit_group(ray_cluster: Any, tmp_path) -> None:
+@pytest.mark.parametrize("split", ["spread", pytest.param("tail", marks=pytest.mark.all)])
+def test_split_group_uses_all_samplers_and_equals_the_unsplit_group(ray_cluster: Any, tmp_path, split: str) -> None:
     slow = {"seconds_per_group": 0.5}
     log = WriteAheadLog.start(tmp_path, 0, 60)
-    with closing(log), started(slow, slow, slow, dispatch={"split_groups": "tail"}) as pool:
+    with closing(log), started(slow, slow, slow, dispatch={"split_groups": split}) as pool:
         pool.join = log.join
         pool.submit(make_request(1, k=7))
         assert [len(sampler.calls) for sampler in pool.samplers] == [1, 1, 1]
