@@ -29,7 +29,7 @@ from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.reporting.utilization import count_devices
 from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
-from quorum.orchestration.planning.estimate import busy_rate
+from quorum.orchestration.planning.estimate import busy_rate, measured_cost
 
 from .harness import report_progress, training_loop
 from .results import Figures
@@ -246,4 +246,6 @@ def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequen
         learner_tokens_per_second=mean_of("learn/tokens_per_second"),
         completion_tokens_mean=fmean(row["rollout/completion_tokens_mean"] for row in rows),
         mfu=mean_of("learn/mfu_share"),
+        batch_fill=mean_of("rollout/batch_fill_share"),
+        cost=measured_cost(rows),
     )

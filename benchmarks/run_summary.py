@@ -19,6 +19,9 @@ from quorum.analysis.report import report_page
 from quorum.analysis.report.report_page import card, page, section
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
+from quorum.orchestration.cluster.forecast import Forecast
+from quorum.orchestration.planning.estimate import assumed_rollouts
+from quorum.rollout.cost import DecodeCost
 from quorum.utils.terminal import format_table
 
 from .results import Figures
@@ -62,6 +65,10 @@ class Point:
     completion_tokens_mean: float
     mfu: float | None
     """Model FLOP/s utilization of the update. None on CPUs and on GPUs whose peak is unknown."""
+    batch_fill: float | None = None
+    """The fraction of the samplers' batch capacity that was in use."""
+    cost: Mapping[str, float] | None = None
+    """The fitted cost of a decode pass and the longest completion's length, as `measured_cost` returns them."""
 
 
 def summarize(config: RunConfig, points: Sequence[Point], *, device: str, is_colocated: bool) -> Figures:
@@ -88,6 +95,7 @@ def summarize(config: RunConfig, points: Sequence[Point], *, device: str, is_col
             "learner_tokens_per_second": largest.learner_tokens_per_second / largest.ranks,
             "mean_completion_tokens": largest.completion_tokens_mean,
             "sync_seconds": largest.phase_seconds["sync"],
+            **(largest.cost or {}),
         }
     return figures
 
@@ -108,6 +116,7 @@ def _describe_point(point: Point, smallest: Point) -> dict[str, object]:
         "sampler_tokens_per_second": point.sampler_tokens_per_second,
         "completion_tokens_mean": point.completion_tokens_mean,
         **({} if point.mfu is None else {"mfu": point.mfu}),
+        **({} if point.batch_fill is None else {"batch_fill": point.batch_fill}),
         "first_step": point.first_step,
         "overrides": list(point.overrides),
     }
@@ -135,7 +144,8 @@ def _advise(
     if largest.ranks and largest.learner_tokens_per_second is None:
         yield "No measured step updated the policy, so these times leave out learning and weight sync. Raise --steps."
     if bottleneck == "rollout":
-        yield _advise_on_rollout(points, shares_cores=shares_cores, is_colocated=is_colocated)
+        futile = _forecast(config, largest).advice(largest.samplers, on_gpus=device == "cuda")
+        yield futile or _advise_on_rollout(points, shares_cores=shares_cores, is_colocated=is_colocated)
     elif bottleneck == "learn":
         yield from _advise_on_learning(config, largest, shares_cores=shares_cores, is_colocated=is_colocated)
     elif bottleneck == "sync":
@@ -155,6 +165,17 @@ def _advise(
             f"Asynchronous training can save up to {shorter:.1f} s per step: set rollout.max_off_policy_steps=1 and "
             "learner.importance.mode=truncate."
         )
+
+
+def _forecast(config: RunConfig, point: Point) -> Forecast:
+    """Return the cost model of a measurement. Without a fitted cost, assume the best case for more samplers."""
+    fit, mean, phases = point.cost, point.completion_tokens_mean, point.phase_seconds
+    if fit:
+        cost, longest = DecodeCost(fit["pass_seconds"], fit["token_seconds"]), fit["longest_completion_tokens"]
+    else:
+        cost, longest = DecodeCost(0.0, 1 / point.sampler_tokens_per_second), mean
+    learn = phases["vote"] + phases["learn"] + phases["wait"]
+    return Forecast(assumed_rollouts(config, cost, mean, longest), learn, phases["sync"])
 
 
 def _advise_on_rollout(points: Sequence[Point], *, shares_cores: bool, is_colocated: bool) -> str:
@@ -216,6 +237,7 @@ _COLUMNS = {
     "tokens_per_second": ("tokens/s", ",.1f"),
     "tokens_per_second_per_device": ("per device", ",.1f"),
     "scaling_efficiency": ("efficiency", ".0%"),
+    "batch_fill": ("batch fill", ".1%"),
     "mfu": ("MFU", ".1%"),
 }
 _BOTTLENECKS = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 from quorum.errors import join_names
 from quorum.types import GroupRequest, RolloutMetadata
 
+from .cost import RequestTiming
 from .engine import NO_VERSION, SamplerInfo, SamplerSettings
 from .packed_request import packed_request
 
@@ -37,6 +39,8 @@ class SamplerState(StrEnum):
 
 MEAN_WEIGHT = 0.1
 """The weight of the newest value in the exponential moving averages of completion length and sampler speed."""
+MAX_TIMINGS = 256
+"""The number of finished requests whose timings are kept for each sampler."""
 ALIVE = (SamplerState.STALE, SamplerState.READY, SamplerState.SUSPECT)
 """The states of a sampler that has finished starting, has not failed and is not being removed from the pool."""
 
@@ -149,6 +153,8 @@ class SamplerHandle:
     busy_seconds: float = 0.0
     """The total time that the sampler has spent generating. Call `count_busy` to bring the value up to date."""
     counted_at: float = 0.0
+    # The latest finished requests, each with the monotonic time of its arrival at the driver.
+    _finished: deque[tuple[float, RolloutMetadata]] = field(default_factory=lambda: deque(maxlen=MAX_TIMINGS))
     # The actor's generation method with its Ray call options, cached after the first call.
     _generate: Any = None
 
@@ -223,6 +229,17 @@ class SamplerHandle:
         share = 1 / min(self.num_finished, 1 / MEAN_WEIGHT)
         self.seconds_per_token += share * (speed - self.seconds_per_token)
         self.record_progress()
+        self._finished.append((self.last_sign, receipt))
+
+    def take_timings(self, since: float) -> list[RequestTiming]:
+        """Return the timings of the requests that finished after the monotonic time `since`, and forget all."""
+        receipts = [receipt for at, receipt in self._finished if at >= since and any(receipt.lengths)]
+        self._finished.clear()
+        return [
+            RequestTiming(max(one.lengths), max(one.num_engine_tokens, one.num_tokens), one.seconds)
+            for one in receipts
+            if one.seconds > 0
+        ]
 
     def group_ids(self) -> str:
         """Return the group IDs of the sampler's running requests as text for the log. A long list is shortened."""

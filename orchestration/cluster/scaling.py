@@ -13,11 +13,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RolloutSection, RunConfig
 from quorum.errors import ConfigError, ResourceError, first_line
+from quorum.rollout.cost import DecodeCost
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import SamplerPool
 from quorum.utils.deadline import run_within
@@ -26,6 +26,8 @@ from quorum.utils.terminal import shell_quote
 from ..records.group_log import on_this_node
 from ..records.run_dir import RunInfo, is_locked, read_info
 from .actors import RunActors
+from .autoscaler import Autoscaler
+from .forecast import Forecaster, StepLoad
 
 REACH_SECONDS, CONNECT_SECONDS = 5.0, 30.0
 """Timeouts in seconds: REACH_SECONDS for a TCP connection to Ray's port, CONNECT_SECONDS for `ray.init`."""
@@ -92,7 +94,11 @@ class Control:
             return False, why
         self._request, wanted = num_samplers, self._status.get("num_wanted")
         were = f" (previously {wanted})" if wanted is not None else ""
-        return True, f"{sampler_count(num_samplers)} requested{were}"
+        advice = self._status.get("advice") if wanted is not None and num_samplers > wanted else None
+        enough = self._status.get("enough_samplers")
+        if enough is not None and wanted is not None and wanted < enough < num_samplers:
+            advice = self._status.get("advice_at_enough")
+        return True, f"{sampler_count(num_samplers)} requested{were}" + (f". {advice}" if advice else "")
 
     def status(self) -> dict[str, Any]:
         """Return the run's latest status, such as its step and its number of ready samplers.
@@ -267,8 +273,8 @@ class Scaling:
         actors: RunActors,
         pool: SamplerPool,
         control: Any,
+        section: RolloutSection,
         phase: Callable[[], str] = lambda: "",
-        policy: Autoscaler | None = None,
     ) -> None:
         """Prepare to scale `pool`, the samplers of the model in training.
 
@@ -276,10 +282,18 @@ class Scaling:
             actors: the run's actors.
             pool: the samplers to scale.
             control: the Ray actor that receives `quorum scale` requests.
+            section: the run's rollout settings.
             phase: returns a description of what the driver is doing, for the run's status.
-            policy: the autoscaler, or None if the run scales only on request.
         """
-        self._actors, self._pool, self.control, self._phase, self._policy = actors, pool, control, phase, policy
+        self._actors, self._pool, self.control, self._phase = actors, pool, control, phase
+        self._forecaster = Forecaster(section)
+        self._policy: Autoscaler | None = None
+        if section.autoscale is not None:  # Below rollout.min_samplers, the next sampler failure would end the run.
+            limits = section.autoscale.model_copy(update={"min_samplers": minimum_samplers(section)})
+            self._policy = Autoscaler(limits, self._forecaster)
+        self.cost: DecodeCost | None = None
+        """The samplers' measured speed, or None while the measurements do not determine it."""
+        self._advice: dict[str, Any] = {}
         self.step = 0
         self._inbox, self._next_look, self._is_asking = Inbox(), 0.0, False
         # The number of samplers that fit when the cluster was last full, and the time at which that limit expires.
@@ -297,14 +311,10 @@ class Scaling:
             return None
         import ray
 
-        section, policy = config.rollout.autoscale, None
-        if section is not None:  # Below rollout.min_samplers, the next sampler failure would end the run.
-            policy = Autoscaler(section.model_copy(update={"min_samplers": minimum_samplers(config.rollout)}))
         beside = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": on_this_node()}
         control = ray.remote(Control).options(name=ACTOR_NAME, namespace=namespace, **beside)
-        return cls(
-            actors, actors.pool, control.remote(config.rollout, is_colocated=actors.plan.colocate), phase, policy
-        )
+        actor = control.remote(config.rollout, is_colocated=actors.plan.colocate)
+        return cls(actors, actors.pool, actor, config.rollout, phase)
 
     def poll(self) -> None:
         """Apply any pending `quorum scale` request, and publish the run's status for `quorum top`.
@@ -345,14 +355,16 @@ class Scaling:
                 for one in pool.samplers
             },
             "events": list(supervisor.history),
+            **self._advice,
         }
 
-    def after_step(self, step: int, wait: StepWait) -> None:
+    def after_step(self, step: int, load: StepLoad) -> None:
         """Record a finished step, and adjust the number of samplers if autoscaling is on.
 
-        `step` is the number of completed steps. `wait` says how long the learner and the samplers waited in the step.
+        `step` is the number of completed steps. `load` holds the step's work and times.
         """
         self.step = step
+        self._update_forecast(load)
         if self._policy is None:
             return
         wanted, num_unschedulable, now = (
@@ -364,11 +376,26 @@ class Scaling:
             self._capacity = wanted - num_unschedulable, now + CLUSTER_FULL_SECONDS
             self._resize(wanted - num_unschedulable, "no node has room for more")
             return
-        num = self._policy.observe(wait, num_wanted=wanted, num_ready=self._pool.num_ready)
+        num = self._policy.observe(load, num_wanted=wanted, num_ready=self._pool.num_ready)
         if now < self._capacity[1]:
             num = min(num, max(wanted, self._capacity[0]))
-        waits = f"the learner waited {wait.learner_wait_share:.0%} and samplers idled {wait.sampler_idle_share:.0%}"
-        self._resize(num, f"{waits} of the last step")
+        self._resize(num, self._policy.reason)
+
+    def _update_forecast(self, load: StepLoad) -> None:
+        """Refit the cost model, and prepare the advice that `quorum scale` gives on a request for more samplers."""
+        count, on_gpus = max(1, self._pool.num_ready), self._actors.plan.device == "cuda"
+        self._forecaster.record(load, count)
+        self.cost = self._forecaster.fit(count)
+        if not self._forecaster.has_data:
+            return
+        # Without a fit, the best case for more samplers still shows when they would get no work.
+        forecast = self._forecaster.forecast(self.cost or self._forecaster.assume(scales=True))
+        enough = forecast.enough_samplers()
+        self._advice = {
+            "advice": forecast.advice(count, on_gpus=on_gpus),
+            "enough_samplers": enough,
+            "advice_at_enough": forecast.advice(enough, on_gpus=on_gpus),
+        }
 
     def close(self) -> None:
         """Stop the Ray actor that receives `quorum scale` requests."""
@@ -388,74 +415,3 @@ class Scaling:
             _LOG.info(f"Cannot scale to {num_samplers} samplers ({why}): {exc}.")
         else:
             _LOG.info(f"Scaling from {before} to {num_samplers} samplers ({why}).")
-
-
-class StepWait(NamedTuple):
-    """How long the learner and the samplers waited during one step, as fractions of the step's wall time."""
-
-    learner_wait_share: float
-    """The fraction of the step in which the learner waited for rollouts."""
-    sampler_idle_share: float
-    """The fraction of the step in which a sampler had no work, averaged over the samplers."""
-
-
-class Autoscaler:
-    """Chooses the number of samplers for `rollout.autoscale`, from how long the learner and the samplers wait.
-
-    The waiting times are averaged over the recent steps that ran with the current number of samplers.
-    """
-
-    def __init__(self, section: AutoscaleSection) -> None:
-        self._section = section
-        self._waits: list[StepWait] = []
-        # The number of samplers that were running while the waiting times in `_waits` were measured.
-        self._measured = 0
-
-    def observe(self, wait: StepWait, *, num_wanted: int, num_ready: int) -> int:
-        """Record a finished step, and return the number of samplers to use from now on.
-
-        A step is ignored if some samplers were not ready, because its waiting times would be misleading. Whenever the
-        number of samplers changes, the waiting times recorded so far are discarded.
-
-        Args:
-            wait: the step's waiting times.
-            num_wanted: the current target number of samplers.
-            num_ready: the number of samplers that were ready at the end of the step.
-
-        Returns:
-            The new target. It differs from `num_wanted` by at most `step_samplers`, unless a larger change is needed to
-                get between `min_samplers` and `max_samplers`.
-        """
-        if num_wanted != self._measured:
-            self._waits.clear()
-            self._measured = num_wanted
-        if num_ready != num_wanted:
-            return num_wanted
-        self._waits.append(wait)
-        section, recent = self._section, self._waits[-self._section.interval_steps :]
-        lowest, highest = section.min_samplers, section.max_samplers
-        here = min(max(num_wanted, lowest), highest)
-        if here != num_wanted or len(recent) < section.interval_steps:
-            return here
-        waited = sum(one.learner_wait_share for one in recent) / len(recent)
-        idle = sum(one.sampler_idle_share for one in recent) / len(recent)
-        if waited > section.target_wait_ratio:
-            return min(num_wanted + section.step_samplers, highest)
-        fewer = max(num_wanted - section.step_samplers, lowest)
-        if idle > section.target_wait_ratio and waited < section.target_wait_ratio / 2:
-            if estimate_learner_wait(fewer, num_wanted, idle) < section.target_wait_ratio / 2:
-                return fewer
-        return num_wanted
-
-
-def estimate_learner_wait(num_fewer: int, num_samplers: int, idle: float) -> float:
-    """Estimate the fraction of a step that the learner would spend waiting if the run had fewer samplers.
-
-    The run now has `num_samplers` samplers, which are idle for the fraction `idle` of a step. `num_fewer` is the
-    proposed number.
-
-    For example, 4 samplers that are 25% idle do the work of 3 busy ones. With 2 samplers, a step takes 1.5 times as
-    long, so the learner waits for 1/3 of the step.
-    """
-    busy = (1 - idle) * num_samplers / num_fewer
-    return max(0.0, 1 - 1 / busy) if busy > 0 else 0.0

@@ -94,10 +94,12 @@ def with_gpu_layout(config: RunConfig, num_gpus: int) -> RunConfig:
     return changed(config, layout_for(config, num_gpus, may_share=bool(_unset_settings(config, ("cluster.colocate",)))))
 
 
-def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> dict[str, Any]:
+def layout_for(
+    config: RunConfig, num_gpus: int, *, may_share: bool = True, most: int = MAX_AUTO_GPUS
+) -> dict[str, Any]:
     """Divide `num_gpus` GPUs between samplers and learner ranks, and return the result as setting overrides.
 
-    The keys are "cluster.colocate", "rollout.num_samplers" and "learner.num_ranks". At most `MAX_AUTO_GPUS` are used.
+    The keys are "cluster.colocate", "rollout.num_samplers" and "learner.num_ranks". At most `most` GPUs are used.
 
     Samplers and ranks normally share all GPUs. If the run is asynchronous, autoscales or syncs weights with NCCL, the
     samplers instead get a quarter of the GPUs to themselves. Pass `may_share=False` to keep the configured value of
@@ -105,7 +107,7 @@ def layout_for(config: RunConfig, num_gpus: int, *, may_share: bool = True) -> d
     """
     rollout, width, part = config.rollout, config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
     generates, learns = config.run.mode != "train_only", config.run.mode != "rollout_only"
-    num_gpus = max(1, min(num_gpus, MAX_AUTO_GPUS) - teacher_gpus(config))
+    num_gpus = max(1, min(num_gpus, most) - teacher_gpus(config))
     shares = config.cluster.colocate
     if may_share and generates and learns:
         shares = not (rollout.max_off_policy_steps or rollout.autoscale or config.sync.backend == "nccl")

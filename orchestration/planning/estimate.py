@@ -1,11 +1,12 @@
-"""Estimates the time of a training step, finds the fastest split of the GPUs, and formats the plan."""
+"""Estimates the time of a training step, and finds the fastest layout of the GPUs."""
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import cache
 from pathlib import Path
 from statistics import median
 from typing import Annotated, Any
@@ -17,14 +18,15 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Section, changed
 from quorum.configs.validation import describe
 from quorum.errors import ConfigError
+from quorum.rollout.cost import DecodeCost, RolloutModel, sample_lengths, sample_steps
 
+from ..cluster.forecast import MIN_GAIN, Forecast, rollout_model
 from ..monitoring.metrics import read_metrics
 from ..records.run_config import stored_config
 from ..records.run_dir import resolve_run
 from .auto_defaults import num_gpus, teacher_gpus
 from .fit_suggestions import (
     ENGINE_OPTIONS,
-    GB,
     Hardware,
     explain_memory_shortfall,
     format_overrides,
@@ -32,15 +34,13 @@ from .fit_suggestions import (
     memory_shortfalls,
 )
 from .gpu_budget import (
-    HEADROOM,
     SamplerMemory,
     host_bytes_per_node,
     kv_bytes_per_token,
-    learner_gpu_bytes,
     offloaded_bytes,
     sampler_memory,
 )
-from .memory import FLOAT, HALF, Memory, checkpoint_bytes, learner_memory, max_checkpoints_on_disk
+from .memory import FLOAT, HALF, Memory, learner_memory
 from .operations import learner_flops_per_token, recomputed_layers
 from .shape import ModelShape
 
@@ -54,6 +54,8 @@ FP8_SPEEDUP = 2.0
 """The assumed best-case speedup of weight reads and matrix products in FP8. It does not apply to the KV cache."""
 NETWORK = 50e9
 """The assumed bandwidth between nodes in bytes per second (400 Gbit/s per GPU)."""
+ALL_REDUCE_SECONDS = 15e-6
+"""The assumed latency of one all-reduce. A tensor-parallel decode pass needs two for each layer."""
 TENSOR_SECONDS = 0.7e-3
 """The time that vLLM spends per tensor when it loads new weights, regardless of the tensor's size.
 
@@ -73,8 +75,44 @@ class Rates(Section):
     mean_completion_tokens: Annotated[float, Field(gt=0, allow_inf_nan=False)]
     sync_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None
     """The time of one weight sync. If None, it is estimated from the size of the weights."""
+    pass_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None
+    """The fixed time of a decode pass. If None, a sampler generates `sampler_tokens_per_second` at any batch size."""
+    token_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    """The time that each running completion adds to a decode pass."""
+    prefill_seconds: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+    """The time to process one prompt."""
+    max_running: Annotated[int, Field(ge=1)] | None = None
+    """The most completions that one sampler runs at a time."""
+    longest_completion_tokens: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = None
+    """The typical length of a step's longest completion. If None, it follows from the assumed length distribution."""
     source: str = "given"
     """A description of where the rates come from, printed in the plan."""
+
+    @property
+    def cost(self) -> DecodeCost | None:
+        """The cost of a decode pass, or None if these rates do not give it."""
+        if self.pass_seconds is None or not self.pass_seconds + self.token_seconds:
+            return None
+        return DecodeCost(self.pass_seconds, self.token_seconds, self.prefill_seconds, self.max_running or math.inf)
+
+    def rollout_model(self, config: RunConfig) -> RolloutModel | None:
+        """Return the cost model of the rollouts of `config`, or None if the cost of a decode pass is unknown."""
+        if self.cost is None:
+            return None
+        return assumed_rollouts(config, self.cost, self.mean_completion_tokens, self.longest_completion_tokens)
+
+
+def assumed_rollouts(config: RunConfig, cost: DecodeCost, mean: float, longest: float | None = None) -> RolloutModel:
+    """Return the cost model for log-normal completion lengths with the given mean and, if known, maximum per step."""
+    rollout = config.rollout
+    prompts, k = rollout.prompts_per_step, rollout.completions_per_prompt
+    limit = min(rollout.max_completion_tokens, longest or math.inf)
+    lengths = sample_lengths((sample_steps(prompts * k), prompts, k), mean, limit)
+    if longest is not None:  # A measured tail can be longer than the assumed one.
+        lengths = lengths.copy()
+        by_step = lengths.reshape(len(lengths), -1)
+        by_step[range(len(by_step)), by_step.argmax(axis=1)] = max(limit, mean)
+    return rollout_model(rollout, cost, lengths, config.data.max_prompt_tokens / 2)
 
 
 # ---- Rates estimated from a data sheet: a hardware limit times an assumed efficiency. Nothing here is measured.
@@ -85,8 +123,8 @@ def estimate_rates(config: RunConfig, shape: ModelShape, hardware: Hardware, mea
 
     `mean` is the mean completion length in tokens.
 
-    A decoding pass reads the weights once, plus the KV cache of every running completion. The learner's rate follows
-    from the FLOPs that `learner_flops_per_token` counts.
+    A decode pass reads the weights once. Each running completion adds the time to read its KV cache or to compute its
+    token, whichever is longer. The learner's rate follows from the FLOPs that `learner_flops_per_token` counts.
     """
     device, rollout, prompt = hardware.device, config.rollout, config.data.max_prompt_tokens / 2
     assert device is not None, "Time estimates need the GPU's data sheet."
@@ -95,18 +133,25 @@ def estimate_rates(config: RunConfig, shape: ModelShape, hardware: Hardware, mea
     asked = (1 + rollout.max_off_policy_steps) * rollout.prompts_per_step * rollout.completions_per_prompt
     running = max(1, min(sampler.concurrent_mean, -(-asked // rollout.num_started)))
     speedup = FP8_SPEEDUP if _is_fp8(config) else 1.0
-    read = width * shape.num_parameters / workers / speedup
-    read += running * (prompt + mean / 2) * kv_bytes_per_token(shape, workers, width)
-    per_token = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_EFFICIENCY)
-    prefill = per_token * prompt / rollout.completions_per_prompt
-    decoding = max(read / (device.bandwidth * DECODE_EFFICIENCY), running * per_token)
+    bandwidth, all_reduces = device.bandwidth * DECODE_EFFICIENCY, 2 * shape.layers * (workers > 1)
+    reading = (prompt + mean / 2) * kv_bytes_per_token(shape, workers, width) / bandwidth
+    computing = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_EFFICIENCY)
+    sending = all_reduces * 2 * (1 - 1 / workers) * width * shape.hidden / device.link
+    cost = DecodeCost(
+        pass_seconds=width * shape.num_parameters / workers / speedup / bandwidth + all_reduces * ALL_REDUCE_SECONDS,
+        token_seconds=max(reading, computing) + sending,
+        prefill_seconds=prompt * (computing + sending),
+        max_running=max(1, sampler.concurrent_mean),
+    )
+    prefill = cost.prefill_seconds / rollout.completions_per_prompt
     learning = learner_flops_per_token(config, shape, mean, recomputed_layers(config, shape, hardware.gpu_bytes))
     return Rates(
-        sampler_tokens_per_second=mean / (mean * decoding / running + prefill),
+        sampler_tokens_per_second=mean / (cost.seconds(mean / running, mean) + prefill),
+        **asdict(cost),
         learner_tokens_per_second=LEARNER_EFFICIENCY * device.flops / learning,
         mean_completion_tokens=mean,
         source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_EFFICIENCY:.0%} of memory "
-        f"bandwidth with {running:,} concurrent completions, updates at {LEARNER_EFFICIENCY:.0%} of peak FLOPS",
+        f"bandwidth with up to {running:,} concurrent completions, updates at {LEARNER_EFFICIENCY:.0%} of peak FLOPS",
     )
 
 
@@ -174,7 +219,20 @@ def rates_of_run(path: Path) -> Rates:
         mean_completion_tokens=median(row["rollout/completion_tokens_mean"] for row in rows),
         sync_seconds=median(row.get("time/sync_seconds") or 0.0 for row in rows),
         source=f"measured by {path}: medians of {len(rows)} steps",
+        **measured_cost(rows),
     )
+
+
+def measured_cost(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the fields of `Rates` that describe a decode pass and the tail, if the steps `rows` have logged them."""
+    rows = [row for row in rows if row.get("rollout/pass_seconds") is not None]
+    if not (longest := [length for row in rows if (length := row.get("rollout/completion_tokens_max"))]):
+        return {}
+    return {
+        "pass_seconds": rows[-1]["rollout/pass_seconds"],  # Each fit covers the earlier steps too.
+        "token_seconds": rows[-1]["rollout/token_seconds"],
+        "longest_completion_tokens": median(longest),
+    }
 
 
 def busy_rate(row: dict[str, Any], *, overlaps: bool) -> float:
@@ -192,12 +250,13 @@ def busy_rate(row: dict[str, Any], *, overlaps: bool) -> float:
 
 MEAN_SHARE = 0.5
 """The assumed mean completion length as a fraction of the maximum, if no measurement is available."""
-OVERLAPPED = {
-    "cluster.colocate": False,
-    "rollout.max_off_policy_steps": 1,
-    "learner.importance.mode": "truncate",
-    "sync.kv_cache": "keep",
-}
+OVERLAPPED = {"cluster.colocate": False, "learner.importance.mode": "truncate", "sync.kv_cache": "keep"}
+"""The overrides with which a synchronous run can become asynchronous."""
+STALENESSES = (1, 2, 4)
+"""The values of `rollout.max_off_policy_steps` that the layout search tries."""
+SPREAD = {"rollout.dispatch.split_groups": "spread"}
+SEARCH_POINTS = 8
+"""The number of splits that each round of the search compares, before it narrows the range."""
 MIN_SUGGESTED_SPEEDUP = 4 / 3
 """Another GPU layout is suggested before a run only if it is estimated to be at least this many times as fast."""
 
@@ -215,27 +274,22 @@ class Step:
     sync_seconds: float
     overlaps: bool
     """Whether training is asynchronous, so that the samplers generate while the learner trains."""
-
-    @property
-    def seconds(self) -> float:
-        """The time of one step, including the weight sync.
-
-        Rollout and update add up in synchronous training. In asynchronous training, only the slower one counts.
-        """
-        sides = self.rollout_seconds, self.learn_seconds
-        return (max(sides) if self.overlaps else sum(sides)) + self.sync_seconds
+    seconds: float
+    """The time of one step, including the weight sync."""
 
     @property
     def limited_by(self) -> str:
         """The slower side of a step: "samplers" (generation) or "learner" (training)."""
+        if self.overlaps:
+            return "samplers" if self.seconds - self.sync_seconds > (1 + MIN_GAIN) * self.learn_seconds else "learner"
         return "samplers" if self.rollout_seconds >= self.learn_seconds else "learner"
 
 
 def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
     """Estimate the step time for the configured numbers of samplers and ranks.
 
-    The rollout time is the step's tokens divided by the combined rate of all samplers. No extra time is added for
-    waiting on the longest completions. Voting overlaps with generation and is ignored.
+    The rollout time comes from the cost model. If `rates` lacks the cost of a decode pass, it is the step's tokens
+    divided by the combined rate of all samplers. Voting overlaps with generation and is ignored.
 
     `rates` gives the throughput of one sampler and of one rank. `sync` is the duration of a weight sync in seconds, and
     is used only if `rates` has none.
@@ -244,13 +298,22 @@ def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
     tokens = rollout.prompts_per_step * rollout.completions_per_prompt * rates.mean_completion_tokens
     subset = config.voting.train.num_completions or rollout.completions_per_prompt
     trained = tokens * min(1.0, subset / rollout.completions_per_prompt)
+    learning = trained / (num_ranks * rates.learner_tokens_per_second)
+    sync = sync if rates.sync_seconds is None else rates.sync_seconds
+    if (model := rates.rollout_model(config)) is None:
+        generating = tokens / (rollout.num_started * rates.sampler_tokens_per_second)
+        seconds = max(generating, learning) if rollout.max_off_policy_steps else generating + learning
+    else:
+        generating = float(model.rollout_seconds(rollout.num_started).mean())
+        seconds = model.step_seconds(rollout.num_started, learning)
     return Step(
         num_samplers=rollout.num_started,
         num_ranks=num_ranks,
         gpus=num_gpus(config),
-        rollout_seconds=tokens / (rollout.num_started * rates.sampler_tokens_per_second),
-        learn_seconds=trained / (num_ranks * rates.learner_tokens_per_second),
-        sync_seconds=sync if rates.sync_seconds is None else rates.sync_seconds,
+        rollout_seconds=generating,
+        learn_seconds=learning,
+        sync_seconds=sync,
+        seconds=seconds + sync,
         overlaps=rollout.max_off_policy_steps > 0,
     )
 
@@ -292,9 +355,8 @@ class Planner:
 
     def rates(self, config: RunConfig) -> Rates:
         if self.given is not None:
-            return changed(
-                self.given, {"mean_completion_tokens": self.mean_tokens or self.given.mean_completion_tokens}
-            )
+            lengths = {"mean_completion_tokens": self.mean_tokens, "longest_completion_tokens": None}
+            return changed(self.given, lengths) if self.mean_tokens else self.given
         mean = self.mean_tokens or MEAN_SHARE * config.rollout.max_completion_tokens
         return estimate_rates(config, self.shape, self.hardware, mean)
 
@@ -309,41 +371,76 @@ class Planner:
         wins.
         """
         most = config.rollout.prompts_per_step * config.rollout.completions_per_prompt
-        candidates = [
-            changed(config, {"rollout.num_samplers": samplers, "rollout.fleet": (), "learner.num_ranks": ranks})
-            for samplers, ranks in splits(config, self.hardware.gpus, self.hardware.gpus_per_node)
-            if ranks <= most
-        ]
+        pairs = [pair for pair in splits(config, self.hardware.gpus, self.hardware.gpus_per_node) if pair[1] <= most]
+
+        def split(pair: tuple[int, int]) -> RunConfig:
+            return changed(config, _split_overrides(*pair))
+
         # More ranks need less memory each, so a binary search finds the first split that fits.
-        fits = bisect_left(candidates, True, key=lambda one: not memory_shortfalls(one, self.shape, self.hardware))
-        return min(map(self.step, candidates[fits:]), key=lambda one: (one.seconds, one.num_ranks), default=None)
+        fits = bisect_left(pairs, True, key=lambda pair: not memory_shortfalls(split(pair), self.shape, self.hardware))
+        return _fastest_split(pairs[fits:], cache(lambda pair: self.step(split(pair))))
 
     def fastest_layout(self, config: RunConfig) -> Layout | None:
-        """Return the fastest GPU layout that fits in memory, or None if no layout fits.
+        """Return the fastest layout at the configured staleness that fits in memory, or None if no layout fits.
 
-        The search never makes a synchronous run asynchronous. If the planner was given measured rates, the search also
-        keeps the configured tensor parallel size, because the rates hold only for that size.
+        The search covers colocation, the tensor parallel size, the split of the GPUs and spreading the groups. If the
+        planner was given measured rates, it keeps the tensor parallel size, because the rates hold only for that size.
         """
-        found, width = [], config.rollout.tensor_parallel_size
-        for values in layouts(config, self.shape, self.hardware.gpus):
-            other = changed(config, values)
-            is_known = self.given is None or other.rollout.tensor_parallel_size == width
-            has_gpus = num_gpus(other) <= self.hardware.gpus
-            if is_known and has_gpus and not memory_shortfalls(other, self.shape, self.hardware):
-                found.append((values, self.step(other)))
+        found, hardware, problems = [], self.hardware, set(config.problems())
+        distinct = {frozenset(values.items()): values for values in layouts(config, self.shape, hardware.gpus)}
+        for values in distinct.values():
+            width = values["rollout.tensor_parallel_size"]
+            if width > hardware.gpus_per_node or (self.given and width != config.rollout.tensor_parallel_size):
+                continue
+            best = self.best_split(changed(config, values | SPREAD)) if config.run.mode == "train" else None
+            split = values if best is None else values | _split_overrides(best.num_samplers, best.num_ranks)
+            other = changed(config, split)
+            is_valid = num_gpus(other) <= hardware.gpus and problems.issuperset(other.problems())
+            if is_valid and not memory_shortfalls(other, self.shape, hardware):
+                found += [(one, self.step(changed(config, one))) for one in (split, split | SPREAD)]
         return min(found, key=lambda one: one[1].seconds, default=None)
 
-    def overlapped(self, config: RunConfig) -> Layout | None:
-        """Return the setting overrides and step time of the fastest asynchronous version of a synchronous run.
+    def staler_layouts(self, config: RunConfig, seconds: float) -> Iterator[Layout]:
+        """Yield the fastest layout for each higher staleness, if it clearly beats `seconds` and any lower staleness."""
+        current = config.rollout.max_off_policy_steps
+        for staleness in (one for one in STALENESSES if one > current):
+            values = ({} if current else OVERLAPPED) | {"rollout.max_off_policy_steps": staleness}
+            other = changed(config, values)
+            if other.problems() or (best := self.fastest_layout(other)) is None:
+                return
+            if (1 + MIN_GAIN) * best[1].seconds < seconds:
+                seconds = best[1].seconds
+                yield values | best[0], best[1]
 
-        Return None if the run is already asynchronous, or if no asynchronous version is valid and fits in memory.
-        """
-        is_strict = not config.rollout.max_off_policy_steps
-        best = self.best_split(changed(config, OVERLAPPED)) if is_strict else None
-        if best is None:
+    def advice(self, config: RunConfig) -> str | None:
+        """Say why more samplers cannot help this run and which settings can. Return None if they help."""
+        if config.run.mode == "train_only" or (model := self.rates(config).rollout_model(config)) is None:
             return None
-        values = OVERLAPPED | {"rollout.num_samplers": best.num_samplers, "learner.num_ranks": best.num_ranks}
-        return None if changed(config, values).problems() else (values, best)
+        step = self.step(config)
+        others = (step.learn_seconds, step.sync_seconds) if config.run.mode == "train" else (0.0, 0.0)
+        return Forecast(model, *others).advice(step.num_samplers, on_gpus=True)
+
+
+def _split_overrides(num_samplers: int, num_ranks: int) -> dict[str, Any]:
+    return {"rollout.num_samplers": num_samplers, "rollout.fleet": (), "learner.num_ranks": num_ranks}
+
+
+def _fastest_split(pairs: Sequence[tuple[int, int]], step_of: Callable[[tuple[int, int]], Step]) -> Step | None:
+    """Compare evenly spaced splits, and repeat the search around the best one."""
+    if not pairs:
+        return None
+    stride = math.ceil(len(pairs) / SEARCH_POINTS)
+    best = min([*range(0, len(pairs), stride), len(pairs) - 1], key=lambda index: step_of(pairs[index]).seconds)
+    if stride == 1:
+        return step_of(pairs[best])
+    return _fastest_split(pairs[max(0, best - stride + 1) : best + stride], step_of)
+
+
+def _layout_words(config: RunConfig, values: Mapping[str, Any]) -> str:
+    """Format a layout as overrides. They always give the whole split, because one count turns the defaults off."""
+    split = ("cluster.colocate", "rollout.num_samplers", "learner.num_ranks")
+    others = format_overrides(config, {name: value for name, value in values.items() if name not in split})
+    return " ".join([*(f"{name}={str(values[name]).lower()}" for name in split), others]).rstrip()
 
 
 def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> str | None:
@@ -354,7 +451,7 @@ def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> s
         return None
     return (
         f"`quorum plan` estimates {now:.0f} s per step, "
-        f"but only {best[1].seconds:.0f} s with {format_overrides(config, best[0])}"
+        f"but only {best[1].seconds:.0f} s with {_layout_words(config, best[0])}"
     )
 
 
@@ -395,7 +492,10 @@ class Estimate:
     """Messages that say why the run does not fit on the hardware and how to fix that. Empty if it fits."""
     alternatives: tuple[tuple[str, Step], ...]
     """Configurations that are faster than `recommended`, as pairs (command-line overrides, estimated step times)."""
-
+    fastest: tuple[str, Step] | None
+    """The alternative that keeps the configured staleness, or None if no such layout beats `recommended`."""
+    advice: str | None
+    """Why more samplers cannot help and which settings can, or None if more samplers help."""
     fp8_note: str | None = None
 
     @property
@@ -426,8 +526,10 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
             f"rollout.tensor_parallel_size is {workers}, but a sampler must fit on one node, which has "
             f"{hardware.gpus_per_node} GPUs. Lower it or raise --gpus-per-node."
         )
-    others = [other for other in (planner.fastest_layout(config), planner.overlapped(config)) if other is not None]
-    longest = math.inf if recommended is None else recommended.seconds
+    seconds, fastest = math.inf if recommended is None else recommended.seconds, None
+    if (layout := planner.fastest_layout(config)) is not None and layout[1].seconds < seconds:
+        seconds, fastest = layout[1].seconds, (_layout_words(config, layout[0]), layout[1])
+    staler = [(_layout_words(config, values), step) for values, step in planner.staler_layouts(config, seconds)]
     return Estimate(
         config=config,
         shape=shape,
@@ -440,144 +542,8 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
         configured=configured,
         recommended=recommended,
         problems=tuple(problem for problem in problems if problem),
-        alternatives=tuple(
-            (format_overrides(config, values), step) for values, step in others if step.seconds < longest
-        ),
+        alternatives=(fastest, *staler) if fastest else tuple(staler),
+        fastest=fastest,
+        advice=planner.advice(config),
         fp8_note=fp8_note(config, planner),
     )
-
-
-# ---- Text and JSON output
-
-
-def render(plan: Estimate) -> str:
-    """Format the plan for a terminal. One GB is 10^9 bytes."""
-    lines = [*_model(plan), "", *_learner(plan), "", *_sampler(plan), "", *_steps(plan)]
-    if note := plan.fp8_note:
-        lines += ["", note]
-    if plan.problems:
-        lines += ["", "does not fit:"] + [f"  - {problem}" for problem in plan.problems]
-    return "\n".join(lines)
-
-
-def _number(value: float) -> str:
-    """Format a number with two decimals, or with two significant digits if it is below 0.1."""
-    return f"{value:,.2f}" if value >= 0.1 or not value else f"{value:.2g}"
-
-
-def _model(plan: Estimate) -> Iterator[str]:
-    shape, hardware = plan.shape, plan.hardware
-    yield (
-        f"{shape.name}: {_number(shape.num_parameters / 1e9)} B parameters, {shape.layers} layers, hidden size "
-        f"{shape.hidden}, vocabulary {shape.vocabulary:,}"
-    )
-    yield f"{hardware.gpus} GPUs of {hardware.gpu_bytes / GB:.0f} GB, {hardware.gpus_per_node} per node"
-
-
-def _size(name: str, num_bytes: float, note: str = "") -> str:
-    return f"  {name:<38}{_number(num_bytes / GB):>9} GB  {note}".rstrip()
-
-
-def _learner(plan: Estimate) -> Iterator[str]:
-    section, memory, room = plan.config.learner, plan.learner, plan.hardware.usable
-    offload = f", offload {section.offload}" if section.offload != "none" else ""
-    yield f"learner rank (1 of {section.num_ranks}, ZeRO-{section.stage}{offload}, {section.precision})"
-    for part in memory.parts:
-        when = "" if part.phase == "always" else f"phase: {part.phase}"
-        yield _size(part.name, part.num_bytes, f"{'host  ' if part.place == 'host' else ''}{when}")
-    peak = learner_gpu_bytes(plan.config, plan.shape)
-    if sleeping := peak - memory.peak("device"):
-        yield _size("sleeping engine", sleeping)
-    verdict = "fits" if peak <= room else "DOES NOT FIT"
-    yield _size("peak on the device", peak, f"{verdict} in {room / GB:.1f} GB ({HEADROOM:.0%} of the device)")
-    if section.gradient_checkpointing:
-        recomputed = recomputed_layers(plan.config, plan.shape, plan.hardware.gpu_bytes)
-        others = "; the others keep activations in free memory" if recomputed < plan.shape.layers else ""
-        yield f"  {recomputed} of {plan.shape.layers} layers are recomputed{others}"
-    if plan.config.cluster.colocate:
-        yield _size("offloaded while samplers generate", plan.offloaded_bytes)
-    yield _size("peak on the host, all ranks of a node", plan.host_bytes_per_node)
-    one = checkpoint_bytes(plan.config, plan.shape.num_parameters, plan.shape.num_trained(section.lora))
-    yield _size("a checkpoint on disk", one, f"up to {max_checkpoints_on_disk(plan.config)} on disk at once")
-
-
-def _sampler(plan: Estimate) -> Iterator[str]:
-    sampler = plan.sampler
-    yield f"sampler worker (1 of {plan.config.rollout.tensor_parallel_size})"
-    yield from (_size(part.name, part.num_bytes) for part in sampler.memory.parts)
-    yield _size("engine memory limit", sampler.limit_bytes)
-    yield f"  KV cache: {sampler.kv_bytes_per_token / 1e3:.1f} kB per token, {sampler.cached_tokens:,} tokens"
-    yield (
-        f"  concurrent completions: {sampler.concurrent_full:,} at the maximum length of "
-        f"{plan.config.max_model_len:,} tokens, {sampler.concurrent_mean:,} at the mean length of "
-        f"{plan.rates.mean_completion_tokens:,.0f}"
-    )
-
-
-def _steps(plan: Estimate) -> Iterator[str]:
-    rates, best = plan.rates, plan.recommended
-    yield f"rates: {rates.source}"
-    yield (
-        f"  {rates.sampler_tokens_per_second:,.0f} completion tokens/s per sampler, "
-        f"{rates.learner_tokens_per_second:,.0f} per rank"
-    )
-    parts = "".join(part.rjust(10) for part in ("rollout", "learn", "sync", "step"))
-    yield f"  {'':<11}{'samplers':>11}{'ranks':>7}{'GPUs':>6}{parts}  GPU-h"
-    yield _step_line(plan, "configured", plan.configured)
-    if best is None:
-        yield "  no split of these GPUs fits"
-    else:
-        yield _step_line(plan, "recommended", best)
-        shared = "cluster.colocate=true " if plan.config.cluster.colocate else ""
-        settings = f"{shared}rollout.num_samplers={best.num_samplers} learner.num_ranks={best.num_ranks}"
-        yield f"  with {settings} (GPUs per sampler: {plan.config.rollout.tensor_parallel_size})"
-    for settings, step in plan.alternatives:
-        yield _step_line(plan, "or", step)
-        yield f"  with {settings}"
-
-
-def _step_line(plan: Estimate, name: str, step: Step) -> str:
-    hours = plan.gpu_hours(step)
-    cost = f"  cost {hours * plan.hardware.price:,.2f}" if plan.hardware.price else ""
-    seconds = (step.rollout_seconds, step.learn_seconds, step.sync_seconds, step.seconds)
-    return (
-        f"  {name:<11}{step.num_samplers:>11}{step.num_ranks:>7}{step.gpus:>6}"
-        + "".join(f"{_number(one)}s".rjust(10) for one in seconds)
-        + f"  {hours:.3f}{cost}  slower: {step.limited_by}, {'asynchronous' if step.overlaps else 'synchronous'}"
-    )
-
-
-def as_json(plan: Estimate) -> dict[str, Any]:
-    """Return the plan as JSON-compatible values, with sizes in bytes and times in seconds."""
-    sampler, learner = plan.sampler, plan.learner
-    counts = ("kv_bytes_per_token", "cached_tokens", "concurrent_full", "concurrent_mean")
-    return {
-        "model": plan.shape.name,
-        "num_parameters": plan.shape.num_parameters,
-        "gpus": plan.hardware.gpus,
-        "gpu_bytes": plan.hardware.gpu_bytes,
-        "learner": {
-            "parts": [
-                {"name": p.name, "bytes": round(p.num_bytes), "place": p.place, "phase": p.phase} for p in learner.parts
-            ],
-            "device_bytes": round(learner.peak("device")),
-            "host_bytes": round(learner.peak("host") + plan.offloaded_bytes),
-            "offloaded_bytes": round(plan.offloaded_bytes),
-            "host_bytes_per_node": round(plan.host_bytes_per_node),
-        },
-        "sampler": {
-            "parts": [{"name": p.name, "bytes": round(p.num_bytes)} for p in sampler.memory.parts],
-            **{name: getattr(sampler, name) for name in counts},
-        },
-        "rates": plan.rates.model_dump(),
-        "configured": _step_json(plan, plan.configured),
-        "recommended": None if plan.recommended is None else _step_json(plan, plan.recommended),
-        "alternatives": [{"settings": settings, **_step_json(plan, step)} for settings, step in plan.alternatives],
-        "problems": list(plan.problems),
-    }
-
-
-def _step_json(plan: Estimate, step: Step) -> dict[str, Any]:
-    hours = plan.gpu_hours(step)
-    values = {**asdict(step), "seconds": step.seconds, "limited_by": step.limited_by, "gpu_hours": hours}
-    return values | ({"cost": hours * plan.hardware.price} if plan.hardware.price else {})

@@ -10,7 +10,7 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
-from .auto_defaults import layout_for, num_gpus
+from .auto_defaults import MAX_AUTO_GPUS, layout_for, num_gpus
 from .gpu_budget import (
     HEADROOM,
     bytes_beside_engine,
@@ -144,7 +144,8 @@ def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dic
     GPUs. If the configuration already asks for more GPUs than are available, it may use that larger number.
     """
     most = max(room.gpus, num_gpus(config))
-    others = [] if config.rollout.fleet else layouts(config, shape, room.gpus)
+    sizes = [] if config.rollout.fleet else sorted({min(room.gpus, MAX_AUTO_GPUS), room.gpus})
+    others = [layout for gpus in sizes for layout in layouts(config, shape, gpus)]
     places = [{}, *_engine_overrides(config, shape, room.gpu_bytes), *others]
 
     def fits(values: dict[str, Any]) -> bool:
@@ -174,9 +175,9 @@ def layouts(config: RunConfig, shape: ModelShape, most_gpus: int) -> Iterator[di
     it, and one in which they do not. All candidates of the first kind come first, smallest size first.
     """
     widths = [{"rollout.tensor_parallel_size": width, "rollout.fleet": ()} for width in _tensor_parallel_sizes(shape)]
-    yield from (usual | layout_for(changed(config, usual), most_gpus) for usual in widths)
+    yield from (usual | layout_for(changed(config, usual), most_gpus, most=most_gpus) for usual in widths)
     for apart in [one | {"cluster.colocate": False} for one in widths]:
-        yield apart | layout_for(changed(config, apart), most_gpus, may_share=False)
+        yield apart | layout_for(changed(config, apart), most_gpus, may_share=False, most=most_gpus)
 
 
 def _tensor_parallel_sizes(shape: ModelShape) -> list[int]:

@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from quorum.configs.learner_sections import LoraSection
@@ -21,7 +22,7 @@ _EXPERTS = ".experts."
 """A parameter belongs to the experts of a mixture-of-experts model if its name contains this string."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class ModelShape:
     """The dimensions of a model that determine its memory and compute."""
 
@@ -42,11 +43,11 @@ class ModelShape:
     used_experts: float = 1.0
     """In a mixture-of-experts model, the fraction of the experts that each token is routed to. Otherwise 1."""
 
-    @property
+    @cached_property
     def num_parameters(self) -> int:
         return sum(math.prod(shape) for _, shape in self.parameters)
 
-    @property
+    @cached_property
     def num_active(self) -> float:
         """The number of parameters that take part in computing one token.
 
@@ -55,7 +56,7 @@ class ModelShape:
         experts = sum(math.prod(shape) for name, shape in self.parameters if _EXPERTS in name)
         return self.num_parameters - self.num_input_embedding - (1 - self.used_experts) * experts
 
-    @property
+    @cached_property
     def num_published(self) -> int:
         """The number of tensors that one weight sync sends.
 
@@ -64,7 +65,7 @@ class ModelShape:
         """
         return sum(_num_saved_tensors(name, shape) for name, shape in self.parameters)
 
-    @property
+    @cached_property
     def largest_published(self) -> int:
         """The number of elements in the largest tensor that is sent to the samplers."""
         return max(math.prod(shape) // _num_saved_tensors(name, shape) for name, shape in self.parameters)
@@ -79,7 +80,7 @@ class ModelShape:
         """The number of elements in one token's keys. Its values have the same size."""
         return self.kv_heads * self.head_dim
 
-    @property
+    @cached_property
     def num_input_embedding(self) -> int:
         """The number of parameters in the input embedding, or 0 if it is tied to the output layer.
 

@@ -92,9 +92,9 @@ def plan(
     if config is None:
         raise ConfigError("There is nothing to plan. Name a preset or a YAML file, or pass --check or --scale-study.")
     from quorum.orchestration.config_loader import load_run_config
-    from quorum.orchestration.planning.estimate import as_json as json_of
-    from quorum.orchestration.planning.estimate import render
     from quorum.orchestration.planning.fit_suggestions import Hardware
+    from quorum.orchestration.planning.plan_output import as_json as json_of
+    from quorum.orchestration.planning.plan_output import render
     from quorum.orchestration.planning.shape import find_device
 
     loaded = load_run_config(config, overrides or [])

@@ -42,7 +42,7 @@ def scale(
 
     New samplers receive the current weights while the others keep working. A sampler that is removed finishes its
     groups or returns them to the queue. When scaling down, Quorum prefers to remove samplers in a way that frees whole
-    nodes.
+    nodes. The command says if the run's measurements show that the added samplers cannot shorten a step.
 
     The exit code is 4 if the run cannot be reached, or if the samplers are not ready in time. After such a timeout, the
     run keeps working toward the requested number.

@@ -16,13 +16,14 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError
 from quorum.registry import Options
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup, VersionSpan
 
+from ..cost import LENGTH_SIGMA, DecodeCost, Floats, log_length_noise
 from ..engine import EngineProbe, SamplerSettings, group_of, version_spans
 from ..stop_strings import first_stop, text_until_stop
 
@@ -39,6 +40,8 @@ class FakeOptions(Options):
 
     The count is random and skewed: half of the completions use less than an eighth of the maximum.
     """
+    median_thinking_tokens: int = Field(default=0, ge=0)
+    """The median of a further number of filler tokens, which has the long-tailed distribution of the cost model."""
     payload_bytes: int = Field(default=0, ge=0)
     """Pad the result for each prompt to about this many bytes, by appending spaces to the prompt text."""
     start_seconds: float = Field(default=0.0, ge=0)
@@ -50,6 +53,8 @@ class FakeOptions(Options):
     """
     seconds_per_token: float = Field(default=0.0, ge=0)
     """The additional generation time for each token of a completion."""
+    seconds_per_running: float = Field(default=0.0, ge=0)
+    """The time that each running completion adds to `seconds_per_token`, which is the fixed time of a decode pass."""
     max_running: int | None = Field(default=None, ge=1)
     """The maximum number of completions that generate concurrently. None means no limit."""
     sync_seconds: float = Field(default=0.0, ge=0)
@@ -74,8 +79,15 @@ class FakeOptions(Options):
     This applies to `fail_groups`, `die_groups` and the other `*_groups` options.
     """
 
+    @model_validator(mode="after")
+    def _check_batch_cost(self) -> FakeOptions:
+        if self.seconds_per_running and not self.seconds_per_token:
+            raise ValueError(f"seconds_per_running is {self.seconds_per_running}, so set seconds_per_token above 0")
+        return self
+
 
 _LONG_SECONDS = 86_400.0
+_TICK_SECONDS = 1e-6
 
 
 @dataclass(slots=True, eq=False)
@@ -133,6 +145,12 @@ class _Group:
             self.alarm.set_result(None)
 
 
+def _convert(at: float, source: Floats, target: Floats) -> float:
+    """Convert the time `at` between two clocks, given matching times. Outside these, both clocks advance equally."""
+    inside = min(max(at, source[0]), source[-1])
+    return float(np.interp(inside, source, target) + (at - inside))
+
+
 class FakeEngine:
     """An inference engine without a model, which chooses each completion from a list of configured answer texts.
 
@@ -141,7 +159,7 @@ class FakeEngine:
     Stop strings end a completion as they do in a real engine.
 
     Generation time is simulated with a clock that pauses during weight updates. At most `max_running` completions are
-    generated at a time, and the others wait.
+    generated at a time, and the others wait. With `seconds_per_running`, the clock runs slower in a larger batch.
     """
 
     def __init__(self, settings: SamplerSettings, options: FakeOptions) -> None:
@@ -152,6 +170,9 @@ class FakeEngine:
         self._epoch: int | None = None
         # The time at which the engine's clock was paused, or None while it runs.
         self._stopped_at: float | None = None
+        self._cost = DecodeCost(options.seconds_per_token, options.seconds_per_running)
+        # Matching monotonic times and times on the engine's clock. After the last pair, both advance equally.
+        self._timeline: tuple[Floats, Floats] = np.zeros(1), np.zeros(1)
         self._is_dead = self._is_frozen = self._is_asleep = False
 
     async def start(self) -> None:
@@ -298,7 +319,7 @@ class FakeEngine:
 
     @property
     def _now(self) -> float:
-        return time.monotonic() if self._stopped_at is None else self._stopped_at
+        return _convert(time.monotonic(), *self._timeline) if self._stopped_at is None else self._stopped_at
 
     @property
     def _running(self) -> list[_Running]:
@@ -307,9 +328,8 @@ class FakeEngine:
     def _resume_clock(self) -> None:
         if self._stopped_at is None or self._is_frozen:
             return
-        pause, self._stopped_at = time.monotonic() - self._stopped_at, None
-        for one in self._running:
-            one.begin += pause
+        self._plan_timeline(self._stopped_at)
+        self._stopped_at = None
         self._wake()
 
     def _reschedule(self) -> None:
@@ -331,6 +351,19 @@ class FakeEngine:
                 is_free = len(ends) < (self._options.max_running or math.inf)
                 one.begin = now if is_free else max(now, heapq.heappop(ends))
                 heapq.heappush(ends, one.end)
+        if self._cost.token_seconds:
+            self._plan_timeline(now)
+
+    def _plan_timeline(self, now: float) -> None:
+        """Set the engine's clock to `now`, and compute when it will reach the start and end of each completion."""
+        cost, clock, elapsed = self._cost, np.array([now]), np.zeros(1)
+        if cost.token_seconds:
+            begins, ends = (np.sort([getattr(one, edge) for one in self._running]) for edge in ("begin", "end"))
+            clock = np.unique(np.maximum(now, [now, *begins, *ends]))
+            sizes = begins.searchsorted(clock[:-1], "right") - ends.searchsorted(clock[:-1], "right")
+            passes = np.diff(clock) / cost.pass_seconds
+            elapsed = np.cumsum([0.0, *map(cost.seconds, passes, passes * sizes)])
+        self._timeline = time.monotonic() + elapsed, clock
 
     async def _sleep_until_due(self, group: _Group, *, is_watched: bool) -> None:
         """Sleep until all completions of one `generate` call are due to finish, or until `group.wake` is called.
@@ -338,7 +371,9 @@ class FakeEngine:
         With `is_watched`, sleep only until the next completion is due, so that the caller can report each one.
         """
         ends = [one.end for one in group.unfinished]
-        seconds = _LONG_SECONDS if self._stopped_at is not None else (min if is_watched else max)(ends) - self._now
+        due = _convert((min if is_watched else max)(ends), self._timeline[1], self._timeline[0])
+        # Rounding can leave a completion just short of its end, so every sleep must advance the clock.
+        seconds = _LONG_SECONDS if self._stopped_at is not None else max(_TICK_SECONDS, due - time.monotonic())
         loop = asyncio.get_running_loop()
         group.alarm = loop.create_future()
         timer = loop.call_later(seconds, group.wake)
@@ -371,6 +406,9 @@ class FakeEngine:
         text = rng.choices(options.answers, weights=options.weights)[0]
         if most := options.max_thinking_tokens:
             text = "." * int(most * random.Random(~(request.seed + index)).random() ** 3) + text
+        if median := options.median_thinking_tokens:
+            noise = log_length_noise(random.Random(request.prompt.prompt_id).gauss(), rng.gauss())
+            text = "." * round(median * math.exp(LENGTH_SIGMA * noise)) + text
         token_ids = [byte + 3 for byte in text.encode()] + [1]
         stop = first_stop(text, request.sampling.stop)
         if stop is not None:

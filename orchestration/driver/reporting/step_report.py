@@ -12,7 +12,7 @@ from quorum.voting.answers.split_numbers import SplitNumberWarning
 from quorum.voting.rewards.reward_checks import LabelCheck
 from quorum.voting.tally import MAX_COMPARED
 
-from ...cluster.scaling import StepWait
+from ...cluster.forecast import StepLoad
 from ...monitoring.alarms import GAP, MAX_GAP_LIMIT, UPDATE_LIMITS, Alarms, GapLimit, alarm_limits
 from ...monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
 from ...monitoring.trace import StepSpan, Tracer
@@ -110,7 +110,7 @@ class StepReporter:
             supported=[visit.is_supported for visit in visits],
         )
         values = with_reward_terms(values, vote.tallies, vote.receipts)
-        values |= rollout_metrics(drawn, generating) | self._sampler_metrics(step, vote, drawn, times)
+        values |= rollout_metrics(drawn, generating) | self._sampler_metrics(step, vote, drawn, times, clock.began)
         values = self._rollout.adaptive.with_estimates(values, vote, visits)
         values |= learn_metrics(stats, needs_reference(self._config.learner.kl)) | times
         peak = self._peak_seconds_per_token
@@ -170,25 +170,35 @@ class StepReporter:
         return newest
 
     def _sampler_metrics(
-        self, step: int, vote: StepVote, drawn: Sequence[RolloutMetadata], times: Mapping[str, float]
+        self, step: int, vote: StepVote, drawn: Sequence[RolloutMetadata], times: Mapping[str, float], began: float
     ) -> dict[str, float]:
-        """Return the samplers' metrics for a step, and pass the step's waiting times to the autoscaler.
+        """Return the samplers' metrics for a step, and pass the step's measurements to the autoscaler.
 
-        `drawn` holds the generation metadata of each prompt, and `times` holds the step's `time/` metrics.
+        `drawn` holds the generation metadata of each prompt, and `times` holds the step's `time/` metrics. `began` is
+        the monotonic time at which the step began.
         """
         pool, scaling = self._run.actors.pool, self._run.scaling
         if pool is None:
             return {}
-        wait = StepWait(times["time/rollout_seconds"] / times["time/step_seconds"], pool.take_idle_share())
+        idle_share, timings = pool.take_idle_share(), {one: one.take_timings(began) for one in pool.alive}
+        load = StepLoad(
+            lengths=[receipt.lengths for receipt in drawn],
+            timings=[timing for of_sampler in timings.values() for timing in of_sampler],
+            seconds=times["time/step_seconds"],
+            wait_seconds=times["time/rollout_seconds"],
+            sync_seconds=times["time/sync_seconds"],
+        )
         if scaling is not None:
-            scaling.after_step(step + 1, wait)
+            scaling.after_step(step + 1, load)
         lost, requeued = pool.supervisor.num_lost, pool.num_requeued
         values = {
             "rollout/num_samplers": float(pool.num_ready),
             "rollout/num_lost": float(lost - self._num_lost),
             "rollout/num_requeued": float(requeued - self._num_requeued),
             "rollout/num_quarantined": float(len(vote.quarantined)),
-            "rollout/idle_share": wait.sampler_idle_share,
+            "rollout/idle_share": idle_share,
+            **utilization.batch_metrics(self._config, timings),
+            **utilization.cost_metrics(load, None if scaling is None else scaling.cost),
         }
         self._num_lost, self._num_requeued = lost, requeued
         if not drawn:

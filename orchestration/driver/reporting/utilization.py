@@ -1,4 +1,4 @@
-"""Computes hardware utilization: idle time, throughput per device and model FLOPs utilization (MFU)."""
+"""Computes hardware utilization: idle time, batch sizes, throughput per device and model FLOPs utilization (MFU)."""
 
 from __future__ import annotations
 
@@ -9,10 +9,14 @@ import numpy as np
 
 from quorum.configs.schema import RunConfig
 from quorum.learner.batching import StepTable
+from quorum.rollout.cost import DecodeCost, RequestTiming
+from quorum.rollout.engines.vllm_options import DEVICE_DEFAULTS
+from quorum.rollout.handle import SamplerHandle
 from quorum.types import ScoreReceipt
 
 from ...cluster.actors import RunActors
 from ...cluster.diagnostics import ACCELERATOR
+from ...cluster.forecast import StepLoad
 from ...cluster.resources import ResourcePlan
 from ...planning.shape import count_parameters, known_device
 
@@ -114,6 +118,36 @@ def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed:
     if needed is not None and values.get("learn/num_updates"):
         found["learn/mfu_share"] = needed / seconds
     return found
+
+
+def batch_metrics(config: RunConfig, timings: Mapping[SamplerHandle, Sequence[RequestTiming]]) -> dict[str, float]:
+    """Compute how full the samplers' batches were, from the requests that each sampler finished in a step.
+
+    A sampler's batch size is averaged over the passes of its longest request. A sampler without work counts as 0.
+    """
+    rollout, sizes, shares = config.rollout, [], []
+    dispatched = max(rollout.dispatch.max_completions_per_sampler, rollout.completions_per_prompt)
+    for sampler, finished in timings.items():
+        if not finished and not sampler.is_idle:
+            continue
+        defaults = DEVICE_DEFAULTS[sampler.settings.device] if rollout.engine.name == "vllm" else {}
+        options = {**defaults, **sampler.settings.engine_options}
+        capacity = min(dispatched, options.get("max_num_seqs") or options.get("max_running") or dispatched)
+        longest = max(finished, default=RequestTiming(1, 0, 0.0))
+        sizes.append(min(capacity, longest.tokens / longest.passes))
+        shares.append(sizes[-1] / capacity)
+    if not any(sizes):
+        return {}
+    return {"rollout/batch_size_mean": float(np.mean(sizes)), "rollout/batch_fill_share": float(np.mean(shares))}
+
+
+def cost_metrics(load: StepLoad, cost: DecodeCost | None) -> dict[str, float]:
+    """Return the inputs of the cost model that `quorum plan --rates` and `quorum bench run` read from a run."""
+    longest = max((length for group in load.lengths for length in group), default=0)
+    values = {"rollout/completion_tokens_max": float(longest)} if longest else {}
+    if cost is not None:
+        values |= {"rollout/pass_seconds": cost.pass_seconds, "rollout/token_seconds": cost.token_seconds}
+    return values
 
 
 def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float:

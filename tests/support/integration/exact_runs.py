@@ -29,6 +29,8 @@ OF_THIS_RUN_ALONE = {
     "rollout/num_lost",
     "rollout/num_requeued",
     "rollout/idle_share",
+    "rollout/batch_size_mean",
+    "rollout/batch_fill_share",
     "rollout/length_bias_ratio",
     "rollout/accepted_draft_share",
     "learn/idle_share",

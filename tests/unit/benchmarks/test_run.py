@@ -230,3 +230,19 @@ def test_later_run_is_refused_before_the_first_one_starts(tmp_path: Path, monkey
     (tmp_path / "samplers-1").mkdir()
     with pytest.raises(ConfigError, match="samplers-1"):
         measure("demo", [f"model.path={tmp_path / 'absent'}"], [1, 2], steps=1, warm_up=0, keep=tmp_path)
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_one_measurement_shows_that_the_longest_completion_limits_rollout(device: str) -> None:
+    cost = {"pass_seconds": 0.01, "token_seconds": 1e-6, "longest_completion_tokens": 1000.0}
+    measured = replace(point(2, rollout=10, learn=1), cost=cost, batch_fill=0.125)
+    figures = summary([measured], "rollout.max_completion_tokens=1000", device=device)
+    [advice] = figures["advice"]
+    assert "cannot help" in advice and "(1,000 tokens) alone takes 10.0 s" in advice
+    assert ("rollout.tensor_parallel_size" in advice) == (device == "cuda")
+    assert cost.items() <= figures["rates"].items() and "12.5%" in format_summary(figures)
+
+
+def test_samplers_that_would_get_no_group_are_not_advised() -> None:
+    [advice] = summary([point(4, rollout=10)], "rollout.prompts_per_step=4")["advice"]
+    assert "cannot help" in advice and "rollout.dispatch.split_groups=spread" in advice

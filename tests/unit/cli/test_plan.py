@@ -110,3 +110,26 @@ def test_invalid_rates_are_refused_by_field_name(tmp_path: Path, text: str, want
     path.write_text(text)
     with pytest.raises(ConfigError, match=wanted):
         read_rates(str(path))
+
+
+@pytest.mark.parametrize("gpus", [8, 64])
+def test_tensor_parallelism_and_spreading_are_recommended_at_every_size(tmp_path: Path, gpus: int) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
+    words = ("srt", f"model.path={tmp_path}", "--gpus", str(gpus), "--mean-tokens", "900")
+    made = json.loads(plan(*words, "--json"))
+    fastest, settings = made["fastest"], made["fastest"]["settings"].split()
+    assert made["recommended"]["rollout_seconds"] > 23, "3,072 passes of 7.6 ms, on any number of samplers"
+    assert {"rollout.tensor_parallel_size=4", "rollout.dispatch.split_groups=spread"} <= set(settings)
+    assert fastest["gpus"] == gpus and not fastest["overlaps"]
+    assert any("rollout.max_off_policy_steps=2" in other["settings"] for other in made["alternatives"])
+    assert "cannot help" in made["advice"] and "rollout.tensor_parallel_size" in made["advice"]
+    assert json.loads(plan(*words, *settings, "--json"))["configured"]["seconds"] == fastest["seconds"]
+
+
+def test_measured_cost_of_a_pass_gives_the_time_of_the_longest_completion(model: str, tmp_path: Path) -> None:
+    path = tmp_path / "rates.json"
+    path.write_text(json.dumps(RATES))
+    assert "ignore long completions" in plan("srt", model, "--rates", str(path))
+    path.write_text(json.dumps(RATES | {"pass_seconds": 0.01, "longest_completion_tokens": 2000}))
+    made = json.loads(plan("srt", model, "--rates", str(path), "--json"))
+    assert made["configured"]["rollout_seconds"] == pytest.approx(20.0)

@@ -2,18 +2,38 @@
 
 from __future__ import annotations
 
-import random
 from concurrent.futures import Future
+from dataclasses import replace
+from itertools import pairwise, product
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from quorum.benchmarks.components.scale_layouts import settle
+from quorum.benchmarks.virtual_run import Scenario, VirtualRun
 from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RolloutSection
 from quorum.errors import ResourceError
-from quorum.orchestration.cluster.scaling import Autoscaler, Control, Scaling, StepWait, refusal
+from quorum.orchestration.cluster.autoscaler import Autoscaler
+from quorum.orchestration.cluster.forecast import Forecaster, StepLoad
+from quorum.orchestration.cluster.scaling import Control, Scaling, refusal
+from quorum.rollout.cost import DecodeCost, sample_lengths
 from tests.support.captured_log import CapturedLog
+from tests.support.kinds import others
+
+TAIL_BOUND, BATCH_BOUND = DecodeCost(1e-2, 1e-6), DecodeCost(0.0, 1e-3)
+
+
+def scenario(cost: DecodeCost, sigma: float = 0.7, seed: int = 0, **settings: object) -> Scenario:
+    """Describe a run of 8 x 16 completions of 900 tokens on average, whose update takes 4 s."""
+    settings = {"prompts_per_step": 8, "dispatch": {"split_groups": "spread"}} | settings
+    lengths = sample_lengths((32, 8, 16), 900, 4096, sigma, seed)
+    return Scenario(RolloutSection.model_validate(settings), cost, lengths, 4.0, 0.3, seed=seed)
+
+
+def step_load(cost: DecodeCost, num_samplers: int) -> StepLoad:
+    return VirtualRun(scenario(cost)).step(num_samplers)
 
 
 class Pool:
@@ -54,10 +74,10 @@ def make(num_samplers: int, autoscale: AutoscaleSection | None = None) -> tuple[
     pool, control = Pool(num_samplers), Played()
     actors = SimpleNamespace(
         cluster=SimpleNamespace(request_nodes=lambda demands: ""),
-        plan=SimpleNamespace(demands=lambda count: [{}] * count),
+        plan=SimpleNamespace(demands=lambda count: [{}] * count, device="cuda"),
     )
-    policy = None if autoscale is None else Autoscaler(autoscale)
-    return Scaling(actors, pool, control, policy=policy), pool, control, said  # type: ignore[arg-type]
+    settings = scenario(TAIL_BOUND, autoscale=autoscale).section
+    return Scaling(actors, pool, control, settings), pool, control, said  # type: ignore[arg-type]
 
 
 def order(scaling: Scaling, control: Played, num_samplers: int) -> None:
@@ -85,27 +105,46 @@ def test_impossible_request_is_logged_and_changes_nothing() -> None:
     assert said == ["Cannot scale to 9 samplers (requested): there are places for 4 samplers."]
 
 
-def test_policy_adds_a_sampler_when_the_learner_waits() -> None:
+def test_policy_adds_a_sampler_that_shortens_the_step() -> None:
     section = AutoscaleSection(min_samplers=1, max_samplers=4, interval_steps=2)
     scaling, pool, _, said = make(2, section)
-    scaling.after_step(1, StepWait(0.5, 0.0))
+    scaling.after_step(1, step_load(BATCH_BOUND, 2))
     assert pool.supervisor.num_wanted == 2
-    scaling.after_step(2, StepWait(0.5, 0.0))
+    scaling.after_step(2, step_load(BATCH_BOUND, 2))
     assert pool.supervisor.num_wanted == 3
-    assert said == ["Scaling from 2 to 3 samplers (the learner waited 50% and samplers idled 0% of the last step)."]
+    assert len(said) == 1 and said[0].startswith("Scaling from 2 to 3 samplers (a step is predicted to take ")
+
+
+@pytest.mark.parametrize(
+    ("cost", "requested", "is_futile"),
+    [
+        (TAIL_BOUND, 4, True),
+        (TAIL_BOUND, 1, False),
+        (DecodeCost(1e-2, 3e-4), 4, False),
+        (DecodeCost(1e-2, 3e-4), 64, True),
+    ],
+)
+def test_request_for_useless_samplers_names_the_settings_that_help(cost, requested: int, is_futile: bool) -> None:
+    scaling, _, played, _ = make(2)
+    scaling.after_step(1, step_load(cost, 2))
+    scaling.poll()
+    control = Control(RolloutSection())
+    control.exchange(played.posted[-1])
+    is_accepted, text = control.scale(requested)
+    assert is_accepted and ("cannot help" in text) == ("rollout.tensor_parallel_size" in text) == is_futile
 
 
 def test_sampler_count_is_constant_without_a_policy() -> None:
     scaling, pool, _, said = make(2)
     for step in range(5):
-        scaling.after_step(step, StepWait(0.9, 0.0))
+        scaling.after_step(step, step_load(BATCH_BOUND, 2))
     assert pool.supervisor.num_wanted == 2 and said == []
 
 
 def test_policy_removes_unplaceable_samplers_and_stops_growing() -> None:
     section = AutoscaleSection(min_samplers=1, max_samplers=4, interval_steps=1, target_wait_ratio=0.1)
     scaling, pool, _, said = make(2, section)
-    waits = StepWait(learner_wait_share=0.5, sampler_idle_share=0.0)
+    waits = step_load(BATCH_BOUND, 2)
     scaling.after_step(1, waits)
     assert pool.supervisor.num_wanted == 3
     pool.supervisor.num_unschedulable = 1
@@ -122,73 +161,70 @@ def section(**changes: object) -> AutoscaleSection:
 
 
 @pytest.mark.parametrize(
-    ("wait", "idle", "num_samplers", "steps", "changes", "wanted"),
+    ("cost", "num_samplers", "steps", "changes", "wanted"),
     [
-        (0.3, 0.0, 4, 2, {}, 5),  # the learner waits
-        (0.0, 0.5, 4, 2, {}, 3),  # samplers idle, and the others can do the work
-        (0.9, 0.0, 4, 1, {}, 4),  # too few steps to tell
-        (0.9, 0.0, 16, 2, {}, 16),
-        (0.0, 0.99, 1, 2, {}, 1),
-        (0.9, 0.0, 15, 2, {"step_samplers": 4}, 16),
-        (0.0, 0.99, 3, 2, {"step_samplers": 4, "min_samplers": 2}, 2),
-        (0.0, 0.0, 20, 1, {}, 16),  # a count outside the limits is corrected immediately
-        (0.0, 0.0, 1, 1, {"min_samplers": 3}, 3),
+        (BATCH_BOUND, 4, 2, {}, 5),
+        (TAIL_BOUND, 4, 2, {}, 3),  # the learner waits for most of the step, but only for the longest completion
+        (BATCH_BOUND, 4, 1, {}, 4),  # too few steps to tell
+        (BATCH_BOUND, 16, 2, {}, 16),
+        (TAIL_BOUND, 1, 2, {}, 1),
+        (BATCH_BOUND, 13, 2, {"step_samplers": 4}, 16),
+        (TAIL_BOUND, 3, 2, {"step_samplers": 4, "min_samplers": 2}, 2),
+        (BATCH_BOUND, 20, 1, {}, 16),  # a count outside the limits is corrected immediately
+        (TAIL_BOUND, 1, 1, {"min_samplers": 3}, 3),
     ],
 )
 def test_policy_follows_the_bottleneck_within_its_limits(
-    wait: float, idle: float, num_samplers: int, steps: int, changes: dict[str, int], wanted: int
+    cost: DecodeCost, num_samplers: int, steps: int, changes: dict[str, int], wanted: int
 ) -> None:
-    policy, here = Autoscaler(section(**changes)), {"num_wanted": num_samplers, "num_ready": num_samplers}
-    assert [policy.observe(StepWait(wait, idle), **here) for _ in range(steps)][-1] == wanted
+    sigma = 0.7 if cost is TAIL_BOUND else 0.0
+    assert scenario(cost, sigma, autoscale=section(**changes)).autoscale(num_samplers, steps)[-1] == wanted
 
 
-class Pipeline:
-    """A model of asynchronous training with n samplers. A step takes max(learn, work / n) seconds, plus noise."""
-
-    def __init__(self, learn: float, work: float, noise: float = 0.0) -> None:
-        self.learn, self.work, self.noise, self.draws = learn, work, noise, random.Random(0)
-
-    def step(self, num_samplers: int) -> StepWait:
-        learn = self.learn * self.draws.uniform(1 - self.noise, 1 + self.noise)
-        rollout = self.work / num_samplers * self.draws.uniform(1 - self.noise, 1 + self.noise)
-        seconds = max(learn, rollout)
-        return StepWait((seconds - learn) / seconds, (seconds - rollout) / seconds)
+CASES = [(seed, *case) for seed, case in enumerate(product((0.7, 1.1, 0.3, 0.0), (0, 1, 3), ("spread", "never")))]
 
 
-def numbers(pipeline: Pipeline, start: int, num_steps: int, **changes: object) -> list[int]:
-    """Run the policy against `pipeline`, and return the number of samplers in each step."""
-    scaling, num_samplers, found = Autoscaler(section(**changes)), start, []
-    for _ in range(num_steps):
-        found.append(num_samplers)
-        wait = pipeline.step(num_samplers)
-        num_samplers = scaling.observe(wait, num_wanted=num_samplers, num_ready=num_samplers)
-    return found
+@pytest.mark.parametrize(
+    ("seed", "sigma", "staleness", "split"), [CASES[0], CASES[3], *others(*CASES[1:3], *CASES[4:])]
+)
+def test_policy_settles_near_the_best_step_on_few_samplers(seed: int, sigma: float, staleness: int, split: str) -> None:
+    settings = {"autoscale": section(), "max_off_policy_steps": staleness, "dispatch": {"split_groups": split}}
+    run = replace(scenario(DecodeCost(7.5e-3, 6e-5, 0.015), sigma, seed, **settings), noise=0.05)
+    for settled in settle(run, num_steps=100):
+        assert settled.step_over_best <= 1.05 and settled.samplers <= 1.5 * settled.fewest, settled
 
 
-@pytest.mark.parametrize("start", [1, 3, 16])
-@pytest.mark.parametrize("work", [0.4, 1.0, 1.5, 2.3, 7.9, 30.0])
-@pytest.mark.parametrize("step_samplers", [1, 3])
-def test_policy_converges_to_a_count_at_which_the_learner_rarely_waits(
-    work: float, start: int, step_samplers: int
-) -> None:
-    pipeline = Pipeline(learn=1.0, work=work)
-    found = numbers(pipeline, start, 80, step_samplers=step_samplers)
-    rest = found[-1]
-    assert set(found[-30:]) == {rest}, found
-    assert pipeline.step(rest).learner_wait_share <= 0.1 or rest == 16
-    fewer = max(1, rest - step_samplers)
-    assert fewer == rest or pipeline.step(fewer).learner_wait_share >= 0.05, "fewer samplers would have been enough"
-    rises = sum(b > a for a, b in zip(found, found[1:], strict=False))
-    falls = sum(b < a for a, b in zip(found, found[1:], strict=False))
-    assert not (rises and falls), f"the count changed direction: {found}"
+@pytest.mark.parametrize("start", [1, 16])
+@pytest.mark.parametrize(("cost", "wanted"), [(TAIL_BOUND, 1), (BATCH_BOUND, 16)])
+def test_policy_tries_other_counts_if_all_lengths_are_equal(cost: DecodeCost, wanted: int, start: int) -> None:
+    run = scenario(cost, 0.0, autoscale=section(interval_steps=1, step_samplers=3))
+    assert run.autoscale(start, 16)[-4:] == [wanted] * 4
 
 
 def test_policy_ignores_steps_with_missing_samplers() -> None:
-    scaling = Autoscaler(section())
-    for _ in range(10):
-        assert scaling.observe(StepWait(0.9, 0.0), num_wanted=4, num_ready=3) == 4
-    assert scaling.observe(StepWait(0.9, 0.0), num_wanted=4, num_ready=4) == 4
-    assert scaling.observe(StepWait(0.9, 0.0), num_wanted=4, num_ready=4) == 5
+    load, forecaster = step_load(BATCH_BOUND, 4), Forecaster(scenario(BATCH_BOUND).section)
+    forecaster.record(load, 4)
+    policy = Autoscaler(section(), forecaster)
+    assert [policy.observe(load, num_wanted=4, num_ready=ready) for ready in (3, 3, 3, 4, 4)] == [4, 4, 4, 4, 5]
+
+
+def test_steps_without_generation_change_nothing() -> None:
+    scaling, pool, _, _ = make(2, section(interval_steps=1))
+    recovered = replace(step_load(BATCH_BOUND, 2), timings=[])
+    for load in (replace(recovered, lengths=[]), recovered, recovered):
+        scaling.after_step(1, load)
+    assert pool.supervisor.num_wanted == 2 and scaling.cost is None
+
+
+@pytest.mark.parametrize("staleness", [0, 2])
+def test_cost_is_recovered_despite_a_slow_first_step(staleness: int) -> None:
+    described = scenario(DecodeCost(1e-2, 2e-4), max_off_policy_steps=staleness)
+    run, forecaster = VirtualRun(replace(described, sync_seconds=0.0)), Forecaster(described.section)
+    forecaster.record(step_load(DecodeCost(1.0, 1.0), 4), 4)
+    for _ in range(6):
+        forecaster.record(run.step(4), 4)
+    cost = forecaster.fit(4)
+    assert cost is not None and (cost.pass_seconds, cost.token_seconds) == pytest.approx((1e-2, 2e-4))
 
 
 def rollout(**changes: object) -> RolloutSection:
@@ -225,9 +261,11 @@ def test_control_actor_delivers_the_latest_request_once_and_stores_the_status() 
     assert control.status()["num_wanted"] == 5 and control.status()["age_seconds"] >= 0
 
 
-@pytest.mark.parametrize(("work", "most"), [(1.5, 0), (2.6, 0), (9.4, 2), (5.5, 6)])
+@pytest.mark.parametrize(("work", "most"), [(1.5, 0), *others((2.6, 0), (9.4, 2), (5.5, 6))])
 def test_noise_does_not_make_the_policy_oscillate(work: float, most: int) -> None:
-    """Five samplers for work 5.5 make the learner wait 9% of a step, near the target. Rare changes are fine there."""
-    found = numbers(Pipeline(learn=1.0, work=work, noise=0.05), 1, 300, interval_steps=4)
-    assert sum(a != b for a, b in zip(found[60:], found[61:], strict=False)) <= most, found
-    assert max(found[60:]) - min(found[60:]) <= 1
+    """One sampler needs `work` times as long for a step's completions as the learner does."""
+    cost = DecodeCost(0.0, 4.0 * work / (8 * 16 * 900))
+    run = scenario(cost, 0.0, autoscale=section(interval_steps=4), max_off_policy_steps=1)
+    found = replace(run, noise=0.03).autoscale(1, 200)[60:]
+    assert sum(a != b for a, b in pairwise(found)) <= most, found
+    assert max(found) - min(found) <= 1

@@ -1,0 +1,158 @@
+"""Formats the result of `quorum plan` as text or as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from textwrap import fill
+from typing import Any
+
+from .estimate import Estimate, Step
+from .fit_suggestions import GB
+from .gpu_budget import HEADROOM, learner_gpu_bytes
+from .memory import checkpoint_bytes, max_checkpoints_on_disk
+from .operations import recomputed_layers
+
+
+def render(plan: Estimate) -> str:
+    """Format the plan for a terminal. One GB is 10^9 bytes."""
+    lines = [*_model(plan), "", *_learner(plan), "", *_sampler(plan), "", *_steps(plan)]
+    if plan.advice:
+        lines += ["", fill(plan.advice, 120)]
+    if note := plan.fp8_note:
+        lines += ["", note]
+    if plan.problems:
+        lines += ["", "does not fit:"] + [f"  - {problem}" for problem in plan.problems]
+    return "\n".join(lines)
+
+
+def _number(value: float) -> str:
+    """Format a number with two decimals, or with two significant digits if it is below 0.1."""
+    return f"{value:,.2f}" if value >= 0.1 or not value else f"{value:.2g}"
+
+
+def _model(plan: Estimate) -> Iterator[str]:
+    shape, hardware = plan.shape, plan.hardware
+    yield (
+        f"{shape.name}: {_number(shape.num_parameters / 1e9)} B parameters, {shape.layers} layers, hidden size "
+        f"{shape.hidden}, vocabulary {shape.vocabulary:,}"
+    )
+    yield f"{hardware.gpus} GPUs of {hardware.gpu_bytes / GB:.0f} GB, {hardware.gpus_per_node} per node"
+
+
+def _size(name: str, num_bytes: float, note: str = "") -> str:
+    return f"  {name:<38}{_number(num_bytes / GB):>9} GB  {note}".rstrip()
+
+
+def _learner(plan: Estimate) -> Iterator[str]:
+    section, memory, room = plan.config.learner, plan.learner, plan.hardware.usable
+    offload = f", offload {section.offload}" if section.offload != "none" else ""
+    yield f"learner rank (1 of {section.num_ranks}, ZeRO-{section.stage}{offload}, {section.precision})"
+    for part in memory.parts:
+        when = "" if part.phase == "always" else f"phase: {part.phase}"
+        yield _size(part.name, part.num_bytes, f"{'host  ' if part.place == 'host' else ''}{when}")
+    peak = learner_gpu_bytes(plan.config, plan.shape)
+    if sleeping := peak - memory.peak("device"):
+        yield _size("sleeping engine", sleeping)
+    verdict = "fits" if peak <= room else "DOES NOT FIT"
+    yield _size("peak on the device", peak, f"{verdict} in {room / GB:.1f} GB ({HEADROOM:.0%} of the device)")
+    if section.gradient_checkpointing:
+        recomputed = recomputed_layers(plan.config, plan.shape, plan.hardware.gpu_bytes)
+        others = "; the others keep activations in free memory" if recomputed < plan.shape.layers else ""
+        yield f"  {recomputed} of {plan.shape.layers} layers are recomputed{others}"
+    if plan.config.cluster.colocate:
+        yield _size("offloaded while samplers generate", plan.offloaded_bytes)
+    yield _size("peak on the host, all ranks of a node", plan.host_bytes_per_node)
+    one = checkpoint_bytes(plan.config, plan.shape.num_parameters, plan.shape.num_trained(section.lora))
+    yield _size("a checkpoint on disk", one, f"up to {max_checkpoints_on_disk(plan.config)} on disk at once")
+
+
+def _sampler(plan: Estimate) -> Iterator[str]:
+    sampler = plan.sampler
+    yield f"sampler worker (1 of {plan.config.rollout.tensor_parallel_size})"
+    yield from (_size(part.name, part.num_bytes) for part in sampler.memory.parts)
+    yield _size("engine memory limit", sampler.limit_bytes)
+    yield f"  KV cache: {sampler.kv_bytes_per_token / 1e3:.1f} kB per token, {sampler.cached_tokens:,} tokens"
+    yield (
+        f"  concurrent completions: {sampler.concurrent_full:,} at the maximum length of "
+        f"{plan.config.max_model_len:,} tokens, {sampler.concurrent_mean:,} at the mean length of "
+        f"{plan.rates.mean_completion_tokens:,.0f}"
+    )
+
+
+def _steps(plan: Estimate) -> Iterator[str]:
+    rates, best = plan.rates, plan.recommended
+    yield f"rates: {rates.source}"
+    yield (
+        f"  {rates.sampler_tokens_per_second:,.0f} completion tokens/s per sampler, "
+        f"{rates.learner_tokens_per_second:,.0f} per rank"
+    )
+    if rates.cost is None:
+        yield "  these rates have no pass_seconds, so the times ignore long completions and overrate more samplers"
+    else:
+        yield (
+            f"  a decode pass takes {_number(1e3 * rates.cost.pass_seconds)} ms, plus "
+            f"{_number(1e3 * rates.token_seconds)} ms per running completion; lengths are assumed to be log-normal"
+        )
+    parts = "".join(part.rjust(10) for part in ("rollout", "learn", "sync", "step"))
+    yield f"  {'':<11}{'samplers':>11}{'ranks':>7}{'GPUs':>6}{parts}  GPU-h"
+    yield _step_line(plan, "configured", plan.configured)
+    if best is None:
+        yield "  no split of these GPUs fits"
+    else:
+        yield _step_line(plan, "best split" if plan.fastest else "recommended", best)
+        shared = "cluster.colocate=true " if plan.config.cluster.colocate else ""
+        settings = f"{shared}rollout.num_samplers={best.num_samplers} learner.num_ranks={best.num_ranks}"
+        yield f"  with {settings} (GPUs per sampler: {plan.config.rollout.tensor_parallel_size})"
+    for settings, step in plan.alternatives:
+        yield _step_line(plan, "recommended" if (settings, step) == plan.fastest else "or", step)
+        yield f"  with {settings}"
+
+
+def _step_line(plan: Estimate, name: str, step: Step) -> str:
+    hours = plan.gpu_hours(step)
+    cost = f"  cost {hours * plan.hardware.price:,.2f}" if plan.hardware.price else ""
+    seconds = (step.rollout_seconds, step.learn_seconds, step.sync_seconds, step.seconds)
+    return (
+        f"  {name:<11}{step.num_samplers:>11}{step.num_ranks:>7}{step.gpus:>6}"
+        + "".join(f"{_number(one)}s".rjust(10) for one in seconds)
+        + f"  {hours:.3f}{cost}  slower: {step.limited_by}, {'asynchronous' if step.overlaps else 'synchronous'}"
+    )
+
+
+def as_json(plan: Estimate) -> dict[str, Any]:
+    """Return the plan as JSON-compatible values, with sizes in bytes and times in seconds."""
+    sampler, learner = plan.sampler, plan.learner
+    counts = ("kv_bytes_per_token", "cached_tokens", "concurrent_full", "concurrent_mean")
+    return {
+        "model": plan.shape.name,
+        "num_parameters": plan.shape.num_parameters,
+        "gpus": plan.hardware.gpus,
+        "gpu_bytes": plan.hardware.gpu_bytes,
+        "learner": {
+            "parts": [
+                {"name": p.name, "bytes": round(p.num_bytes), "place": p.place, "phase": p.phase} for p in learner.parts
+            ],
+            "device_bytes": round(learner.peak("device")),
+            "host_bytes": round(learner.peak("host") + plan.offloaded_bytes),
+            "offloaded_bytes": round(plan.offloaded_bytes),
+            "host_bytes_per_node": round(plan.host_bytes_per_node),
+        },
+        "sampler": {
+            "parts": [{"name": p.name, "bytes": round(p.num_bytes)} for p in sampler.memory.parts],
+            **{name: getattr(sampler, name) for name in counts},
+        },
+        "rates": plan.rates.model_dump(),
+        "configured": _step_json(plan, plan.configured),
+        "recommended": None if plan.recommended is None else _step_json(plan, plan.recommended),
+        "alternatives": [{"settings": settings, **_step_json(plan, step)} for settings, step in plan.alternatives],
+        "fastest": plan.fastest and {"settings": plan.fastest[0], **_step_json(plan, plan.fastest[1])},
+        "advice": plan.advice,
+        "problems": list(plan.problems),
+    }
+
+
+def _step_json(plan: Estimate, step: Step) -> dict[str, Any]:
+    hours = plan.gpu_hours(step)
+    values = {**asdict(step), "seconds": step.seconds, "limited_by": step.limited_by, "gpu_hours": hours}
+    return values | ({"cost": hours * plan.hardware.price} if plan.hardware.price else {})
