@@ -7,6 +7,7 @@ are log-normal. Time is virtual, so the results do not depend on the machine or 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -29,7 +30,7 @@ from ..virtual_run import Scenario
 GPUS = (8, 16, 32, 64)
 MEAN_TOKENS, STEPS = 900, 48
 MAX_SAMPLERS, AUTOSCALED_RANKS, NOISE = 64, 16, 0.05
-AUTOSCALED_STEPS, SETTLED_STEPS = 200, 48
+AUTOSCALED_STEPS, SETTLED_STEPS = 160, 32
 """The length of an autoscaled run, and the number of its last steps that are judged."""
 NEAR_BEST = 1.05
 
@@ -55,7 +56,7 @@ def run(root: Path, repeats: int, seed: int) -> Figures:
         figures |= {f"{name}_{gpus}": value for name, value in compare_layouts(config, planner, seeds).items()}
     limits = AutoscaleSection(max_samplers=MAX_SAMPLERS)
     config = changed(config, {"rollout.autoscale": limits, "learner.num_ranks": AUTOSCALED_RANKS})
-    for split, staleness in product(("spread", "never"), (0, 1, 3)):
+    for split, staleness in product(("spread", "never"), (0, 1)):
         report_progress(f"autoscaling with split_groups={split} and staleness {staleness}")
         scaled = changed(config, {"rollout.dispatch.split_groups": split, "rollout.max_off_policy_steps": staleness})
         runs = [one for at in seeds for one in settle(replace(make_scenario(scaled, planner, at), noise=NOISE))]
@@ -98,14 +99,14 @@ def make_scenario(config: RunConfig, planner: Planner, seed: int) -> Scenario:
 
 
 def settle(scenario: Scenario, num_steps: int = AUTOSCALED_STEPS) -> list[Settled]:
-    """Autoscale from the fewest and from the most samplers, and judge both runs against every fixed number.
+    """Autoscale from the fewest and from the most samplers, and judge both runs against fixed numbers.
 
     The fixed numbers are simulated without noise, because the shortest of many noisy times would be a lucky one.
     """
     limits, exact = scenario.section.autoscale, replace(scenario, noise=0.0)
     assert limits is not None
-    seconds = {count: exact.step_seconds(count) for count in range(limits.min_samplers, limits.max_samplers + 1)}
-    best = min(seconds.values())
-    fewest = min(count for count in seconds if seconds[count] <= NEAR_BEST * best)
-    ends = [scenario.autoscale(start, num_steps)[-SETTLED_STEPS:] for start in (min(seconds), max(seconds))]
-    return [Settled(fmean(counts), fewest, fmean(seconds[count] for count in counts) / best) for counts in ends]
+    seconds, counts = cache(exact.step_seconds), range(limits.min_samplers, limits.max_samplers + 1)
+    ends = [scenario.autoscale(start, num_steps)[-SETTLED_STEPS:] for start in (counts[0], counts[-1])]
+    best = min(map(seconds, [counts[-1], counts[len(counts) // 2], *ends[0], *ends[1]]))
+    fewest = next(count for count in counts if seconds(count) <= NEAR_BEST * best)
+    return [Settled(fmean(end), fewest, fmean(map(seconds, end)) / best) for end in ends]

@@ -9,9 +9,9 @@ from quorum.configs.rollout_sections import AutoscaleSection
 
 from .forecast import Forecaster, StepLoad
 
-ADD_ABOVE, REMOVE_BELOW = 0.43, 0.35
+ADD_ABOVE, REMOVE_BELOW = 0.45, 0.40
 """The thresholds on a step's avoidable time, as fractions of `target_wait_ratio`. The gap prevents oscillation."""
-SURPLUS, REMOVE_SURPLUS_BELOW = 1.4, 0.41
+SURPLUS, REMOVE_SURPLUS_BELOW = 1.3, 0.44
 """A higher threshold for removal applies if the run has `SURPLUS` times as many samplers as that threshold needs."""
 
 

@@ -98,6 +98,7 @@ class Forecaster:
         # Each point is (number of samplers, mean batch size, seconds per pass, requests per pass).
         self._points: deque[tuple[int, float, float, float]] = deque(maxlen=2 * HISTORY_STEPS)
         self._num_recorded = 0
+        self._fits: dict[int, DecodeCost | None] = {}
 
     @property
     def has_data(self) -> bool:
@@ -108,6 +109,7 @@ class Forecaster:
         if not any(load.lengths):
             return
         self._num_recorded += 1
+        self._fits.clear()
         if self._num_recorded == 2 and load.timings:
             self._points.clear()
             self._steps.clear()
@@ -127,6 +129,11 @@ class Forecaster:
         An engine's cost is only roughly linear in its batch size. Steps with fewer samplers, whose batches were larger,
         are therefore used only as far as noise requires, and only while they agree with the other steps.
         """
+        if num_samplers not in self._fits:
+            self._fits[num_samplers] = self._fit(num_samplers)
+        return self._fits[num_samplers]
+
+    def _fit(self, num_samplers: int) -> DecodeCost | None:
         points, least, error = np.array(self._points).reshape(-1, 4), float(num_samplers), np.inf
         cost: DecodeCost | None = None
         while True:
@@ -140,7 +147,7 @@ class Forecaster:
                     return cost
             if len(sizes) == len(points):
                 return cost
-            least = least // MIN_CONTRAST
+            least = min(least // MIN_CONTRAST, points[points[:, 0] < least, 0].max())
 
     def assume(self, *, scales: bool) -> DecodeCost:
         """Return a cost that explains the latest step, assuming that more samplers divide all or none of its time."""

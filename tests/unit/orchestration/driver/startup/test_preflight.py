@@ -188,10 +188,13 @@ def test_preset_too_large_for_one_gpu_is_rejected_with_a_fix(dry_run) -> None:
 def test_eight_gpus_are_colocated_and_slower_layouts_get_a_note(dry_run) -> None:
     code, output = dry_run(8)
     assert code == 0 and "8 GPUs, each shared by a rank and a sampler worker" in output, output
-    assert "num_samplers: 8" in output and "num_ranks: 8" in output and "`quorum plan` estimates" not in output
+    assert "num_samplers: 8" in output and "num_ranks: 8" in output
+    fastest = "cluster.colocate=true rollout.num_samplers=2 learner.num_ranks=8"
+    assert f"{fastest} rollout.tensor_parallel_size=4" in output
+    assert "`quorum plan` estimates" not in dry_run(8, *fastest.split(), "rollout.tensor_parallel_size=4")[1]
     code, output = dry_run(8, "rollout.num_samplers=2", "rollout.tensor_parallel_size=2", "learner.num_ranks=4")
     assert code == 0 and "2 x (4 CPU, 2 GPU, 2 workers)" in output, output
-    assert "cluster.colocate=true learner.num_ranks=8" in output
+    assert fastest in output
 
 
 def test_resume_after_the_last_step_only_exports_the_model(tmp_path: Path) -> None:
