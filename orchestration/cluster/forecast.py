@@ -95,7 +95,8 @@ class Forecaster:
         self._section = section
         kept = sample_steps(section.prompts_per_step * section.completions_per_prompt)
         self._steps: deque[tuple[Floats, float, float]] = deque(maxlen=kept)
-        # Each point is (number of samplers, mean batch size, seconds per pass, requests per pass).
+        # Each step adds a point for its short requests and then one for its long requests.
+        # A point is (number of samplers, mean batch size, seconds per pass, requests per pass).
         self._points: deque[tuple[int, float, float, float]] = deque(maxlen=2 * HISTORY_STEPS)
         self._num_recorded = 0
         self._fits: dict[int, DecodeCost | None] = {}
@@ -119,7 +120,7 @@ class Forecaster:
         self._steps.append((lengths, max(0.0, load.seconds - load.wait_seconds - load.sync_seconds), load.sync_seconds))
         # Short requests end while the batch is still full, so the two halves see different batch sizes.
         ordered = sorted(load.timings, key=lambda timing: timing.passes)
-        for half in filter(None, (ordered[: len(ordered) // 2], ordered[len(ordered) // 2 :])):
+        for half in filter(None, (ordered[: len(ordered) // 2] or ordered, ordered[len(ordered) // 2 :])):
             passes, tokens, seconds = map(sum, zip(*half, strict=True))
             self._points.append((num_samplers, tokens / passes, seconds / passes, len(half) / passes))
 
@@ -139,6 +140,8 @@ class Forecaster:
         while True:
             _, sizes, seconds, requests = points[points[:, 0] >= least].T
             if len(sizes) and sizes.max() >= MIN_CONTRAST * sizes.min():
+                if (of_long := _fit_long_requests(sizes[1::2], seconds[1::2])) is not None:
+                    return of_long
                 wider, wider_error = _fit_line(sizes, _without_latency(sizes, seconds, requests))
                 if cost is not None and abs(wider.token_seconds - cost.token_seconds) > 2 * error:
                     return cost
@@ -173,6 +176,14 @@ def rollout_model(
     if split == "spread" and section.stop_decided:  # The pool keeps such groups on one sampler.
         split = "never"
     return RolloutModel(cost, lengths, split, section.max_off_policy_steps, prompt_tokens)
+
+
+def _fit_long_requests(sizes: Floats, seconds: Floats) -> DecodeCost | None:
+    """Return the fit to the long requests alone if it is precise. They end a step, and prefill distorts them least."""
+    if sizes.max() < MIN_CONTRAST**2 * sizes.min():
+        return None
+    cost, error = _fit_line(sizes, seconds)
+    return cost if error * sizes.mean() < PRECISION * seconds.mean() else None
 
 
 def _without_latency(sizes: Floats, seconds: Floats, requests: Floats) -> Floats:

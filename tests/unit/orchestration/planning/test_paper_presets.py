@@ -16,6 +16,12 @@ from tests.support.published_models import shape_of
 PRESETS = [name for name in preset_names() if name.startswith("paper/")]
 
 
+@pytest.fixture(autouse=True)
+def _skip_asynchronous_layouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the slowest part of the layout search, which does not affect whether a preset fits."""
+    monkeypatch.setattr("quorum.orchestration.planning.estimate.STALENESSES", ())
+
+
 @pytest.mark.parametrize("name", PRESETS)
 def test_a_paper_preset_fits_one_node_of_eight_gpus(name: str) -> None:
     pytest.importorskip("transformers")
