@@ -18,6 +18,7 @@ from .sections import (
     Temperature,
     TopK,
 )
+from .tool_sections import ToolAddresses, ToolCallSection
 
 
 class DispatchSection(Section):
@@ -52,19 +53,19 @@ class RestartSection(Section):
 
 
 class AutoscaleSection(Section):
-    """Autoscaling of the number of samplers, based on how long the learner and the samplers wait for each other."""
+    """Autoscaling of the number of samplers, which keeps the fewest that give nearly the shortest step."""
 
     min_samplers: PositiveInt = 1
     """Minimum number of samplers that autoscaling keeps."""
     max_samplers: PositiveInt
     """Maximum number of samplers that autoscaling starts."""
     target_wait_ratio: Annotated[float, Field(gt=0, lt=1)] = 0.1
-    """Fraction of the step time that the learner or the samplers may spend waiting for each other. With 0.1, samplers
-    are added if the learner waits for more than 10% of a step. Samplers are removed if they are idle for more than 10%
-    of a step and the learner waits for less than 5% (half the ratio).
+    """Tolerance for waiting that more samplers could avoid. Autoscaling keeps the predicted step time within half of
+    this fraction of the step time with `max_samplers`, so within 5% by default. It removes the samplers that this does
+    not need.
     """
     interval_steps: PositiveInt = 2
-    """Number of steps over which waiting times are averaged before each scaling decision."""
+    """Number of steps that are measured after a change, before the next scaling decision."""
     step_samplers: PositiveInt = 1
     """Number of samplers added or removed in one scaling decision."""
 
@@ -165,6 +166,12 @@ class RolloutSection(Section):
     """Strings that end a completion, in addition to the EOS token. The vote reads the text before the stop string. A
     stop string that closes the answer, such as `</answer>`, stays in that text.
     """
+    tools: ToolAddresses = ()
+    """Python functions that the model may call while it generates, each as `module:function` or
+    `PATH/file.py:function`. A function needs type hints and a docstring. `quorum.tools:calc` is a calculator.
+    """
+    tool_calls: ToolCallSection = ToolCallSection()
+    """The format and the limits of tool calls."""
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
     """Floating-point type of the samplers' weights. On CPUs without native bfloat16, the default is float32."""
     max_model_len: PositiveInt | None = None

@@ -435,6 +435,10 @@ class RolloutMetadata:
     """Time from the request until the last completion finished."""
     content_hash: str
     tool_use: ToolUse | None = None
+    lengths: tuple[int, ...] = ()
+    """[k] Length of each completion in tokens."""
+    num_engine_tokens: int = 0
+    """Tokens that the engine generated during `seconds`, for all of its requests. 0 if unknown."""
 
     @classmethod
     def of(cls, group: RolloutGroup, *, sampler_id: str, num_prefilled_tokens: int, seconds: float) -> RolloutMetadata:
@@ -451,6 +455,7 @@ class RolloutMetadata:
             seconds=seconds,
             content_hash=group.content_hash(),
             tool_use=ToolUse.of(completions),
+            lengths=tuple(len(completion.token_ids) for completion in completions),
         )
 
 

@@ -28,6 +28,7 @@ from quorum.device_failures import is_device_failure
 from quorum.errors import RolloutError, StaleSamplerError, first_line, is_argument_lost, join_names, reason, translate
 from quorum.types import GroupRequest, RolloutMetadata
 
+from .cost import spread_parts
 from .engine import NO_VERSION
 from .handle import ALIVE, MEAN_WEIGHT, SamplerHandle, SamplerState, Work, mean_length
 from .inbox import Inbox
@@ -58,14 +59,6 @@ MAX_REFUSALS = 2
 """A generation request is dropped after samplers have rejected it with an error this many times."""
 MAX_PART_SHARE = 0.25
 """A second wave of adaptive sampling is split if it exceeds this fraction of a sampler's mean remaining work."""
-SPREAD_PARTS_PER_SAMPLER = 16
-"""With `split_groups: spread`, groups are split until each sampler gets about this many parts.
-
-Some prompts have much longer completions than others, so a sampler needs a mix of prompts. More parts would improve
-the mix little, and each part costs the driver a call.
-"""
-MAX_PREFILL_SHARE = 0.25
-"""With `split_groups: spread`, the most prompt tokens that a part may repeat per token that it generates."""
 # The states of samplers that can take work now or will be able to soon.
 _STAYING = (SamplerState.STARTING, *ALIVE)
 
@@ -669,9 +662,8 @@ def parts_for_spread(work: Work, num_groups: int, num_samplers: int) -> int:
     if request.voter is not None and request.vote_only:
         return 1  # A sampler can stop a decided vote only if it sees most of the group's completions.
     prompt_tokens = max(1, len(request.prompt.token_ids))
-    affordable = int(MAX_PREFILL_SHARE * (work.expected_tokens - prompt_tokens) / prompt_tokens)
-    for_mix = min(math.ceil(SPREAD_PARTS_PER_SAMPLER * num_samplers / num_groups), affordable)
-    return min(max(for_mix, math.ceil(num_samplers / num_groups)), num_samplers, work.num_completions)
+    tokens_per_prompt_token = (work.expected_tokens - prompt_tokens) / prompt_tokens
+    return min(spread_parts(num_groups, num_samplers, tokens_per_prompt_token), work.num_completions)
 
 
 def merge_parts(parts: Sequence[Work]) -> Work:

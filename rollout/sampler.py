@@ -165,12 +165,14 @@ class Sampler:
             fits = self._version == required or (whole.allows_newer and self._version > required)
             if self._is_updating or not self._abandoned.is_set() or not fits:
                 raise StaleSamplerError(self._settings.sampler_id, self._version, required)
-            began = time.perf_counter()
+            engine = self._running_engine()
+            began, tokens_before = time.perf_counter(), engine.probe().tokens_generated
             group, num_prefilled = await self._generate(whole)
         finally:
             self._num_groups -= 1
         seconds, name = time.perf_counter() - began, self._settings.sampler_id
         receipt = RolloutMetadata.of(group, sampler_id=name, num_prefilled_tokens=num_prefilled, seconds=seconds)
+        receipt = replace(receipt, num_engine_tokens=engine.probe().tokens_generated - tokens_before)
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
 
     async def _generate(self, request: GroupRequest) -> tuple[RolloutGroup, int]:

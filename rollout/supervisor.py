@@ -427,7 +427,8 @@ class SamplerSupervisor:
 
         - A sampler whose process has died is detected when the next call to it fails. An idle sampler gets a health
           check every `deadlines.probe_seconds` for this purpose.
-        - A busy sampler counts as failed after `deadlines.rollout_seconds` without producing a token.
+        - A busy sampler counts as failed after `deadlines.rollout_seconds` without producing a token. Time spent
+          waiting for a tool does not count, because each call has its own timeout.
         - An idle sampler counts as failed after twice `deadlines.probe_seconds` without a reply.
         """
         is_busy, patience, limit = not sampler.is_idle, self._deadlines.probe_seconds, self._deadlines.rollout_seconds
@@ -466,7 +467,12 @@ class SamplerSupervisor:
             sampler.is_probed = False
             if error is not None:
                 self.handle_failure(sampler, reason(error))
-            elif value is None or sampler.is_idle or value.tokens_generated != sampler.tokens_seen:
+            elif (
+                value is None
+                or sampler.is_idle
+                or value.num_tool_calls
+                or value.tokens_generated != sampler.tokens_seen
+            ):
                 sampler.tokens_seen = -1 if value is None else value.tokens_generated
                 sampler.record_progress()
 

@@ -43,6 +43,13 @@ FAULTS = (
         f"{_UNIT}/orchestration/records/test_group_log.py",
     ),
     Fault(
+        "an episode continues under partly loaded weights",
+        "rollout/episodes.py",
+        "        while self._version == NO_VERSION:\n",
+        "        while False:\n",
+        f"{_UNIT}/rollout/test_episodes.py",
+    ),
+    Fault(
         "groups of a lost sampler are forgotten",
         "rollout/pool.py",
         "            work.losses += is_lost\n",

@@ -16,6 +16,7 @@ from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 
 from ..guard.class_distribution import class_metrics
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
+from ..monitoring.tool_metrics import tool_metrics
 from ..records.evaluation_identity import record_evaluation_settings
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from .evaluation_passes import EvaluationPasses, evaluation_passes, greedy_sampling, main_sampling, needs_greedy_pass
@@ -110,9 +111,12 @@ class Evaluator:
         passes = dict(self._passes.sampling)
         if (with_greedy or self._book is not None) and needs_greedy_pass(self._config, step, self._branch, may_stop):
             passes[Role.GREEDY] = greedy_sampling(self._config)
-        drawn = self._draw(passes, step, version, recovered, show_progress)
+        groups = self._draw(passes, step, version, recovered, show_progress)
+        drawn = {role: {one.key.group_id: one.collected_tally for one in own} for role, own in groups.items()}
         tallies, health_role = drawn[Role.EVAL], self._passes.health_role
         values = probe_metrics(*self._with_prompt_ids(tallies), Answered(), {})
+        if self._config.rollout.tools:
+            values |= tool_metrics("eval", (group.receipt for group in groups[Role.EVAL]))
         if self._book is None:
             return values
         found, names = self._with_prompt_ids(drawn[health_role or Role.EVAL])
@@ -140,8 +144,8 @@ class Evaluator:
         version: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None,
         show_progress: Callable[[str], None],
-    ) -> dict[Role, dict[int, Tally]]:
-        """Sample and save completions for every evaluation prompt. Return the vote counts by pass and prompt index.
+    ) -> dict[Role, list[Group]]:
+        """Sample and save completions for every evaluation prompt. Return the groups of each pass.
 
         `passes` holds the sampling settings of each pass. The other arguments are those of `run`.
         """
@@ -166,7 +170,7 @@ class Evaluator:
         for role, groups in reversed(drawn.items()):
             self._log.close_step(step, self._branch, role, groups)
             self._log.flush()
-        return {role: {one.key.group_id: one.collected_tally for one in groups} for role, groups in drawn.items()}
+        return drawn
 
 
 def _recorded(sampling: SamplingSettings) -> dict[str, Any]:

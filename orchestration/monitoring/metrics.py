@@ -54,6 +54,11 @@ rollout/num_lost | count | Number of samplers that died or hung during the step
 rollout/num_requeued | count | Number of groups rescheduled because their sampler failed, left or rejected them
 rollout/num_quarantined | count | Number of groups dropped because they repeatedly crashed samplers or were rejected
 rollout/idle_share | share | Fraction of time that the samplers were idle
+rollout/batch_size_mean | count | Mean number of running completions in a sampler's decode pass
+rollout/batch_fill_share | share | Fraction of a sampler's batch capacity that was in use
+rollout/completion_tokens_max | tokens | Length of the step's longest completion
+rollout/pass_seconds | seconds | Fixed time of a decode pass, which more samplers cannot shorten
+rollout/token_seconds | seconds | Time that each running completion adds to a decode pass
 rollout/accepted_draft_share | share | Fraction of draft tokens accepted in speculative decoding
 rollout/staleness_mean | count | Mean number of policy versions by which a group's oldest token lags the learner
 rollout/staleness_max | count | Largest staleness of a group in the step; at most rollout.max_off_policy_steps

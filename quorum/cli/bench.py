@@ -29,11 +29,13 @@ BENCHES = {
     "pipeline --tools": ("slow_tools", "asynchronous training with slow tool calls, compared with instant ones"),
     "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer"),
     "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
+    "rollout --calibrate": ("rollout_calibrate", "the cost model's predictions, compared with real generation times"),
     "rollout --speculate": (
         "rollout_speculate",
         "generation for repeated prompts, with and without speculative decoding",
     ),
     "scale": ("scale", "groups per second and driver CPU time with 1 to 1,024 simulated samplers"),
+    "scale --layouts": ("scale_layouts", "simulated step times on 8 to 64 GPUs, and where the autoscaler settles"),
     "startup": ("startup", "the phases of a cold start of quorum train, up to the first update"),
     "sync": ("sync", "weight sync, compared with a plain Gloo broadcast and a memory copy"),
     "vote": ("vote", "answers voted on per second, compared with a plain loop over math-verify"),
@@ -127,6 +129,8 @@ def bench(
     ] = False,
     tools: Annotated[bool, typer.Option("--tools", help="Mode `pipeline`: time slow tool calls.")] = False,
     speculate: Annotated[bool, typer.Option("--speculate", help="Mode `rollout`: time speculative decoding.")] = False,
+    calibrate: Annotated[bool, typer.Option("--calibrate", help="Mode `rollout`: check the cost model.")] = False,
+    layouts: Annotated[bool, typer.Option("--layouts", help="Mode `scale`: simulate GPU layouts.")] = False,
     against: Annotated[
         list[str] | None,
         typer.Option(
@@ -165,6 +169,7 @@ def bench(
     files = [file for file in against or [] if file != "trl"]
     flags = {"--schedule": schedule, "--tools": tools, "--speculate": speculate}
     flags["--against trl"] = "trl" in (against or [])
+    flags |= {"--calibrate": calibrate, "--layouts": layouts}
     flags["--workload"] = name == "pipeline" and workload is not None and not any(flags.values())
     mode, job = _select_mode(name, flags), JobOptions(address, working_dir, env, runtime_env)
     given = {"config": config, "overrides": overrides or None, "samplers": _parse_counts(samplers)}

@@ -185,6 +185,8 @@ class SimulatedSampler(Sampler):
     def on_exit(self):
         if (engine := self.node.engines.pop(self._settings.sampler_id, None)) is not None:
             engine.free()
+        if self._tools is not None:  # A real sampler's tool processes end with its own process.
+            self._tools.stop()
 
     async def stop(self):
         self.on_exit()

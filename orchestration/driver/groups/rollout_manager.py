@@ -172,7 +172,8 @@ class RolloutManager:
         finished = [group for group in groups if group.is_generated]
         self.prepare_votes(finished)
         self.groups.forget([group.key for group in groups])
-        self.collect_tallies(finished, step)
+        for role in dict.fromkeys(group.key.role for group in finished):  # Each role has its own log file.
+            self.collect_tallies([group for group in finished if group.key.role is role], step)
         self._log.flush()
         return finished
 

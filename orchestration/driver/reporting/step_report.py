@@ -15,6 +15,7 @@ from quorum.voting.tally import MAX_COMPARED
 from ...cluster.forecast import StepLoad
 from ...monitoring.alarms import GAP, MAX_GAP_LIMIT, UPDATE_LIMITS, Alarms, GapLimit, alarm_limits
 from ...monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
+from ...monitoring.tool_metrics import tool_metrics
 from ...monitoring.trace import StepSpan, Tracer
 from ...monitoring.trackers.fan_out import MetricsWriter
 from ...monitoring.trackers.sink import StepFacts
@@ -111,6 +112,7 @@ class StepReporter:
         )
         values = with_reward_terms(values, vote.tallies, vote.receipts)
         values |= rollout_metrics(drawn, generating) | self._sampler_metrics(step, vote, drawn, times, clock.began)
+        values |= tool_metrics("rollout", drawn) if self._config.rollout.tools else {}
         values = self._rollout.adaptive.with_estimates(values, vote, visits)
         values |= learn_metrics(stats, needs_reference(self._config.learner.kl)) | times
         peak = self._peak_seconds_per_token

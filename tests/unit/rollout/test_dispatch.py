@@ -17,6 +17,7 @@ from quorum.configs.schema import DeadlineSection
 from quorum.errors import RolloutError
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.rollout import pool as module
+from quorum.rollout.engine import EngineProbe
 from quorum.rollout.handle import SamplerHandle, SamplerState, Work
 from quorum.rollout.pool import MOST_LOSSES_ALONE, Backlog, FinishedGroup, SamplerPool, quarantine_reason
 from quorum.rollout.supervisor import SamplerSupervisor, stragglers
@@ -174,6 +175,27 @@ def test_sampler_that_hung_while_idle_is_marked_failed(monkeypatch) -> None:
             assert sampler.is_probed
             pool.submit(make_request(1))
     assert "produced no token for 301 s" in told[0] and "the actor does not respond" in told[0]
+
+
+def test_sampler_is_not_marked_failed_while_it_waits_for_a_tool(monkeypatch) -> None:
+    """The call ends after 500 s, and the engine never produces a token."""
+    clock, pool = [0.0], make_pool(1)
+    monkeypatch.setattr("time.monotonic", lambda: clock[0])
+    monkeypatch.setattr("quorum.rollout.supervisor.end", lambda actor, info: None)
+
+    def probe() -> Any:
+        reply: Future[Any] = Future()
+        reply.set_result(EngineProbe(tokens_generated=0, num_running=0, num_tool_calls=int(clock[0] < 500)))
+        return answered(reply)
+
+    [sampler] = pool.samplers
+    sampler.actor.probe = SimpleNamespace(remote=probe)
+    pool.submit(make_request(1))
+    while sampler in pool.samplers and clock[0] < 1000:
+        clock[0] += 1
+        SamplerSupervisor.check_health(pool.supervisor)
+        pool._inbox.process_replies(0.0)
+    assert 750 < clock[0] <= 801
 
 
 def test_unrelated_failures_keep_a_suspect_group_from_being_dropped() -> None:
