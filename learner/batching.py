@@ -125,6 +125,8 @@ class StepTable:
             table.num_tokens[position, own] = tokens
             table.observation_tokens[position, own] = receipt.observation_tokens or 0
             lengths = tokens + table.observation_tokens[position, own]  # Tool output counts toward the limit.
+            if receipt.observation_tokens:  # Output that exceeds the limit ends the episode and is not stored.
+                lengths[np.asarray(receipt.truncated)] = limit
             table.originals[position, : len(receipt.originals)] = receipt.originals
             table.is_trained[position, own] = np.asarray(receipt.trained) & (tokens > 0) & ~is_left_out
             table.rewards[position, own] = np.asarray(receipt.rewards) - overlong_penalty(lengths, overlong, limit)
@@ -418,8 +420,10 @@ def _sample_for_kl(rows: Sequence[Row], may_share: bool, seed: Sequence[int]) ->
     if is_shared:
         place = rng.permutation(max(row.group for row in rows) + 1)
         shuffled.sort(key=lambda row: place[row.group])
-    limit = max(MIN_KL_SAMPLE_TOKENS, KL_SAMPLE_SHARE * computed_tokens(shuffled))
-    count = bisect_left(range(1, len(rows) + 1), True, key=lambda count: computed_tokens(shuffled[:count]) > limit)
+    # Each prompt counts in full. Otherwise, a long prefix of all prompts would use up the sample's whole budget.
+    apart = [row._replace(prefix=()) for row in shuffled]
+    limit = max(MIN_KL_SAMPLE_TOKENS, KL_SAMPLE_SHARE * computed_tokens(apart))
+    count = bisect_left(range(1, len(rows) + 1), True, key=lambda count: computed_tokens(apart[:count]) > limit)
     return tuple(sorted(row._replace(is_shared=False) for row in shuffled[: max(1, count)]))
 
 

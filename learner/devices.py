@@ -176,11 +176,16 @@ def has_float32_product(device: torch.device) -> bool:
     This is true for GPUs, and for CPUs without bfloat16 hardware. A CPU must do the whole multiplication in float32 to
     get such a result, which is several times slower than using bfloat16 hardware.
     """
-    import torch
-
     if DEVICES[device.type].has_fast_kernels:
         return FLOAT32_LOGITS not in disabled_kernels
-    return not torch.ops.mkldnn._is_mkldnn_bf16_supported()
+    return not has_bfloat16_products()
+
+
+def has_bfloat16_products() -> bool:
+    """Return whether torch has fast bfloat16 matrix products on this CPU."""
+    import torch
+
+    return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported())
 
 
 def float32_product(x: Tensor, weight: Tensor) -> Tensor:

@@ -82,6 +82,10 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
     if low_precision:
         config["data_types"] = {"grad_accum_dtype": "fp32"}
         config["communication_data_type"] = "fp32"  # Reducing in bfloat16 would round away part of the gradient.
+        if device == "cpu" and (section.num_ranks, section.stage, section.offload) == (1, 2, "none"):
+            # One rank has nothing to sum. These options avoid four copies of the gradient per micro-batch.
+            config["communication_data_type"] = "bf16"
+            config["zero_optimization"]["reduce_scatter"] = False
     if section.offload != "none":
         place = {"device": "cpu", "pin_memory": DEVICES[device].has_streams}
         config["zero_optimization"]["offload_optimizer"] = place

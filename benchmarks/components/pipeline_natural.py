@@ -19,7 +19,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
 from quorum.orchestration.config_loader import load_run_config
-from quorum.utils.machine import FRESH_MEMORY, KEPT_MEMORY
+from quorum.utils.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 
 from ..harness import (
     BenchProcess,
@@ -101,7 +101,8 @@ def run(root: Path, repeats: int, seed: int, workload: str) -> Figures:
             f"The plain script of --workload {workload} runs only on CPUs, but this machine has a GPU. "
             "Use `quorum bench pipeline --against trl --workload real`."
         )
-    env = ENVIRONMENT | KEPT_MEMORY | FRESH_MEMORY  # The script gets the memory allocator settings of Quorum's learner.
+    env = ENVIRONMENT | KEPT_MEMORY | FRESH_MEMORY  # The script gets the environment of Quorum's learner.
+    enable_thread_spinning(env)
     with training_loop(config) as loop:
         prompts = [step_prompts(loop, step) for step in range(repeats + 1)]
         report_progress("taking Quorum's warm-up step")

@@ -27,6 +27,7 @@ from . import attention
 from .attention import AttentionShape, Packing
 from .head import FusedHead, compile_rowwise, logit_gradient, token_statistics
 from .kernel_checks import ModelCheck, check_attention, check_head
+from .norms import use_fast_norms
 from .policy import Policy
 
 logger = logging.getLogger(__name__)
@@ -43,11 +44,12 @@ _ALL_KERNELS = "its GPU kernels"
 
 
 def select_kernels(policy: Policy, config: RunConfig, device: str) -> None:
-    """On a GPU, switch a model to each kernel that passes its check.
+    """On a GPU, switch a model to each kernel that passes its check. On a CPU, replace only the norms.
 
     All ranks must call this together, before ZeRO shards the model.
     """
     if not devices.DEVICES[device].has_fast_kernels:
+        use_fast_norms(policy.model)
         return
     # cuDNN's attention, which torch prefers on recent GPUs, builds a new kernel for every sequence length.
     torch.backends.cuda.enable_cudnn_sdp(False)

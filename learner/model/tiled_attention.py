@@ -2,7 +2,9 @@
 
 torch's CPU kernel is slow in bfloat16, and needs a copy of a shared prefix for every sequence that continues it. Here,
 all tokens of a tile read a shared prefix together. A tile skips the keys that none of its tokens can see, and its
-scores fit in the processor's cache. The backward pass recomputes the scores. All arithmetic is in float32.
+scores fit in the processor's cache.
+
+Scores and softmax are computed in float32. The other products use bfloat16 if the inputs and the CPU do.
 """
 
 from __future__ import annotations
@@ -15,6 +17,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ..devices import has_bfloat16_products
+
+KEPT_KEYS = 5
+"""A tile keeps its bfloat16 probabilities for the backward pass if it has at most KEPT_KEYS * head_dim keys.
+
+They then take at most KEPT_KEYS times the memory of the queries. Other tiles recompute their probabilities.
+"""
 TILE_TOKENS = 64
 """The largest number of tokens in a tile. Larger tiles compute more masked scores, and smaller ones need more calls."""
 
@@ -90,14 +99,14 @@ def _by_key_head(states: Tensor, key_heads: int) -> Tensor:
     return states[0].unflatten(1, (key_heads, -1)).transpose(0, 1)
 
 
-def _float(states: Tensor) -> Tensor:
-    """Convert a view from `_by_key_head` to a contiguous float32 tensor [key_heads, rows, head_dim]."""
-    return states.to(torch.float32, memory_format=torch.contiguous_format, copy=True).flatten(1, 2)
+def _rows(states: Tensor, dtype: torch.dtype) -> Tensor:
+    """Copy a view from `_by_key_head` into a contiguous tensor [key_heads, rows, head_dim]."""
+    return states.to(dtype, memory_format=torch.contiguous_format, copy=True).flatten(1, 2)
 
 
-def _probabilities(tile: Tile, queries: Tensor, keys: Tensor, softcap: float | None) -> tuple[Tensor, Tensor | None]:
-    """Return a tile's attention probabilities, and the derivative of the soft cap if there is one."""
-    scores, slopes = queries @ keys.mT, None
+def _probabilities(tile: Tile, q: Tensor, scaled_keys: Tensor, softcap: float | None) -> tuple[Tensor, Tensor | None]:
+    """Return a tile's float32 attention probabilities, and the derivative of the soft cap if there is one."""
+    scores, slopes = _rows(q[:, tile.queries], torch.float32) @ scaled_keys.index_select(1, tile.keys).mT, None
     if softcap is not None:
         capped = torch.tanh(scores / softcap)
         scores, slopes = softcap * capped, 1 - capped.square()
@@ -114,36 +123,36 @@ class _TiledAttention(torch.autograd.Function):
     def forward(
         ctx: Any, query: Tensor, key: Tensor, value: Tensor, tiles: Sequence[Tile], scale: float, softcap: float | None
     ) -> Tensor:
-        ctx.save_for_backward(query, key, value)
-        ctx.options = tiles, scale, softcap
+        dtype = query.dtype if has_bfloat16_products() else torch.float32
         output = query.new_empty(*query.shape[:3], value.shape[3])
         q, k, v, out = (_by_key_head(one, key.shape[2]) for one in (query, key, value, output))
-        k, v = _float(k).mul_(scale), _float(v)
+        scaled_keys, v, kept = _rows(k, torch.float32).mul_(scale), _rows(v, dtype), []
         for tile in tiles:
-            weights, _ = _probabilities(tile, _float(q[:, tile.queries]), k.index_select(1, tile.keys), softcap)
+            weights = _probabilities(tile, q, scaled_keys, softcap)[0].to(dtype)
             out[:, tile.queries] = (weights @ v.index_select(1, tile.keys)).unflatten(1, (len(tile.mask), -1))
+            is_kept = dtype == torch.bfloat16 and softcap is None and len(tile.keys) <= KEPT_KEYS * key.shape[3]
+            kept.append(weights if is_kept else None)
+        ctx.save_for_backward(query, key, value, *kept)
+        ctx.options = tiles, scale, softcap, dtype
         return output
 
     @staticmethod
     @torch.autocast("cpu", enabled=False)
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        query, key, value = ctx.saved_tensors
-        tiles, scale, softcap = ctx.options
-        query_grad = torch.empty_like(query)
-        q, k, v, out_grad, q_grad = (
-            _by_key_head(one, key.shape[2]) for one in (query, key, value, gradient, query_grad)
-        )
-        k, v = _float(k).mul_(scale), _float(v)
-        k_grad, v_grad = torch.zeros_like(k), torch.zeros_like(v)
-        for tile in tiles:
-            queries, upstream = _float(q[:, tile.queries]), _float(out_grad[:, tile.queries])
-            keys, values = k.index_select(1, tile.keys), v.index_select(1, tile.keys)
-            weights, slopes = _probabilities(tile, queries, keys, softcap)
-            score_grad = torch._softmax_backward_data(upstream @ values.mT, weights, -1, weights.dtype)
+        query, key, value, *kept = ctx.saved_tensors
+        tiles, scale, softcap, dtype = ctx.options
+        query_grad, key_heads = torch.empty_like(query), key.shape[2]
+        q, k, v, out_grad, q_grad = (_by_key_head(one, key_heads) for one in (query, key, value, gradient, query_grad))
+        scaled_keys, k, v = _rows(k, torch.float32).mul_(scale), _rows(k, dtype), _rows(v, dtype)
+        k_grad, v_grad = (torch.zeros_like(one, dtype=torch.float32) for one in (k, v))
+        for tile, known in zip(tiles, kept, strict=True):
+            weights, slopes = _probabilities(tile, q, scaled_keys, softcap) if known is None else (known, None)
+            weights, upstream = weights.to(dtype), _rows(out_grad[:, tile.queries], dtype)
+            score_grad = torch._softmax_backward_data(upstream @ v.index_select(1, tile.keys).mT, weights, -1, dtype)
             if slopes is not None:
                 score_grad *= slopes
-            q_grad[:, tile.queries] = (score_grad @ keys).unflatten(1, (len(tile.mask), -1))
-            k_grad.index_add_(1, tile.keys, score_grad.mT @ queries)
-            v_grad.index_add_(1, tile.keys, weights.mT @ upstream)
+            q_grad[:, tile.queries] = (score_grad @ k.index_select(1, tile.keys)).unflatten(1, (len(tile.mask), -1))
+            k_grad.index_add_(1, tile.keys, (score_grad.mT @ _rows(q[:, tile.queries], dtype)).float())
+            v_grad.index_add_(1, tile.keys, (weights.mT @ upstream).float())
         key_grad, value_grad = (one.transpose(0, 1)[None].to(key.dtype) for one in (k_grad.mul_(scale), v_grad))
-        return query_grad, key_grad, value_grad, None, None, None
+        return query_grad.mul_(scale), key_grad, value_grad, None, None, None

@@ -116,7 +116,7 @@ def halve_micro_batch(run_path: Path, config: RunConfig, device: str, error: Lea
             "learner.offload, or add learner ranks."
         )
         raise error
-    in_force = micro_batch_tokens(config.learner, device)
+    in_force = micro_batch_tokens(config.learner, device, config.data.max_prompt_tokens)
     learned = {"configured": budget, "max_tokens_per_micro_batch": in_force // 2}
     write_atomic(run_path / LEARNED_BUDGETS, json.dumps(learned) + "\n")
     return (

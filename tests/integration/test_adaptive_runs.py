@@ -247,7 +247,7 @@ def test_spread_groups_survive_a_sampler_failure(tmp_path, simulation, monkeypat
         if failures and request.key.group_id >= NUM_PROMPTS:
             raise failures.pop()
 
-    monkeypatch.setattr("quorum.rollout.pool.MAX_PREFILL_SHARE", 1000)  # The simulated completions are very short.
+    monkeypatch.setattr("quorum.rollout.cost.MAX_PREFILL_SHARE", 1000)  # The simulated completions are very short.
     monkeypatch.setattr(Cluster, "reserve", lambda *_: None)
     simulation.before_generating = fail_once
     spread = simulation.run(tmp_path / "spread", *settings, "rollout.dispatch.split_groups=spread")
