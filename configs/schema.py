@@ -630,6 +630,11 @@ class RunConfig(Section):
             return
         if self.rollout.speculate is True:
             yield "rollout.speculate=true does not support rollout.tools; set rollout.speculate=false"
+        if self.rollout.autoscale is not None:
+            yield (
+                "rollout.autoscale does not support rollout.tools, because it cannot tell a slow tool from a slow "
+                "sampler; remove rollout.autoscale and use `quorum scale`"
+            )
         for source in (*self.data.train, *self.evaluation.data):
             if source.columns.tools is not None:
                 yield (

@@ -59,6 +59,7 @@ class Forecast:
         spread = replace(self, model=replace(model, split_groups="spread"))
         if seconds > (1 + MIN_GAIN) * spread.seconds(2 * num_samplers):
             found += " Set rollout.dispatch.split_groups=spread, so that all samplers share the work evenly."
+            found += " This has no effect with rollout.stop_decided."
         if seconds > (1 + MIN_GAIN) * self.seconds(model.max_busy_samplers):
             found += (
                 f" It would take {self.enough_samplers()} samplers to come within {MIN_GAIN:.0%} of the shortest step."
@@ -86,6 +87,8 @@ class StepLoad:
     wait_seconds: float
     """The time for which the learner waited for rollouts."""
     sync_seconds: float
+    prompt_tokens: float = 1.0
+    """The mean length of the step's prompts."""
 
 
 class Forecaster:
@@ -98,7 +101,7 @@ class Forecaster:
         # Each step adds a point for its short requests and then one for its long requests.
         # A point is (number of samplers, mean batch size, seconds per pass, requests per pass).
         self._points: deque[tuple[int, float, float, float]] = deque(maxlen=2 * HISTORY_STEPS)
-        self._num_recorded = 0
+        self._num_recorded, self._prompt_tokens = 0, 1.0
         self._fits: dict[int, DecodeCost | None] = {}
 
     @property
@@ -107,9 +110,10 @@ class Forecaster:
 
     def record(self, load: StepLoad, num_samplers: int) -> None:
         """Add a finished step. The second step replaces the first, whose times include the warm-up."""
-        if not any(load.lengths):
+        if not any(load.lengths) or self._section.tools:  # Waiting for a tool would be mistaken for decoding.
             return
         self._num_recorded += 1
+        self._prompt_tokens = load.prompt_tokens
         self._fits.clear()
         if self._num_recorded == 2 and load.timings:
             self._points.clear()
@@ -163,7 +167,7 @@ class Forecaster:
         lengths = np.zeros((len(steps), max(map(len, steps)), section.completions_per_prompt))
         for padded, step in zip(lengths, steps, strict=True):
             padded[: len(step)] = step
-        return Forecast(rollout_model(section, cost, lengths), learn, fmean(sync))
+        return Forecast(rollout_model(section, cost, lengths, self._prompt_tokens), learn, fmean(sync))
 
 
 def rollout_model(

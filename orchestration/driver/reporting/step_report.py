@@ -189,6 +189,7 @@ class StepReporter:
             seconds=times["time/step_seconds"],
             wait_seconds=times["time/rollout_seconds"],
             sync_seconds=times["time/sync_seconds"],
+            prompt_tokens=sum(receipt.num_prompt_tokens for receipt in drawn) / max(1, len(drawn)),
         )
         if scaling is not None:
             scaling.after_step(step + 1, load)

@@ -26,14 +26,14 @@ _SAMPLER_PHASES = {"join": "init", "start": "start", "update": "update", "finish
 """Maps the first word of the engine's phase name to the PHASE in the file name."""
 
 
-def hit(who: str, phase: str, seconds: float = 0.0) -> None:
-    """Kill this process after `seconds` if the sabotage directory has a file for `who` and `phase`."""
+def hit(who: str, phase: str, seconds: float = 0.0, pid: int | None = None) -> None:
+    """Kill this process, or `pid`, after `seconds` if the sabotage directory has a file for `who` and `phase`."""
     folder, name = Path(os.environ[VARIABLE]), f"{who}-{phase}"
     try:
         (folder / name).rename(folder / f"taken-{name}")
     except FileNotFoundError:
         return
-    threading.Timer(seconds, os.kill, (os.getpid(), signal.SIGKILL)).start()
+    threading.Timer(seconds, os.kill, (pid or os.getpid(), signal.SIGKILL)).start()
     if not seconds:
         signal.pause()
 
@@ -65,7 +65,9 @@ def _patch_sampler() -> None:
     async def phase(self: Any, name: str, call: Any, limit: float) -> Any:
         ours = _SAMPLER_PHASES.get(name.split()[0])
         if ours is not None:
-            hit("sampler", ours, 0.02 if ours == "update" else 0.0)
+            # This code runs in the engine's host. During the update, kill its parent, the sampler's actor, instead.
+            is_update = ours == "update"
+            hit("sampler", ours, 0.02 * is_update, os.getppid() if is_update and self._forks else None)
         return await original(self, name, call, limit)
 
     VllmEngine._phase = phase  # type: ignore[method-assign]

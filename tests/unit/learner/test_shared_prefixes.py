@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 torch = pytest.importorskip("torch")
 
+from quorum.configs.learner_sections import OverlongSection  # noqa: E402
 from quorum.learner import devices  # noqa: E402
-from quorum.learner.batching import plan_step  # noqa: E402
+from quorum.learner.batching import StepTable, plan_step  # noqa: E402
 from quorum.learner.micro_batches import REPEATED_WEIGHT, computed_tokens  # noqa: E402
 from quorum.learner.model.attention import contexts_of  # noqa: E402
 from quorum.learner.model.packed import collate  # noqa: E402
@@ -115,3 +116,14 @@ def test_gradient_equals_that_of_a_plainly_masked_reference(monkeypatch, layout)
         sum(advantages[key] * values.sum() for key, values in batch.split(logprobs).items()).backward()
     wanted, found = (torch.cat([p.grad.flatten() for p in model.parameters()]) for model in (plain, policy))
     assert (found - wanted).norm() <= 1e-5 * wanted.norm()
+
+
+def test_a_shared_prefix_does_not_shrink_the_sample_for_the_update_kl():
+    groups = groups_of([[3] * 2000 + [4 + i] * 50 for i in range(64)], [[4 + j] * 5 for j in range(8)])
+    assert len(planned(groups)[0].kl_sample.rows) == 64 * 8 // 16
+
+
+def test_tool_output_counts_toward_the_length_penalty_even_if_it_did_not_fit():
+    [group] = groups_of([[3]], [episode(0, EPISODES[0]), replace(episode(1, EPISODES[3]), finish_reason="length")])
+    table = StepTable.of([make_receipt(make_scored(group, [0, 0]))], OverlongSection(penalty_tokens=4, penalty=1), 10)
+    assert table.rewards.tolist() == [[-0.75, -1.0]]

@@ -43,6 +43,7 @@ def configured(*words):
         ("rollout.tools=[calc]", "module:function"),
         (f"rollout.tools=[{CALC},own.py:calc]", "2 tools have the name"),
         ("rollout.tools=own.py:never", "does not define"),
+        ("rollout.autoscale={max_samplers: 4}", "use `quorum scale`"),
         ("rollout.speculate=true", "speculate=false"),
         ("data.train.0.columns.tools=tools", "cannot run"),
         ('rollout.stop=["\\n"]', "inside a tool call"),
