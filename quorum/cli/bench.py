@@ -74,6 +74,14 @@ Workload = Annotated[
         "`pretrained` or `pretrained-adaptive` (both SmolLM2-135M-Instruct)."
     ),
 ]
+Against = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="FILE|trl",
+        help="Compare with a FILE that --json wrote. Exit with code 5 if a measurement is over --tolerance percent "
+        "worse. In mode `pipeline`, pass `trl` to compare with TRL's GRPOTrainer. Can be repeated.",
+    ),
+]
 Steps = Annotated[
     int | None,
     typer.Option(min=1, help="Mode `run`: steps to measure for each number of samplers. Defaults to --repeats."),
@@ -131,14 +139,7 @@ def bench(
     speculate: Annotated[bool, typer.Option("--speculate", help="Mode `rollout`: time speculative decoding.")] = False,
     calibrate: Annotated[bool, typer.Option("--calibrate", help="Mode `rollout`: check the cost model.")] = False,
     layouts: Annotated[bool, typer.Option("--layouts", help="Mode `scale`: simulate GPU layouts.")] = False,
-    against: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="FILE|trl",
-            help="Compare with a FILE that --json wrote. Exit with code 5 if a measurement is over --tolerance percent "
-            "worse. In mode `pipeline`, pass `trl` to compare with TRL's GRPOTrainer. Can be repeated.",
-        ),
-    ] = None,
+    against: Against = None,
     tolerance: Annotated[float, typer.Option(min=0, help="With --against: allowed regression in percent.")] = 10.0,
     json: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Write the result and machine details to FILE.")

@@ -70,4 +70,5 @@ def test_sums_stable_differs_from_sums_in_words_only_in_the_recipe():
         load_config(f"short/{name}").model_dump(exclude={"run": {"dir"}}) for name in ("sums-stable", "sums-in-words")
     )
     recipe = load_config("stable", ["model.path=m", "data.train.0.path=prompts.jsonl"]).learner
+    old["rollout"]["dispatch"]["split_groups"] = "spread"
     assert stable == {**old, "learner": recipe.model_dump()}

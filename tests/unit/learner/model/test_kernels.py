@@ -13,7 +13,7 @@ pytest.importorskip("transformers")
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION  # noqa: E402
-from quorum.learner.model import attention, kernels  # noqa: E402
+from quorum.learner.model import attention, kernels, norms  # noqa: E402
 from quorum.learner.model.attention import Packing  # noqa: E402
 from quorum.learner.model.lora import add_adapters  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
@@ -43,11 +43,11 @@ def select(model, *overrides):
 
 def in_use(policy):
     """Return the names of the kernels that a forward pass of `policy` would use."""
-    cpu = torch.device("cpu")
+    cpu, norm = torch.device("cpu"), policy.model.model.norm
     flags = {
         VARLEN_ATTENTION: devices.has_varlen_kernel(cpu, torch.bfloat16),
         FLOAT32_LOGITS: devices.has_float32_product(cpu),
-        LIGER: "forward" in vars(policy.model.model.norm),
+        LIGER: "forward" in vars(norm) and norm.forward.__module__ != norms.__name__,
         COMPILED_HEAD: policy.fused_head is not None,
         FLASH_ATTENTION: bool(attention.FASTER_KERNELS),
     }
