@@ -153,8 +153,8 @@ class SamplerHandle:
     busy_seconds: float = 0.0
     """The total time that the sampler has spent generating. Call `count_busy` to bring the value up to date."""
     counted_at: float = 0.0
-    # The latest finished requests, each with the monotonic time of its arrival at the driver.
-    _finished: deque[tuple[float, RolloutMetadata]] = field(default_factory=lambda: deque(maxlen=MAX_TIMINGS))
+    # The timings of the latest finished requests, each with the monotonic time of its arrival at the driver.
+    _timings: deque[tuple[float, RequestTiming]] = field(default_factory=lambda: deque(maxlen=MAX_TIMINGS))
     # The actor's generation method with its Ray call options, cached after the first call.
     _generate: Any = None
 
@@ -229,17 +229,15 @@ class SamplerHandle:
         share = 1 / min(self.num_finished, 1 / MEAN_WEIGHT)
         self.seconds_per_token += share * (speed - self.seconds_per_token)
         self.record_progress()
-        self._finished.append((self.last_sign, receipt))
+        if any(receipt.lengths) and receipt.seconds > 0:
+            tokens = max(receipt.num_engine_tokens, receipt.num_tokens)
+            self._timings.append((self.last_sign, RequestTiming(max(receipt.lengths), tokens, receipt.seconds)))
 
     def take_timings(self, since: float) -> list[RequestTiming]:
         """Return the timings of the requests that finished after the monotonic time `since`, and forget all."""
-        receipts = [receipt for at, receipt in self._finished if at >= since and any(receipt.lengths)]
-        self._finished.clear()
-        return [
-            RequestTiming(max(one.lengths), max(one.num_engine_tokens, one.num_tokens), one.seconds)
-            for one in receipts
-            if one.seconds > 0
-        ]
+        timings = [timing for at, timing in self._timings if at >= since]
+        self._timings.clear()
+        return timings
 
     def group_ids(self) -> str:
         """Return the group IDs of the sampler's running requests as text for the log. A long list is shortened."""

@@ -426,15 +426,16 @@ class SamplerPool:
         """Send queued requests to the least loaded samplers, until no sampler has capacity for the next request."""
         if not self._backlog:
             return
-        ready = self.supervisor.in_state(SamplerState.READY)
-        free = sorted((one.load, one.slot, one) for one in ready if one.is_idle or one.num_completions < self._most)
+        # Every submission scans all samplers. Most of them are full, so the cheap test of their capacity comes first.
+        with_room = [one for one in self.samplers if one.num_completions < self._most]
+        free = sorted((one.load, one.slot, one) for one in with_room if one.state is SamplerState.READY)
         passed_over = []
         while self._backlog:
             work = self._backlog.first()
             if (whole := work.whole) is not None and whole.is_given_up:
                 self._backlog.pop()
                 self._part_ended(whole)
-            elif (num_parts := max(self._parts_for_idle(work), parts_for_balance(work, ready))) > 1:
+            elif (num_parts := max(self._parts_for_idle(work), parts_for_balance(work, self.samplers))) > 1:
                 for part in parts_of(self._backlog.pop(), num_parts):
                     self._backlog.put(part)
             elif (sampler := self._take_free_sampler(work, free)) is not None:
@@ -647,10 +648,13 @@ def parts_for_balance(work: Work, samplers: Sequence[SamplerHandle]) -> int:
     A second wave starts late. If it ran on one sampler, the others would often be idle until it ends. Each part costs
     another prefill of the prompt, so a wave is split only if it is large compared with the samplers' remaining work.
     """
-    if work.max_parts < 2 or work.losses or not samplers:
+    if work.max_parts < 2 or work.losses:
         return 1
-    mean_load = (sum(sampler.load for sampler in samplers) + work.expected_tokens) / len(samplers)
-    return min(math.ceil(work.expected_tokens / (MAX_PART_SHARE * mean_load)), work.max_parts, len(samplers))
+    loads = [one.load for one in samplers if one.state is SamplerState.READY]
+    if not loads:
+        return 1
+    mean_load = (sum(loads) + work.expected_tokens) / len(loads)
+    return min(math.ceil(work.expected_tokens / (MAX_PART_SHARE * mean_load)), work.max_parts, len(loads))
 
 
 def parts_for_spread(work: Work, num_groups: int, num_samplers: int) -> int:
