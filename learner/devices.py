@@ -53,7 +53,7 @@ class Device(NamedTuple):
 
 
 DEVICES = {
-    "cpu": Device("gloo", False, False, 2048, 32, 1 << 26, 1 << 19, 32),
+    "cpu": Device("gloo", False, False, 2048, 32, 1 << 27, 1 << 19, 32),
     "cuda": Device("nccl", True, True, sys.maxsize, sys.maxsize, 1 << 28, 1 << 25, 1024),
 }
 

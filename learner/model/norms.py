@@ -1,6 +1,6 @@
-"""A faster RMS norm for bfloat16 models on a CPU.
+"""A faster RMS norm for a CPU.
 
-The norm of transformers keeps a float32 copy of its input, and its backward pass takes about ten operations in float32.
+The norm of transformers keeps its input in float32, and its backward pass takes about ten operations in float32.
 This one gives the same output, keeps only the normalized value and computes the gradient from a closed formula.
 """
 
@@ -17,10 +17,9 @@ KNOWN_NORMS = frozenset({"LlamaRMSNorm", "MistralRMSNorm", "Qwen2RMSNorm", "Qwen
 
 
 def use_fast_norms(model: nn.Module) -> None:
-    """Replace the computation of each known RMS norm in `model` that has bfloat16 weights."""
+    """Replace the computation of each known RMS norm in `model`."""
     for layer in model.modules():
-        is_known = type(layer).__name__ in KNOWN_NORMS and type(layer).__module__.startswith("transformers.")
-        if is_known and layer.weight.dtype == torch.bfloat16:
+        if type(layer).__name__ in KNOWN_NORMS and type(layer).__module__.startswith("transformers."):
             layer.forward = types.MethodType(_forward, layer)
 
 
@@ -34,9 +33,9 @@ class _RMSNorm(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, epsilon: float) -> Tensor:
-        exact = x.to(torch.float32, copy=True)
+        exact = x.float()
         scale = torch.rsqrt(exact.square().mean(-1, keepdim=True) + epsilon)
-        normalized = exact.mul_(scale).to(x.dtype)
+        normalized = (x * scale) if exact is x else exact.mul_(scale).to(x.dtype)
         ctx.save_for_backward(normalized, weight, scale.to(x.dtype))
         return weight * normalized
 

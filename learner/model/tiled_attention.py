@@ -20,7 +20,7 @@ from torch import Tensor
 from ..devices import has_bfloat16_products
 
 KEPT_KEYS = 5
-"""A tile keeps its bfloat16 probabilities for the backward pass if it has at most KEPT_KEYS * head_dim keys.
+"""A tile keeps its probabilities for the backward pass if it has at most KEPT_KEYS * head_dim keys.
 
 They then take at most KEPT_KEYS times the memory of the queries. Other tiles recompute their probabilities.
 """
@@ -130,7 +130,7 @@ class _TiledAttention(torch.autograd.Function):
         for tile in tiles:
             weights = _probabilities(tile, q, scaled_keys, softcap)[0].to(dtype)
             out[:, tile.queries] = (weights @ v.index_select(1, tile.keys)).unflatten(1, (len(tile.mask), -1))
-            is_kept = dtype == torch.bfloat16 and softcap is None and len(tile.keys) <= KEPT_KEYS * key.shape[3]
+            is_kept = dtype == query.dtype and softcap is None and len(tile.keys) <= KEPT_KEYS * key.shape[3]
             kept.append(weights if is_kept else None)
         ctx.save_for_backward(query, key, value, *kept)
         ctx.options = tiles, scale, softcap, dtype

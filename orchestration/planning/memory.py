@@ -142,15 +142,20 @@ def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
 
     - Attention: the queries and keys after rotary embedding, the values, the output, and on a GPU the log-sum-exp.
     - MLP: the gate projection, its SiLU, the up projection and the product of the last two.
-    - Each of the two norms, in "float32" mode: its input and output, and on a CPU also the normalized value.
+    - Each of the two norms, in "float32" mode: two tensors of the input's size.
     - Each norm in "bfloat16" mode: a float32 copy of its input, and the normalized value.
     - Each norm in "autocast" mode: its float32 input, and a bfloat16 copy of its output for each matrix product that
       uses the output.
+
+    A CPU also keeps the attention probabilities of short sequences, which are about twice as large as the queries. In
+    half precision, the CPU's leaner norms make up for them.
     """
     size = FLOAT if kind == "float32" else HALF
     attention = 2 * size * (shape.query_size + shape.kv_size) + on_gpu * FLOAT * shape.heads
+    if kind == "float32" and not on_gpu:
+        attention += 2 * FLOAT * shape.query_size
     norms = {
-        "float32": (4 if on_gpu else 6) * FLOAT,
+        "float32": 4 * FLOAT,
         "bfloat16": 2 * (FLOAT + 2 * HALF),
         "autocast": 2 * FLOAT + 5 * HALF,
     }[kind]

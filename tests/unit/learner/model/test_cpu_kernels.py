@@ -1,4 +1,4 @@
-"""Tests the CPU's bfloat16 attention and norms against float32."""
+"""Tests the CPU's attention and norms against plain float32 computations."""
 
 import copy
 import importlib
@@ -11,9 +11,9 @@ from quorum.learner.model.attention import Packing, packed_attention  # noqa: E4
 from quorum.learner.model.norms import KNOWN_NORMS, use_fast_norms  # noqa: E402
 
 
-def assert_only_rounding_differs(found, wanted):
+def assert_only_rounding_differs(found, wanted, tolerance=0.01):
     for one, exact in zip(found, wanted, strict=True):
-        assert (one.float() - exact).norm() <= 0.01 * exact.norm()
+        assert (one.float() - exact).norm() <= tolerance * exact.norm()
 
 
 def norm_class(name):
@@ -22,21 +22,30 @@ def norm_class(name):
 
 
 @pytest.mark.parametrize("name", sorted(KNOWN_NORMS))
-def test_fast_norm_keeps_the_output_and_the_gradient(name):
+@pytest.mark.parametrize(
+    ("weights", "inputs", "tolerance"),
+    [
+        (torch.bfloat16, torch.bfloat16, 0.01),
+        (torch.float32, torch.bfloat16, 0.01),
+        (torch.float32, torch.float32, 1e-6),
+    ],
+    ids=["bfloat16", "autocast", "float32"],
+)
+def test_fast_norm_keeps_the_output_and_the_gradient(name, weights, inputs, tolerance):
     torch.manual_seed(0)
-    plain = norm_class(name)(8).bfloat16()
+    plain = norm_class(name)(8).to(weights)
     torch.nn.init.normal_(plain.weight)
     fast, exact = copy.deepcopy(plain), copy.deepcopy(plain).float()
     use_fast_norms(fast)
-    x, upstream = (3 * torch.randn(2, 1, 50, 4, 8)).bfloat16().requires_grad_()
+    x, upstream = (3 * torch.randn(2, 1, 50, 4, 8)).to(inputs).requires_grad_()
     assert "forward" in vars(fast) and torch.equal(fast(x), plain(x))
     wide = x.float()
     wanted = torch.autograd.grad(exact(wide), (wide, exact.weight), upstream.float())
-    assert_only_rounding_differs(torch.autograd.grad(fast(x), (x, fast.weight), upstream), wanted)
+    assert_only_rounding_differs(torch.autograd.grad(fast(x), (x, fast.weight), upstream), wanted, tolerance)
 
 
 def test_other_norms_are_not_replaced():
-    layers = torch.nn.ModuleList([norm_class("Gemma2RMSNorm")(8).bfloat16(), norm_class("LlamaRMSNorm")(8)])
+    layers = torch.nn.ModuleList([norm_class("Gemma2RMSNorm")(8), torch.nn.LayerNorm(8)])
     use_fast_norms(layers)
     assert not any("forward" in vars(layer) for layer in layers)
 
