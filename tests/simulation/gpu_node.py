@@ -283,9 +283,14 @@ class SimulatedConnection:
         init = TransferInit(
             backend=sending.backend, epoch=0, host="", port=0, world_size=2, rank_offset=1, timeout_seconds=10
         )
-        ray.get([one.actor.join_transfer.remote(init) for one in sending.members], timeout=10)
-        receipts = ray.get([one.actor.update_weights.remote(sending.update) for one in sending.members], timeout=10)
-        return TransferResult({receipt.sampler_id: receipt for receipt in receipts}, {}, {}, {})
+        result = TransferResult({}, {}, {}, {})
+        for one in sending.members:
+            try:
+                ray.get(one.actor.join_transfer.remote(init), timeout=10)
+                result.receipts[one.sampler_id] = ray.get(one.actor.update_weights.remote(sending.update), timeout=10)
+            except ray.exceptions.ActorDiedError as error:  # A real rank also survives the death of a sampler.
+                result.lost[one.sampler_id] = str(error)
+        return result
 
 
 def score_groups(models, groups, *_):
