@@ -34,18 +34,14 @@ def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:
         "ray.init(address=sys.argv[1], log_to_driver=False, logging_level='ERROR');"
         f"print(json.dumps({expression}))"
     )
+    fix = "Check the address and that the head node is running. To run on this machine, set cluster.address=local."
     try:
         command = [sys.executable, "-P", "-c", code, address]
         done = subprocess.run(command, capture_output=True, text=True, env=copy_environment(), timeout=seconds)
     except subprocess.TimeoutExpired as error:
-        raise ResourceError(
-            f"The Ray cluster at {address} did not answer in {seconds:g} s. Check the address and the head node."
-        ) from error
+        raise ResourceError(f"The Ray cluster at {address} did not answer in {seconds:g} s. {fix}") from error
     if done.returncode:
-        raise ResourceError(
-            f"Could not reach the Ray cluster at {address} ({_error_line(done.stderr)[:200]}). "
-            "Check the address and that the head node is running."
-        )
+        raise ResourceError(f"Could not reach the Ray cluster at {address} ({_error_line(done.stderr)[:200]}). {fix}")
     return json.loads(done.stdout.strip().splitlines()[-1])
 
 
