@@ -110,6 +110,7 @@ def terminate_all_processes(process: subprocess.Popen[str]) -> Finished:
 
 
 @pytest.mark.all
+@pytest.mark.timeout(120 * TRIALS)
 def test_sigterm_to_all_processes_always_leaves_a_checkpoint(tmp_path: Path) -> None:
     run, seen, chance = tmp_path / "run", 0, random.Random(TRIALS)
     for trial in range(TRIALS):
