@@ -78,7 +78,9 @@ def test_groups_are_weighted_penalised_and_filtered_and_label_history_is_kept(wh
     found = latest_checkpoint(root / "whole")
     assert found is not None
     labels = read_labels(found[0])
-    assert labels and all(len(flips) <= 20 and len(flips) < len(agreements) for _, flips, agreements in labels.values())
+    assert labels
+    for _, flips, agreements, *_ in labels.values():
+        assert len(flips) <= 20 and len(flips) < len(agreements)
     logged = [row for row in read_metrics(root / "whole").to_pylist() if row["step"] < STEPS]
     assert any(row["vote/weight_mean"] < 1 for row in logged)
     assert any(row["vote/penalised_share"] > 0 for row in logged)
