@@ -130,6 +130,11 @@ def figures(steps: Sequence[tuple[Any, ...]]) -> Figures:
         found[f"{part}_seconds"] = Median(ours[f"time/{part}_seconds"] for ours, _, _ in steps)
         found[f"bare_{part}_seconds"] = Median(plain[part] for _, _, plain in steps)
     trained = [ours.get("learn/num_tokens", 0) * (1 - ours.get("learn/skipped_token_share", 0)) for ours, _, _ in steps]
+    if not all(trained):
+        report_progress(
+            f"Quorum found nothing to train on in {trained.count(0)} of {len(steps)} steps and skipped their updates, "
+            "so over_loop does not compare equal work. Use --workload natural for that."
+        )
     settings = steps[0][2]["settings"]
     return found | {
         "share_of_matrix_rate": Median(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorum.benchmarks.components.pipeline_natural import natural_config
+from quorum.benchmarks.components.pipeline_natural import CANDIDATES, figures, natural_config
 from quorum.errors import ConfigError
 
 
@@ -18,3 +18,12 @@ def test_an_unknown_workload_is_refused_before_any_file_is_written(tmp_path):
     with pytest.raises(ConfigError, match=r"'spread'.*natural or natural-defaults.*--against trl"):
         natural_config(tmp_path, 3, 0, "spread")
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("num_tokens", [0, 100])
+def test_a_speedup_from_a_skipped_update_gets_a_warning(capsys, num_tokens):
+    plain = {"step": 6.0, "rollout": 2.0, "learn": 4.0, "tokens": 100, "threads": 2, "settings": CANDIDATES[0]}
+    ours = {"time/step_seconds": 3.0, "time/rollout_seconds": 2.0, "time/learn_seconds": 1.0}
+    ours |= {"learn/num_tokens": num_tokens, "rollout/completion_tokens_mean": 10}
+    assert figures([(ours, 1e9, plain)])["over_loop"] == 2
+    assert ("nothing to train on in 1 of 1 steps" in capsys.readouterr().err) == (num_tokens == 0)
