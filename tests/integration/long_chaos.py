@@ -118,12 +118,13 @@ def main(minutes: float, seed: int, root: Path) -> str:
     disturbed = Disturbed(root / "disturbed", minutes, seed, environment(root / "sabotage"))
     disturbed.until_the_driver_dies(arguments(disturbed.run, *settings))
     disturbed.to_the_end()
-    assert not ownerless_memory() - shared, ownerless_memory() - shared
     ours, theirs = history(disturbed.run), history(root / "calm")
     assert ours.ledger == theirs.ledger, "the ledgers differ"
     assert ours.groups == theirs.groups, "the groups differ"
     assert ours.weights == theirs.weights, "the weights differ"
     assert EndState.QUARANTINED not in {row.end_state for row in ours.ledger}
+    leaked = ownerless_memory() - shared
+    assert not leaked, f"The run left shared memory behind, unless another program created it meanwhile: {leaked}"
     counts = Counter(blow.split()[0] for blow in disturbed.blows)
     figures = {f"blows_{kind}": float(count) for kind, count in sorted(counts.items())}
     figures |= {"blows": float(len(disturbed.blows)), "groups": float(len(ours.ledger))}
