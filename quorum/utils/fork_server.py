@@ -25,12 +25,13 @@ import json
 import logging
 import os
 import resource
-import select
+import selectors
 import signal
 import socket
 import struct
 import sys
 import time
+import traceback
 from contextlib import suppress
 from typing import Any
 
@@ -67,8 +68,10 @@ def main(control_fd: int, settings: dict[str, Any]) -> None:
     try:
         control.sendall(REPLY.pack(os.getpid()))
         _serve(control, children, settings)
-    except OSError:
+    except ConnectionError:
         pass  # The pool has closed the socket, so shut down.
+    except Exception:  # noqa: BLE001  (`os._exit` would hide the cause)
+        traceback.print_exc()
     finally:
         for pid in children:
             _kill(pid)
@@ -99,9 +102,10 @@ def _reap(pid: int) -> int:
 
 
 def _serve(control: socket.socket, children: set[int], settings: dict[str, Any]) -> None:
+    requests = selectors.PollSelector()  # select() rejects descriptors above 1023.
+    requests.register(control, selectors.EVENT_READ)
     while True:
-        readable, _, _ = select.select([control], [], [], PARENT_POLL_SECONDS)
-        if not readable:
+        if not requests.select(timeout=PARENT_POLL_SECONDS):
             if os.getppid() != settings["parent"]:
                 return
             continue

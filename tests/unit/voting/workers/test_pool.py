@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -302,3 +304,15 @@ def test_batches_cover_every_job_once_in_order_and_stay_small(num_jobs: int, num
     assert max(map(len, shares)) <= 16
     assert all(len(share) == 1 or len(share) * size <= 1 << 17 for share in shares)
     assert len(shares[0]) <= -(-num_jobs // num_workers)
+
+
+def test_workers_start_in_a_process_with_many_open_files() -> None:
+    """The server inherits its socket's descriptor, and select() rejects descriptors above 1023."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 4096)), hard))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
+        while stack.enter_context(open(os.devnull, "rb")).fileno() < 1024:
+            pass
+        with pool_of() as made:
+            assert made.run("operator:add", [(1, 2)]) == [JobResult(DONE, 3)]
