@@ -6,9 +6,11 @@ import contextlib
 import math
 import os
 import signal
+import sys
+import threading
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -97,6 +99,8 @@ DUPLICATE_SECONDS = 5.0
 The driver can receive one SIGTERM twice: once directly, when all processes of a run are signalled, and once forwarded
 by its parent process.
 """
+RESEND_SECONDS = 0.1
+"""The delay before a signal that arrived inside a finalizer is sent again."""
 
 
 class StopSignals:
@@ -114,16 +118,20 @@ class StopSignals:
         self._deferring = False
         # Whether the last signal raised `Interrupted` immediately, instead of being postponed until `check`.
         self._was_raised = False
-        self._installed = _handled_by(self._handle)
+        self._was_repeated = False
+        self._cleanup = ExitStack()
+        self._usual_hook = sys.unraisablehook
         # Monotonic time of the last SIGTERM that was handled.
         self._last_sigterm_at = -math.inf
 
     def __enter__(self) -> StopSignals:
-        self._installed.__enter__()
+        self._cleanup.enter_context(_handled_by(self._handle))
+        self._cleanup.callback(setattr, sys, "unraisablehook", self._usual_hook)
+        sys.unraisablehook = self._resend_if_discarded
         return self
 
     def __exit__(self, kind: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None) -> None:
-        self._installed.__exit__(None, None, None)
+        self._cleanup.close()
         self._raise_if_interrupted(exc)
 
     @contextmanager
@@ -148,15 +156,27 @@ class StopSignals:
             if time.monotonic() - self._last_sigterm_at < DUPLICATE_SECONDS:
                 return
             self._last_sigterm_at = time.monotonic()
-        repeated = self.signum is not None
+        self._was_repeated = self.signum is not None
         self.signum = signum
-        self._was_raised = not self._deferring or repeated
+        self._was_raised = not self._deferring or self._was_repeated
         if self._was_raised:
             raise Interrupted(signum)
         with contextlib.suppress(OSError):
             os.write(
                 2, _STOPPING_MESSAGE
             )  # sys.stderr is not reentrant, and the signal may have interrupted a write to it
+
+    def _resend_if_discarded(self, discarded: sys.UnraisableHookArgs) -> None:
+        """Send the last signal again if it arrived inside a finalizer, where Python discards exceptions."""
+        if not isinstance(discarded.exc_value, Interrupted) or self.signum is None:
+            self._usual_hook(discarded)
+            return
+        timer = threading.Timer(RESEND_SECONDS, signal.pthread_kill, (threading.get_ident(), self.signum))
+        self._last_sigterm_at = -math.inf
+        if not self._was_repeated:
+            self.signum = None
+        timer.start()
+        self._cleanup.callback(timer.join, DUPLICATE_SECONDS)  # The signal must arrive before the handler is removed.
 
     def check(self) -> None:
         """Raise `Interrupted` if a stop signal has arrived. The training loop calls this at safe points."""

@@ -118,3 +118,37 @@ def test_poll_waits_until_the_condition_is_true() -> None:
     answers = iter([False, False, True, False])
     poll(lambda: next(answers), 5, "the broadcast")
     assert len(list(answers)) == 1
+
+
+class Finalized:
+    def __init__(self, action):
+        self.action = action
+
+    def __del__(self):
+        self.action()
+
+
+@pytest.mark.parametrize("number", HANDLED)
+@pytest.mark.parametrize("keeps_working", [True, False])
+def test_a_signal_inside_a_finalizer_stops_the_work_without_a_traceback(number, keeps_working, monkeypatch):
+    printed, handler = [], signal.getsignal(number)
+    monkeypatch.setattr(sys, "unraisablehook", printed.append)
+    with pytest.raises(Interrupted, match=number.name), StopSignals():
+        Finalized(lambda: 1 / 0)
+        Finalized(lambda: signal.raise_signal(number))
+        if keeps_working:
+            time.sleep(10)
+            pytest.fail("the signal was lost")
+    assert [one.exc_type for one in printed] == [ZeroDivisionError]
+    assert (sys.unraisablehook, signal.getsignal(number)) == (printed.append, handler)
+
+
+def test_a_first_signal_inside_a_finalizer_does_not_count_as_a_second_one():
+    with StopSignals() as signals:
+        Finalized(lambda: signal.raise_signal(signal.SIGINT))
+        with signals.deferred():
+            while signals.signum is None:
+                time.sleep(0.01)
+            time.sleep(0.3)
+        with pytest.raises(Interrupted):
+            signals.check()
