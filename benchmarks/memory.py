@@ -6,18 +6,22 @@ Two amounts are measured on each rank:
 - The peak additional memory during a step is computed from the allocations and releases that torch's profiler records.
 
 Both amounts cover only tensors, so imported libraries and memory fragmentation do not affect them.
+
+The profiler misses a release in another thread, which inflates the peak. On a busy machine, Gloo's thread sometimes
+drops the last reference to a gradient buffer. The check detects such a step and measures another one.
 """
 
 from __future__ import annotations
 
 import gc
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
 from typing import Any
 
+from quorum.errors import ResourceError
 from quorum.learner.batching import MIN_BUCKET_ELEMENTS, plan_step
 from quorum.learner.micro_batches import MicroBatch, computed_tokens
 from quorum.learner.rank import Rank, RankSettings
@@ -30,6 +34,9 @@ from .harness import BenchProcess, folder, learner_config, next_request
 from .models import MAX_COMPLETION_TOKENS, SyntheticBatch, save_model, small
 
 MIB = 2**20
+MAX_MEASURED_STEPS = 10
+MAX_MISSED_SHARE = 0.01
+"""A measurement is valid if the releases that the profiler missed are at most this fraction of the peak."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +85,8 @@ class Measured:
     The comparison with the planner excludes these buffers. In a small model they are so large that they would hide an
     error in the rest of the estimate.
     """
+    missed: int = 0
+    """The memory whose release the profiler did not record. `peak` can be too high by this amount."""
 
 
 def run_check(seed: int) -> str:
@@ -121,11 +130,25 @@ def compare(case: Case, seed: int) -> tuple[float, Measured]:
         call("start", meeting, meeting)
         each = [(orders, dict(enumerate(batch.groups))) for orders in planned]
         call("step", *each)  # The first step allocates the optimizer state.
-        worst = max(call("measured_step", *each), key=lambda one: one.peak)
+        worst = largest_valid(lambda: call("measured_step", *each))
     shape = make_shape(case.name, case.sizes)
     parts = [part for orders in planned for share in orders.updates for part in share.micro_batches if part]
     memory = (learner_memory(config, shape, on_gpu=False, load=_load(part)) for part in parts)
     return max(one.without(BUCKETS).peak("device", "host") for one in memory), worst
+
+
+def largest_valid(measure_step: Callable[[], Sequence[Measured]]) -> Measured:
+    """Measure steps until every rank has a valid measurement, and return the one with the highest peak."""
+    valid: dict[int, Measured] = {}
+    for _ in range(MAX_MEASURED_STEPS):
+        by_rank = measure_step()
+        valid |= {rank: one for rank, one in enumerate(by_rank) if one.missed <= MAX_MISSED_SHARE * one.peak}
+        if len(valid) == len(by_rank):
+            return max(valid.values(), key=lambda one: one.peak)
+    raise ResourceError(
+        f"Cannot measure a rank's peak memory: torch's profiler missed releases in all {MAX_MEASURED_STEPS} steps. "
+        "Run `quorum plan --check` on an idle machine."
+    )
 
 
 def serve_rank(pipe: Connection, settings: RankSettings) -> None:
@@ -141,20 +164,26 @@ class MeasuredRank(Rank):
 
     def measured_step(self, orders: Any, groups: Mapping[int, RolloutGroup]) -> Measured:
         """Run a step and return its memory use. All ranks must call this method together."""
-        from torch.profiler import ProfilerActivity, profile
+        return measure(lambda: self.step(orders, groups))
 
-        held = _storages()
-        with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as recorded:
-            self.step(orders, groups)
-        events = [event for event in recorded.profiler.kineto_results.events() if event.name() == "[memory]"]
-        changes = [event.nbytes() for event in sorted(events, key=lambda event: event.start_ns())]
-        now = most = 0
-        for change in changes:
-            now += 0 if _is_bucket(abs(change)) else change
-            most = max(most, now)
-        rest = sum(size for size in held if not _is_bucket(size))
-        buckets = {size for size in (*held, *map(abs, changes)) if _is_bucket(size)}
-        return Measured(held=rest, peak=rest + most, buckets=sum(buckets))
+
+def measure(work: Callable[[], object]) -> Measured:
+    """Call `work`, and return this process's tensor memory before and during the call."""
+    from torch.profiler import ProfilerActivity, profile
+
+    held = _storages()
+    with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as recorded:
+        work()
+    events = [event for event in recorded.profiler.kineto_results.events() if event.name() == "[memory]"]
+    changes = [event.nbytes() for event in sorted(events, key=lambda event: event.start_ns())]
+    now = most = 0
+    for change in changes:
+        now += 0 if _is_bucket(abs(change)) else change
+        most = max(most, now)
+    rest = sum(size for size in held if not _is_bucket(size))
+    buckets = {size for size in (*held, *map(abs, changes)) if _is_bucket(size)}
+    after = sum(size for size in _storages() if not _is_bucket(size))
+    return Measured(held=rest, peak=rest + most, buckets=sum(buckets), missed=rest + now - after)
 
 
 def _storages() -> list[int]:
