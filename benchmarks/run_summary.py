@@ -22,7 +22,7 @@ from quorum.errors import ConfigError
 from quorum.orchestration.cluster.forecast import Forecast
 from quorum.orchestration.planning.estimate import assumed_rollouts
 from quorum.rollout.cost import DecodeCost
-from quorum.utils.terminal import format_table
+from quorum.utils.terminal import counted, format_table
 
 from .results import Figures
 
@@ -294,7 +294,7 @@ def _table_rows(points: Sequence[Mapping[str, Any]]) -> list[list[str]]:
 
 def _describe_bottleneck(figures: Mapping[str, Any]) -> str:
     phase, point = figures["bottleneck"], figures["points"][-1]
-    samplers = f"{point['samplers']} sampler{'' if point['samplers'] == 1 else 's'}"
+    samplers = counted(point["samplers"], "sampler")
     return (
         f"Bottleneck with {samplers}: {_BOTTLENECKS[phase]}. Each step of {number(point['step_seconds'])} s waits "
         f"{number(point[f'{phase}_seconds'])} s for it."

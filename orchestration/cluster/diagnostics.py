@@ -29,6 +29,7 @@ import quorum
 from quorum.errors import ResourceError
 from quorum.stack_install import TORCH_INDEX, pins
 from quorum.utils.machine import copy_environment, memory_bytes
+from quorum.utils.terminal import counted
 
 from .running_cluster import ask_cluster
 
@@ -476,7 +477,7 @@ def fast_dtype() -> str:
 def describe_local_cluster() -> Check:
     gpus = len(cuda_devices())
     detail = "a local run starts its own Ray with as many logical CPUs as it needs"
-    more = f"{gpus} GPU{'s' if gpus != 1 else ''} (use --address to check another cluster)"
+    more = f"{counted(gpus, 'GPU')} (use --address to check another cluster)"
     return Check("Ray cluster", "ok", f"{detail}, {more}")
 
 
@@ -491,4 +492,4 @@ def check_cluster(address: str, seconds: float = 60) -> Check:
         )
         return Check("Ray cluster", "missing", str(error), fix)
     counts = [f"{free.get(kind, 0):g} of {total.get(kind, 0):g} {kind}s free" for kind in ("CPU", "GPU")]
-    return Check("Ray cluster", "ok", f"{address}: {num_nodes} nodes, {', '.join(counts)}")
+    return Check("Ray cluster", "ok", f"{address}: {counted(num_nodes, 'node')}, {', '.join(counts)}")

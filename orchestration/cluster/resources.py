@@ -15,6 +15,7 @@ from quorum.configs.rollout_sections import FleetSection
 from quorum.configs.schema import Plugin, RunConfig
 from quorum.errors import ResourceError
 from quorum.types import Device, Prompt, SamplingSettings
+from quorum.utils.terminal import counted
 from quorum.voting.sources import AverageTeacherOptions, TeacherOptions, make_source
 
 _FEWER_ACTORS_ADVICE = (
@@ -198,9 +199,9 @@ class ResourcePlan:
             where: how the message refers to the machine or cluster.
             advice: a sentence to append to the message.
         """
-        actors = [("samplers", one.bundle) for one in self.samplers] + [("ranks", self.rank_bundle)] * self.num_ranks
-        actors += [("teachers", one.bundle) for one in self.teachers]
-        actors += [("voting replicas", bundle_of(1, 0))] * self.num_replicas
+        actors = [("sampler", one.bundle) for one in self.samplers] + [("rank", self.rank_bundle)] * self.num_ranks
+        actors += [("teacher", one.bundle) for one in self.teachers]
+        actors += [("voting replica", bundle_of(1, 0))] * self.num_replicas
         may_share = bool(self.num_ranks) and not self.colocate and len(set(self.samplers)) == 1
         for kind, total, fix in (
             ("GPU", self.total_gpus, _FEWER_ACTORS_ADVICE + (_COLOCATE_ADVICE if may_share else "")),
@@ -208,8 +209,8 @@ class ResourcePlan:
         ):
             if (have := there.get(kind, 0)) < total:
                 counts = Counter((name, bundle.get(kind, 0)) for name, bundle in actors)
-                terms = [f"{n} {name} of {size:g} {kind}s" for (name, size), n in counts.items() if size]
-                problem = f"{' + '.join(terms)} need {total} {kind}s, but {where} has {have:g}"
+                terms = [f"{counted(n, name)} of {counted(size, kind)}" for (name, size), n in counts.items() if size]
+                problem = f"{' + '.join(terms)} need {counted(total, kind)}, but {where} has {have:g}"
                 raise ResourceError(f"{problem}. {fix}. {advice}".rstrip())
 
     def check_nodes(self, nodes: Sequence[Mapping[str, float]]) -> None:
@@ -263,7 +264,7 @@ class ResourcePlan:
             lines.append(f"teachers         {len(self.teachers)} x {self.teachers[0].describe()}")
         lines.append(f"voting replicas  {self.num_replicas} x (1 CPU)")
         lines.append(f"placement        {self._placement()}")
-        lines.append(f"total            {self.total_cpus} logical CPUs, {self.total_gpus} GPUs")
+        lines.append(f"total            {self.total_cpus} logical CPUs, {counted(self.total_gpus, 'GPU')}")
         for setting, selector in self.selectors.items():
             lines.append(f"node labels      {describe_selector(selector)} ({setting})")
         if note := self.unused_gpus_note():
@@ -287,7 +288,7 @@ class ResourcePlan:
     def _placement(self) -> str:
         if self.colocate:
             gpus = self.num_shared_gpus(self.num_samplers)
-            return f"{gpus} GPUs, each shared by a rank and a sampler worker; ranks are numbered by node"
+            return f"{counted(gpus, 'GPU')}, each shared by a rank and a sampler worker; ranks are numbered by node"
         together = (
             f", in sequence-parallel groups of {self.sequence_parallel_size}" if self.sequence_parallel_size > 1 else ""
         )
@@ -420,8 +421,8 @@ def _check_colocation(config: RunConfig, plan: ResourcePlan) -> None:
     if plan.num_ranks and plan.num_samplers * width != plan.num_ranks:
         raise ResourceError(
             "cluster.colocate needs as many sampler workers as learner ranks, because each pair shares one GPU. "
-            f"In this run, {plan.num_samplers} samplers of {width} GPUs "
-            f"have {plan.num_samplers * width} workers, and there are {plan.num_ranks} ranks. Set "
+            f"This run has {counted(plan.num_samplers, 'sampler')} of {counted(width, 'GPU')}, which makes "
+            f"{counted(plan.num_samplers * width, 'worker')}, but {counted(plan.num_ranks, 'rank')}. Set "
             "learner.num_ranks to rollout.num_samplers times rollout.tensor_parallel_size, or set "
             "cluster.colocate=false to use separate GPUs."
         )

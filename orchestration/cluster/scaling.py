@@ -21,7 +21,7 @@ from quorum.rollout.cost import DecodeCost
 from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import SamplerPool
 from quorum.utils.deadline import run_within
-from quorum.utils.terminal import shell_quote
+from quorum.utils.terminal import counted, shell_quote
 
 from ..records.group_log import on_this_node
 from ..records.run_dir import RunInfo, is_locked, read_info
@@ -43,7 +43,7 @@ The time is long enough for the answering Ray actor to restart on a busy machine
 
 def sampler_count(number: int) -> str:
     """Format a number of samplers, such as "1 sampler" or "2 samplers"."""
-    return f"{number} sampler{'' if number == 1 else 's'}"
+    return counted(number, "sampler")
 
 
 def minimum_samplers(section: RolloutSection) -> int:

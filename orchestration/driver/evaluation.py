@@ -13,6 +13,7 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
+from quorum.utils.terminal import counted
 
 from ..guard.class_distribution import class_metrics
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
@@ -151,8 +152,8 @@ class Evaluator:
         """
         drawn: dict[Role, list[Group]] = {role: [] for role in passes}
         count = len(self._prompts)
-        model = f"the model after {step} step{'s' * (step > 1)}" if step else "the base model"
-        subject = f"{model} on {count:,} held-out prompt{'s' * (count != 1)}"
+        model = f"the model after {counted(step, 'step')}" if step else "the base model"
+        subject = f"{model} on {counted(count, 'held-out prompt')}"
 
         def show(num_done: int) -> None:
             show_progress(f"{subject}, {num_done / max(1, count * len(passes)):.0%} done")

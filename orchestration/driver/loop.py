@@ -15,6 +15,7 @@ from dataclasses import replace
 
 from quorum.errors import StageError
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
+from quorum.utils.terminal import counted
 
 from ..monitoring.trace import Tracer
 from ..records.checkpoint import Checkpoints
@@ -283,7 +284,7 @@ class TrainingLoop:
     def _begin_save(self) -> None:
         """Have the learner write a checkpoint. Its files are hashed and flushed while training continues."""
         self.log.flush()
-        self.run.display.phase("checkpoint", f"after {self.state.step} steps")
+        self.run.display.phase("checkpoint", f"after {counted(self.state.step, 'step')}")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)
         with self.clock.between("time/save_seconds"):
             if self._saving_needs_gpus:

@@ -36,6 +36,7 @@ from quorum.errors import (
 from quorum.utils.machine import gc_reduced
 from quorum.utils.signals import StopSignals, signals_postponed
 from quorum.utils.storage import write_atomic
+from quorum.utils.terminal import counted
 
 from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
 from ..cluster.diagnostics import has_bfloat16_units
@@ -336,7 +337,7 @@ def open_attempts(
     counts = {"sampler": plan.num_samplers, "learner rank": plan.num_ranks, "voting worker": plan.num_replicas}
     display.phase(
         "start",
-        f"Ray, {', '.join(f'{count} {noun}' + 's' * (count != 1) for noun, count in counts.items())} "
+        f"Ray, {', '.join(counted(count, noun) for noun, count in counts.items())} "
         f"(takes a minute or two, longer for a large model; timeout {config.deadlines.start_seconds:.0f} s)",
     )
     for note in budget_note(config, run_dir.path):

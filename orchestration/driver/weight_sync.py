@@ -27,6 +27,7 @@ from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.rollout.pool import SamplerPool
 from quorum.sync.messages import WeightManifest, WeightReceipt, WeightUpdate
 from quorum.sync.wire import REPLY_SECONDS
+from quorum.utils.terminal import counted
 
 from .run import Run
 
@@ -254,9 +255,9 @@ class WeightSync:
         if len(hopeless) > 1 and all(one.version != self.version for one in self._pool.alive):
             causes = "; ".join(f"{name}: {why}" for name, why in sorted(failed.items()))
             error = WeightSyncError(
-                f"no sampler could take version {self.version} of the weights: {len(hopeless)} samplers failed "
-                f"{MAX_FAILED_TRANSFERS} transfers in a row. Check that the learner and the samplers can reach each "
-                f"other. {transfer_advice(hopeless[0].settings.weight_backend)} The samplers reported: {causes}"
+                f"no sampler could take version {self.version} of the weights: {counted(len(hopeless), 'sampler')} "
+                f"failed {MAX_FAILED_TRANSFERS} transfers in a row. Check that the learner and the samplers can reach "
+                f"each other. {transfer_advice(hopeless[0].settings.weight_backend)} The samplers reported: {causes}"
             )
             raise as_device_failure(error, _OUT_OF_GPU_MEMORY in causes)
         for member in hopeless:

@@ -7,6 +7,8 @@ from dataclasses import asdict
 from textwrap import fill
 from typing import Any
 
+from quorum.utils.terminal import counted
+
 from .estimate import Estimate, Step
 from .fit_suggestions import GB
 from .gpu_budget import HEADROOM, learner_gpu_bytes
@@ -37,7 +39,7 @@ def _model(plan: Estimate) -> Iterator[str]:
         f"{shape.name}: {_number(shape.num_parameters / 1e9)} B parameters, {shape.layers} layers, hidden size "
         f"{shape.hidden}, vocabulary {shape.vocabulary:,}"
     )
-    yield f"{hardware.gpus} GPUs of {hardware.gpu_bytes / GB:.0f} GB, {hardware.gpus_per_node} per node"
+    yield f"{counted(hardware.gpus, 'GPU')} of {hardware.gpu_bytes / GB:.0f} GB, {hardware.gpus_per_node} per node"
 
 
 def _size(name: str, num_bytes: float, note: str = "") -> str:

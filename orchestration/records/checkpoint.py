@@ -21,6 +21,7 @@ from quorum.learner.checkpoint import DIRECTORY, MANIFEST, OLDER, hash_file
 from quorum.learner.rank_group import LearnerRanks, PendingSave
 from quorum.utils.signals import signals_postponed
 from quorum.utils.storage import fsync_dir, storage_errors, write_atomic
+from quorum.utils.terminal import counted
 
 from .evaluation_identity import current_evaluation_hash
 from .jsonl import as_fields
@@ -234,8 +235,8 @@ def checkpoint_of_step(run_path: Path, step: int) -> tuple[Path, LoopState]:
     if step not in kept:
         held = ", ".join(map(str, kept)) or "none"
         raise DataError(
-            f"Run {run_path} has no checkpoint after {step} steps. Available steps: {held}. Raise checkpoint.keep to "
-            "retain more checkpoints in future runs."
+            f"Run {run_path} has no checkpoint after {counted(step, 'step')}. Available steps: {held}. Raise "
+            "checkpoint.keep to retain more checkpoints in future runs."
         )
     return read_checkpoint(run_path, kept[step].name)
 

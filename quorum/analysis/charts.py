@@ -40,11 +40,6 @@ def share(value: float) -> str:
     return f"{100 * value:.1f}".removesuffix(".0") + "%"
 
 
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun, as in "1 prompt" or "1,200 prompts"."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"
-
-
 def number(value: float) -> str:
     """Format a number with three significant digits, or with thousands separators if it is at least 1,000.
 

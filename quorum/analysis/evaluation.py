@@ -15,6 +15,7 @@ from quorum.orchestration.records.run_reader import RunReader
 
 from ..stats import Interval, paired_difference, source_mean
 from ..types import Role
+from ..utils.terminal import counted
 
 Between = tuple[int, int] | None
 """The steps of the two evaluations to compare. None selects the first and the last."""
@@ -124,7 +125,7 @@ class Evaluation:
     @property
     def model_name(self) -> str:
         """A phrase that names the evaluated model."""
-        return f"the model after {self.step} steps" if self.step else "the base model"
+        return f"the model after {counted(self.step, 'step')}" if self.step else "the base model"
 
     def mean(self, measure: Measure) -> float | None:
         """Return the mean of a measure, with equal weight for each evaluation set. Return None if it is unknown."""

@@ -16,7 +16,7 @@ from quorum.orchestration.records.remote_copy import check_copy_to
 from quorum.orchestration.records.run_dir import as_stored
 
 from ..errors import DataError
-from ..utils.terminal import print_escaped
+from ..utils.terminal import counted, print_escaped
 
 
 def print_dry_run(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
@@ -46,7 +46,7 @@ def _summary_lines(config: RunConfig, checked: Preflight, overrides: Sequence[st
     yield f"verdict          {_describe_verdict(config, checked)}"
     yield f"reward           {' + '.join(f'{term.weight:g} x {term.key}' for term in terms) or 'vote'}"
     yield (
-        f"training         {config.run.num_steps:,} steps of {rollout.prompts_per_step} prompts x "
+        f"training         {counted(config.run.num_steps, 'step')} of {rollout.prompts_per_step} prompts x "
         f"{rollout.completions_per_prompt} completions, at learning rate {config.learner.learning_rate:g}"
     )
     if overrides:

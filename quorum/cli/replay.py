@@ -13,7 +13,7 @@ from quorum.orchestration.records.step_ranges import END, parse_steps
 from ..errors import ConfigError
 from ..utils.result_line import print_result_line
 from ..utils.signals import StopSignals
-from ..utils.terminal import format_table, print_escaped, print_status
+from ..utils.terminal import counted, format_table, print_escaped, print_status
 from .common import Run
 
 if TYPE_CHECKING:
@@ -130,12 +130,14 @@ def _verdict(made: Replay) -> str:
     if made.differing_tensors is None:
         weights = (
             f"the weights (hash {made.weights_hash}) are not compared, because there is no checkpoint after "
-            f"{span.last} steps"
+            f"{counted(span.last, 'step')}"
         )
     elif made.differing_tensors:
         count = len(made.differing_tensors)
         differing.append(f"{count} of {made.num_tensors} tensors, starting with {made.differing_tensors[0]}")
-        weights = f"the weights (hash {made.weights_hash}) differ from the checkpoint after {span.last} steps"
+        weights = (
+            f"the weights (hash {made.weights_hash}) differ from the checkpoint after {counted(span.last, 'step')}"
+        )
     else:
         weights = f"all {made.num_tensors} tensors equal the checkpoint's (hash {made.weights_hash})"
     if made.is_equal:

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from ..errors import ConfigError, StorageError
-from ..utils.terminal import print_escaped
+from ..utils.terminal import counted, print_escaped
 from .common import AnyRun, Run
 
 
@@ -88,7 +88,7 @@ def export(
     from quorum.orchestration.driver.export_model import export as run_export
 
     state = run_export(run, target, step=step, overrides=words)
-    print_escaped(f"Exported the policy after {state.step} step{'s' * (state.step != 1)}: {target}")
+    print_escaped(f"Exported the policy after {counted(state.step, 'step')}: {target}")
 
 
 def trust(run: Run) -> None:

@@ -23,7 +23,6 @@ from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
 
-from ..analysis.charts import counted
 from ..analysis.evaluation import (
     NO_SIGNAL,
     NO_SIGNAL_ADVICE,
@@ -37,6 +36,7 @@ from ..api import train
 from ..errors import ConfigError, DataError, ResourceError, StageError, StoppedByGuard
 from ..types import Role
 from ..utils.ray_job import is_ray_job
+from ..utils.terminal import counted
 from .evaluate_model import config_for, measure
 from .majority_check import FEW_PROMPTS, MajorityCheck
 
@@ -124,8 +124,8 @@ class TrialResult:
             )
         if self.collapse_step is not None:
             found.append(
-                f"The guard estimates that accuracy falls after {self.collapse_step} steps, and it may not recover. "
-                "Lower learner.learning_rate, or use a collapse mitigation (docs/reference/voting.md)."
+                f"The guard estimates that accuracy falls after {counted(self.collapse_step, 'step')}, and it may not "
+                "recover. Lower learner.learning_rate, or use a collapse mitigation (docs/reference/voting.md)."
             )
         elif self.gain < MIN_GAIN and self.has_signal:
             found.append(
@@ -172,8 +172,9 @@ class TrialResult:
             return []
         ended = "" if self.collapse_step is None else ", and the guard raised an alarm"
         return [
-            f"Similarity to the ground truth changed by {100 * gain:+.1f} points in {self.num_steps} steps{ended}. A "
-            f"full run needs a gain of {100 * MIN_GAIN:.0f} points without an alarm. Try another learner.learning_rate."
+            f"Similarity to the ground truth changed by {100 * gain:+.1f} points in "
+            f"{counted(self.num_steps, 'step')}{ended}. A full run needs a gain of {100 * MIN_GAIN:.0f} points without "
+            "an alarm. Try another learner.learning_rate."
         ]
 
     def figures(self) -> dict[str, object]:
@@ -210,9 +211,9 @@ class TrialResult:
             ]
         lines += _curve_lines(self.thresholds) if self.thresholds else []
         lines += self.majority.lines() if self.majority is not None else []
-        ended = "no alarm" if self.collapse_step is None else f"alarm after {self.collapse_step} steps"
+        ended = "no alarm" if self.collapse_step is None else f"alarm after {counted(self.collapse_step, 'step')}"
         health = f"Estimated accuracy (eval/health) went from {self.health[0]:.1%} to {self.health[1]:.1%}."
-        lines.append(f"{self.num_steps} steps of training: {ended}. {health}")
+        lines.append(f"{counted(self.num_steps, 'step')} of training: {ended}. {health}")
         if self.similarity is not None:
             lines.append(
                 f"Similarity to the ground truth went from {self.similarity[0]:.1%} to {self.similarity[1]:.1%}."

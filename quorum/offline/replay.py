@@ -39,6 +39,7 @@ from quorum.voting.rewards.rewards import summarize_scores
 
 from ..errors import ConfigError, DataError
 from ..types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats
+from ..utils.terminal import counted
 from .revote import make_step_record
 
 # ---- Voting again on a stored step's groups and comparing the results. No ground truth is read.
@@ -343,7 +344,7 @@ def _comparable_metrics(metrics: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _checkpoint_checksums(path: Path, learner: LearnerRanks, last: int, say: Callable[[str], None]) -> dict[str, str]:
-    say(f"Hashing the weights of the checkpoint after {last} steps")
+    say(f"Hashing the weights of the checkpoint after {counted(last, 'step')}")
     learner.load(str(checkpoint_of_step(path, last)[0]))
     return _checksums(learner, last)
 

@@ -39,6 +39,16 @@ def shell_quote(path: object) -> str:
     return shlex.quote(f"{path}")
 
 
+def counted(count: float, noun: str) -> str:
+    """Format a count with its noun, in the singular or the plural.
+
+    Example:
+        >>> [counted(count, "step") for count in (0, 0.5, 1, 1200.0)]
+        ['0 steps', '0.5 steps', '1 step', '1,200 steps']
+    """
+    return f"{count:,.15g} {noun}{'s' * (count != 1)}"
+
+
 def print_escaped(text: object = "", *, file: TextIO | None = None, flush: bool = False) -> None:
     """Print a line with control characters escaped. Commands use this because their output can hold untrusted text."""
     stream = file or sys.stdout

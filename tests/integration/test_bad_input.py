@@ -159,7 +159,7 @@ def test_the_first_run_that_doctor_names_fits_a_machine_with_one_gpu(
     )
     with pytest.raises(SystemExit) as ended:
         run([*FIRST_RUN["cuda"].split()[1:], f"run.dir={tmp_path / 'run'}", "--dry-run"])
-    assert not ended.value.code and "1 GPUs, each shared by a rank and a sampler worker" in capsys.readouterr().out
+    assert not ended.value.code and "1 GPU, each shared by a rank and a sampler worker" in capsys.readouterr().out
 
 
 def test_a_port_in_use_is_named(tmp_path: Path, prompts: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from quorum.learner.batching import needs_reference
 from quorum.types import Role, RolloutMetadata, UpdateStats
+from quorum.utils.terminal import counted
 from quorum.voting.answers.split_numbers import SplitNumberWarning
 from quorum.voting.rewards.reward_checks import LabelCheck
 from quorum.voting.tally import MAX_COMPARED
@@ -266,4 +267,4 @@ def format_evaluation(step: int, values: Mapping[str, float], scores: Mapping[st
         shown.append("scoring exceeded deadlines.vote_seconds (the scores will be in audit/eval.jsonl)")
     elif not scores:
         shown.append("not scored against ground truth")
-    return f"evaluation after {step} steps: {', '.join(shown)}"
+    return f"evaluation after {counted(step, 'step')}: {', '.join(shown)}"

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts.preview import PromptSample, describe_requested_format, format_stop_conditions, format_tokens
-from quorum.utils.terminal import escape_control_characters
+from quorum.utils.terminal import counted, escape_control_characters
 
 from ...planning.capacity import disk_lines
 from .preflight import Preflight
@@ -32,7 +32,7 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     seen = f"each prompt is seen {often} times" if times >= 1 else f"{times:.0%} of the prompts are seen once"
     if any(source.share is not None for source in config.data.train):
         seen = f"a prompt is seen {often} times on average"
-    yield f"total            {steps:,} steps; {seen}"
+    yield f"total            {counted(steps, 'step')}; {seen}"
     for note in (*checked.notes, *trial_notes(config.voting, checked.train.prompts)):
         yield f"note             {note}"
 

@@ -17,7 +17,7 @@ from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.learner.checkpoint import read_manifest
 from quorum.types import GroupKey, Role
-from quorum.utils.terminal import shell_quote
+from quorum.utils.terminal import counted, shell_quote
 
 from ...cluster.actors import RunActors
 from ...config_loader import load_run_config, registries
@@ -117,8 +117,9 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
         layout = (manifest["num_ranks"], manifest["zero_stage"])
         if layout != (new.learner.num_ranks, new.learner.stage):
             notes.append(
-                f"Converting checkpoint {found[0].name} from {layout[0]} ranks at ZeRO stage {layout[1]} to "
-                f"{new.learner.num_ranks} ranks at stage {new.learner.stage}. Later updates will round differently."
+                f"Converting checkpoint {found[0].name} from {counted(layout[0], 'rank')} at ZeRO stage {layout[1]} to "
+                f"{counted(new.learner.num_ranks, 'rank')} at stage {new.learner.stage}. "
+                "Later updates will round differently."
             )
     return notes + [
         f"This resume changes {change.name} from {to_json(change.old).decode()} to {to_json(change.new).decode()}."
@@ -137,8 +138,8 @@ def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]
         return []
     if step > num_steps or read_info(path).state == "done":
         raise ConfigError(
-            f"Run {path} has completed {step} steps and run.num_steps is {num_steps}, so there is nothing to train. "
-            f"To continue, set run.num_steps to more than {step}. To rebuild the report, run "
+            f"Run {path} has completed {counted(step, 'step')} and run.num_steps is {num_steps}, so there is nothing "
+            f"to train. To continue, set run.num_steps to more than {step}. To rebuild the report, run "
             f"`quorum report {shell_quote(path)}`. To export a checkpoint, run `quorum export {shell_quote(path)} OUT`."
         )
     return [f"All {step} steps are complete. Only model/ and the report remain to be written."]

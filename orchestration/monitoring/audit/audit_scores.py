@@ -20,6 +20,7 @@ import pyarrow as pa
 from quorum.data.ground_truth.references import References
 from quorum.stats import mean_interval, paired_difference
 from quorum.types import Outcome, Role
+from quorum.utils.terminal import counted
 
 from ...records.group_table import read_file
 from ..source_metrics import source_metrics
@@ -264,7 +265,7 @@ def left_out_notes(count: int) -> list[str]:
     The list holds that one sentence, or nothing if `count` is 0.
     """
     why = "such as a malformed record, an unknown class, or a query that fails or returns no rows"
-    prompts = f"{count:,} prompt{'s' * (count > 1)}"
+    prompts = counted(count, "prompt")
     return [f"The accuracy leaves out {prompts} with unusable ground truth, {why}."] if count else []
 
 

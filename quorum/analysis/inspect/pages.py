@@ -19,6 +19,7 @@ from quorum.orchestration.records.step_ranges import parse_steps
 
 from ...errors import DataError
 from ...types import EndState, Role
+from ...utils.terminal import counted
 from ..report.report_page import html_table, page
 from .group_view import group_part, group_url, share
 from .index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
@@ -103,7 +104,7 @@ def list_page(run: RunIndex, selection: Selection) -> str:
         notes += f'<p class="note">Step {index.open_steps[-1]} has not finished. Reload later to see its groups.</p>'
     body = (
         f'<h1>{escape(run.run.name)}</h1><p class="sub" id="count">{len(places):,} of {len(index.table):,} groups '
-        f"in {len(index.files):,} steps</p>{notes}"
+        f"in {counted(len(index.files), 'step')}</p>{notes}"
         f'<p><a href="/compare?role={selection.role.value}">Compare two steps or runs</a></p>'
         f"{_filters(run, selection, index)}"
         f"{html_table(_LIST_COLUMNS, _group_rows(index, places[start : start + PAGE_SIZE]))}"

@@ -22,7 +22,8 @@ from quorum.orchestration.records.run_dir import SAMPLE_FILE
 from quorum.orchestration.records.run_reader import RunReader
 
 from ...types import Role
-from ..charts import counted, share
+from ...utils.terminal import counted
+from ..charts import share
 from ..evaluation import Between
 
 _COLUMNS = (

@@ -10,8 +10,8 @@ from quorum.orchestration.monitoring.alarms import MAX_GAP_LIMIT
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 
-from ...utils.terminal import shell_quote
-from ..charts import counted, number, share
+from ...utils.terminal import counted, shell_quote
+from ..charts import number, share
 from ..evaluation import Between
 from .rewards import describe_rewards, label_warnings
 from .run_view import RunView, SamplePrompt

@@ -9,8 +9,8 @@ from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 
-from ...utils.terminal import shell_quote
-from ..charts import counted, share
+from ...utils.terminal import counted, shell_quote
+from ..charts import share
 from ..evaluation import (
     MANY_CUT_OFF,
     NO_SIGNAL,

@@ -56,8 +56,8 @@ def test_colocated_plan_pairs_each_sampler_worker_with_a_rank(
 @pytest.mark.parametrize(
     ("rollout", "words"),
     [
-        ({"num_samplers": 2}, "2 workers, and there are 1 ranks. Set learner.num_ranks"),
-        ({"tensor_parallel_size": 2}, "1 samplers of 2 GPUs have 2 workers"),
+        ({"num_samplers": 2}, "2 workers, but 1 rank. Set learner.num_ranks"),
+        ({"tensor_parallel_size": 2}, "1 sampler of 2 GPUs, which makes 2 workers"),
         ({"fleet": [{"num_samplers": 1}]}, "Leave rollout.fleet empty"),
         ({"autoscale": {"max_samplers": 4}}, "rollout.autoscale would change their number"),
     ],
@@ -112,9 +112,9 @@ def test_cuda_fleet_entry_in_a_cpu_run_is_refused() -> None:
     [
         (
             (32, 4),
-            "2 samplers of 2 GPUs + 1 samplers of 1 GPUs + 1 ranks of 1 GPUs need 6 GPUs, but the cluster has 4. Lower",
+            "2 samplers of 2 GPUs + 1 sampler of 1 GPU + 1 rank of 1 GPU need 6 GPUs, but the cluster has 4. Lower",
         ),
-        ((2, 8), "2 samplers of 2 CPUs + 4 samplers of 1 CPUs + 1 ranks of 1 CPUs + "),
+        ((2, 8), "2 samplers of 2 CPUs + 4 samplers of 1 CPU + 1 rank of 1 CPU + "),
     ],
 )
 def test_small_cluster_is_refused_with_the_required_amounts(there: tuple[int, int], words: str) -> None:
