@@ -9,6 +9,7 @@ from quorum.data.ground_truth.fallback_answers import with_fallback_answers
 from quorum.data.sources.columns import ANSWER_COLUMNS, detect_prompt_column, first_column, fold
 from quorum.data.sources.identity import resolved
 from quorum.data.sources.rows import columns_of
+from quorum.utils.terminal import counted
 
 from .preflight import Preflight
 
@@ -19,10 +20,12 @@ def data_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
         ("training", config.data.train, checked.train),
         ("held-out", config.evaluation.data, checked.evaluation),
     ):
+        if prompts is None or prompts.facts is None:
+            continue
         named = with_fallback_answers(sources, config.voting.columns)
-        for source, part in zip(named, prompts.facts.parts if prompts and prompts.facts else (), strict=False):
+        for source, part in zip(named, prompts.facts.parts, strict=False):
             count = part.stop - part.start
-            yield f"{count:,} {purpose} prompt{'s' * (count != 1)} from {source.path} ({_columns(resolved(source))})"
+            yield f"{counted(count, f'{purpose} prompt')} from {source.path} ({_columns(resolved(source))})"
 
 
 def _columns(source: DataSource) -> str:

@@ -155,8 +155,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
-    evaluated = with_fallback_answers(config.evaluation.data, config.voting.columns)
-    notes += attempt(answer_notes, config.data.train, evaluated) or []
+    notes += attempt(_check_answer_columns, config, mode) or []
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     memory: list[str] = []
     overrides: dict[str, Any] = {}
@@ -181,6 +180,13 @@ def _checked_tokenizer(config: RunConfig, problems: _Problems) -> Any:
     tokenizer = load_tokenizer(config.model)
     problems.attempt(check_tools, config, tokenizer)
     return tokenizer
+
+
+def _check_answer_columns(config: RunConfig, mode: str) -> list[str]:
+    """Return warnings about data sources that lack their ground-truth column."""
+    if mode == "train_only":  # Training on stored groups does not need the data files.
+        return []
+    return answer_notes(config.data.train, with_fallback_answers(config.evaluation.data, config.voting.columns))
 
 
 def _fit_in_memory(

@@ -23,6 +23,7 @@ from quorum.orchestration.driver.groups.group_state import Group, Groups
 from quorum.orchestration.driver.groups.prompt_scheduler import PromptScheduler
 from quorum.orchestration.driver.groups.stored_groups import GroupSource, StoredGroupReader, find_groups
 from quorum.orchestration.driver.sampling import train_key
+from quorum.orchestration.driver.startup.data_summary import data_lines
 from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord, closed_files
@@ -272,6 +273,13 @@ def test_stored_groups_are_renumbered_and_keep_their_prompts(model: Path, run: P
     assert group.key == key and group.prompt_text == "9" and tally is None
     assert receipt.group_id == 3 and receipt.content_hash == group.content_hash() and receipt.num_tokens == 5
     assert group.completions[0].token_ids.tolist() == [10, 9, 1]
+
+
+def test_training_on_stored_groups_starts_without_the_data_files(model: Path, run: Path) -> None:
+    gone = f"[{{path: {run / 'deleted.jsonl'}, columns: {{answer: solution}}}}]"
+    settings = config(model, run, f"data.train={gone}", f"evaluation.data={gone}", f"run.dir={run / 'new'}")
+    checked = preflight(settings, new_run=True)
+    assert len(checked.source.places) == 4 and list(data_lines(settings, checked)) == []
 
 
 def test_source_hash_ignores_added_steps_but_detects_other_data(model: Path, run: Path) -> None:
