@@ -101,6 +101,7 @@ by its parent process.
 """
 RESEND_SECONDS = 0.1
 """The delay before a signal that arrived inside a finalizer is sent again."""
+RESEND_TIMEOUT_SECONDS = 5.0
 
 
 class StopSignals:
@@ -172,11 +173,13 @@ class StopSignals:
             self._usual_hook(discarded)
             return
         timer = threading.Timer(RESEND_SECONDS, signal.pthread_kill, (threading.get_ident(), self.signum))
+        # Forget the discarded signal, so that the new one counts as neither a duplicate nor a second signal.
         self._last_sigterm_at = -math.inf
         if not self._was_repeated:
             self.signum = None
         timer.start()
-        self._cleanup.callback(timer.join, DUPLICATE_SECONDS)  # The signal must arrive before the handler is removed.
+        # The signal must arrive before the handler is removed.
+        self._cleanup.callback(timer.join, RESEND_TIMEOUT_SECONDS)
 
     def check(self) -> None:
         """Raise `Interrupted` if a stop signal has arrived. The training loop calls this at safe points."""

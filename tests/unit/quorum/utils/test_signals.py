@@ -147,7 +147,9 @@ def test_a_first_signal_inside_a_finalizer_does_not_count_as_a_second_one():
     with StopSignals() as signals:
         Finalized(lambda: signal.raise_signal(signal.SIGINT))
         with signals.deferred():
+            deadline = time.monotonic() + 10
             while signals.signum is None:
+                assert time.monotonic() < deadline, "the signal was not sent again"
                 time.sleep(0.01)
             time.sleep(0.3)
         with pytest.raises(Interrupted):
