@@ -184,7 +184,7 @@ def _checked_tokenizer(config: RunConfig, problems: _Problems) -> Any:
 
 def _check_answer_columns(config: RunConfig, mode: str) -> list[str]:
     """Return warnings about data sources that lack their ground-truth column."""
-    if mode == "train_only":  # Training on stored groups does not need the data files.
+    if mode == "train_only":  # This mode trains on stored groups, so the data files may be absent.
         return []
     return answer_notes(config.data.train, with_fallback_answers(config.evaluation.data, config.voting.columns))
 
