@@ -11,7 +11,7 @@ from typing import Any
 from .schema import DataSource, Plugin, RunConfig
 from .sections import changed
 
-EXTRACTION_VERSION = 6
+EXTRACTION_VERSION = 7
 """Current version of the logic that extracts answers and renders prompts.
 
 Each run stores this number in run.json, so that it behaves the same after Quorum is upgraded.
@@ -24,6 +24,8 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
   that were typed with a single backslash in a JSON file, and turns `learner.skip` on by default.
 - Version 6 lets ineligible answers, such as an empty list, stop another answer from becoming the pseudo-label. It
   also reads `<solution>` tags, class numbers and BFCL's ground truth, and tells invalid queries from missing ones.
+- Version 7 adds a question's choices, passage and input to its prompt, and holds out one copy of a repeated question.
+  It also recognizes the same reasoning markers everywhere, and gives reward functions TRL's messages.
 """
 VISIBLE_STOP_VERSION = 5
 """In runs with exactly this `EXTRACTION_VERSION`, plug-in extractors always receive a closing stop string."""
