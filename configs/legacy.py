@@ -31,6 +31,8 @@ VISIBLE_STOP_VERSION = 5
 """In runs with exactly this `EXTRACTION_VERSION`, plug-in extractors always receive a closing stop string."""
 INELIGIBLE_VERSION = 6
 """In runs with an older `EXTRACTION_VERSION`, a completion with an ineligible answer abstains as unparsed."""
+SHARED_REASONING_VERSION = 7
+"""Runs with an older `EXTRACTION_VERSION` keep their reasoning markers, grading and messages for reward functions."""
 SKIPPING_VERSION = 5
 """Runs with an older `EXTRACTION_VERSION` keep `learner.skip` off, so that they replay and resume bit for bit."""
 LATEX_REPAIR_VERSION = 5
@@ -63,6 +65,8 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
         config = changed(config, {"learner.skip.enabled": False})
     if readers < INELIGIBLE_VERSION:
         config = changed(config, {"voting": config.voting.ignoring_ineligible()})
+    if readers < SHARED_REASONING_VERSION:
+        config = changed(config, {"voting": config.voting.before_version_7()})
     if readers == VISIBLE_STOP_VERSION and config.rollout.stop:
         config = changed(config, {"voting": config.voting.hiding_stop(None)})
     named = [text.partition("=")[0].strip() for text in overrides]

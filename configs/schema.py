@@ -473,8 +473,9 @@ class RunConfig(Section):
 
     @field_validator("voting")
     @classmethod
-    def _pass_stop_strings(cls, voting: VotingSection, info: ValidationInfo) -> VotingSection:
-        return voting.hiding_stop(info.data["rollout"].stop) if "rollout" in info.data else voting
+    def _pass_rollout_settings(cls, voting: VotingSection, info: ValidationInfo) -> VotingSection:
+        rollout = info.data.get("rollout")
+        return voting if rollout is None else voting.hiding_stop(rollout.stop).with_tools(bool(rollout.tools))
 
     @property
     def max_model_len(self) -> int:

@@ -289,7 +289,9 @@ class VotingSection(Section):
     alarms: AlarmSection = AlarmSection()
     """Alarm thresholds for failed answer extraction."""
     _counts_ineligible: bool = PrivateAttr(default=True)
+    _predates_version_7: bool = PrivateAttr(default=False)
     _stop: tuple[str, ...] | None = PrivateAttr(default=())
+    _has_tools: bool = PrivateAttr(default=False)
 
     @field_validator("rewards")
     @classmethod
@@ -322,6 +324,31 @@ class VotingSection(Section):
         """Return a copy of these settings in which a completion with an ineligible answer simply abstains."""
         copy = self.model_copy()
         copy._counts_ineligible = False
+        return copy
+
+    @property
+    def predates_version_7(self) -> bool:
+        """Whether a stored run keeps its old extraction, grading and messages for reward functions.
+
+        This is not a setting. `legacy.EXTRACTION_VERSION` describes the versions.
+        """
+        return self._predates_version_7
+
+    def before_version_7(self) -> VotingSection:
+        """Return a copy of these settings for which `predates_version_7` is True."""
+        copy = self.model_copy()
+        copy._predates_version_7 = True
+        return copy
+
+    @property
+    def has_tools(self) -> bool:
+        """Whether the run sets `rollout.tools`."""
+        return self._has_tools
+
+    def with_tools(self, has_tools: bool) -> VotingSection:
+        """Return a copy of these settings that knows whether the run has tools."""
+        copy = self.model_copy()
+        copy._has_tools = has_tools
         return copy
 
     @property

@@ -264,6 +264,8 @@ class ToolResult:
     output: str
     """The tool's output, or an error message unless the status is OK."""
     status: CallStatus
+    value: str | None = None
+    """What reward functions receive, as the Python literal of a list or a string. None means `output`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,7 +23,7 @@ from quorum.configs.validation import check_plugin, choose, unknown_name
 from quorum.registry import Entry, Options, Registry
 
 from .answers.comparison import is_no_answer
-from .extractors import legacy
+from .extractors import legacy, version_6
 from .extractors.auto import AutoOptions, extract_auto, read_unmarked_record
 from .extractors.boxed import extract_boxed, extract_boxed_raw
 from .extractors.json_record import JsonOptions, extract_json, json_advice, read_empty_record
@@ -90,6 +90,14 @@ class BoundExtractor:
     ineligible: ExtractorFunction | None = field(default=None, repr=False)
     stop: tuple[str, ...] = ()
     """The stop strings to hide from a plug-in extractor (see `_hiding_stop`)."""
+    predates_version_7: bool = False
+    """Whether the extractor follows the rules of an older stored run (see `extractors/version_6.py`)."""
+
+    def before_version_7(self) -> BoundExtractor:
+        """Return this extractor as a stored run up to version 6 used it."""
+        with_old_rules = version_6.activated()
+        ineligible = None if self.ineligible is None else with_old_rules(self.ineligible)
+        return replace(self, function=with_old_rules(self.function), ineligible=ineligible, predates_version_7=True)
 
     @property
     def preload(self) -> tuple[str, ...]:
@@ -296,7 +304,8 @@ def extractor_of(section: VotingSection, name: str | None = None) -> BoundExtrac
     plugin = Plugin(name=name) if name and name != section.extractor.name else section.extractor
     stop = () if section.keep_stop_string else section.hidden_stop
     is_earlier_run = not section.counts_ineligible
-    return make_extractor(without_solution_tags(plugin) if is_earlier_run else plugin, stop)
+    extractor = make_extractor(without_solution_tags(plugin) if is_earlier_run else plugin, stop)
+    return extractor.before_version_7() if section.predates_version_7 else extractor
 
 
 def make_extractor(plugin: Plugin, stop: tuple[str, ...] = ()) -> BoundExtractor:
@@ -322,7 +331,7 @@ def make_extractor(plugin: Plugin, stop: tuple[str, ...] = ()) -> BoundExtractor
 
 
 def extract_with(
-    name: str, options: dict[str, Any], text: str, stop: Sequence[str] = ()
+    name: str, options: dict[str, Any], text: str, stop: Sequence[str] = (), predates_version_7: bool = False
 ) -> tuple[str | None, str | None]:
     """Return one completion's answer and its ineligible answer, given an extractor's name and JSON options.
 
@@ -332,7 +341,8 @@ def extract_with(
         >>> extract_with("regex", {"pattern": "is (.)"}, "It is 7.")
         ('7', None)
     """
-    return _bound(name, json.dumps(options, sort_keys=True), tuple(stop)).read(text)
+    extractor = _bound(name, json.dumps(options, sort_keys=True), tuple(stop))
+    return (extractor.before_version_7() if predates_version_7 else extractor).read(text)
 
 
 @lru_cache(maxsize=64)

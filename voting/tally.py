@@ -15,9 +15,9 @@ from typing import Literal, NamedTuple
 
 from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, RolloutGroup, Tally
 
-from .answers.ground_truth import matches_ground_truth
 from .equivalence import Equivalence, Raw, Relation, outcome_of
 from .extract import BoundExtractor
+from .grading import GroundTruth
 from .ineligible import NOTHING
 from .workers.job_runner import Ask, Steps
 
@@ -74,15 +74,17 @@ def tally(
         equivalence = Raw()
         given = [Finished(one.answer, "stop") for one in jury.revealed]
         labels = (yield from read_answers(given, extract, truncated)).answers
+    equivalence = equivalence.for_prompt(group.columns)
+    label_keys = [equivalence.key(label) for label in labels if label]
     made = yield from cluster(
         group.group_id,
         answers + labels,
-        equivalence.for_prompt(group.columns),
+        equivalence,
         outcomes + [Outcome.ANSWERED] * len(jury.revealed),
         num_own=len(group.completions),
         jury_alone=jury_alone,
         jury_provenance=jury.provenance,
-        num_labels=0 if extract.is_canonical else len(jury.revealed),
+        labels=[] if extract.is_canonical else [GroundTruth(key, extract) for key in label_keys if key],
         ineligible=ineligible_of_finished(voters, ineligible) if counts_ineligible else {},
     )
     if not counts_ineligible:
@@ -147,7 +149,8 @@ def read_answers(
     if texts:
         options = extract.options.model_dump(mode="json")
         asked = tuple((extract.name, options, text) for text in texts)
-        results = yield Ask("quorum.voting.extract:extract_with", asked, (extract.stop,), is_remembered=False)
+        settings = (extract.stop, extract.predates_version_7)
+        results = yield Ask("quorum.voting.extract:extract_with", asked, settings, is_remembered=False)
         by_text = dict(zip(texts, results, strict=True))
         for i in read:
             result = by_text[completions[i].text]
@@ -169,7 +172,7 @@ def cluster(
     num_own: int | None = None,
     jury_alone: bool = False,
     jury_provenance: str = "",
-    num_labels: int = 0,
+    labels: Sequence[GroundTruth] = (),
     ineligible: Mapping[int, str | None] | None = None,
 ) -> Steps[Tally]:
     """Cluster the k answers of one group, together with j answers from outside voters such as a teacher.
@@ -190,8 +193,8 @@ def cluster(
         num_own: The number k of the group's own answers. None means that there are no external votes.
         jury_alone: Whether to cluster the external votes first and only then add the group's answers to those clusters.
         jury_provenance: The name of the source of the external votes.
-        num_labels: How many answers at the end of `answers` are given labels, such as ground truth. A label also
-            matches the answers that differ from it only in notation, so "43.0" matches "43" under any equivalence.
+        labels: The given labels among the external votes, such as ground truth. A label also matches the answers
+            that differ from it only in notation, so "43.0" matches "43" under any equivalence.
         ineligible: The indices of the voters that may give an ineligible answer, each with the one extracted, if any.
     """
     keys = [None if answer is None else equivalence.key(answer) for answer in answers]
@@ -199,8 +202,8 @@ def cluster(
     counts = Counter(key for key in keys if key is not None)
     distinct = sorted(counts)
     relation = yield from _compare_keys(equivalence, distinct, counts)
-    for label in filter(None, keys[len(keys) - num_labels :]):
-        alike = frozenset(combinations((i for i, key in enumerate(distinct) if matches_ground_truth(label, key)), 2))
+    for label in labels:
+        alike = frozenset(combinations((i for i, key in enumerate(distinct) if label.matches(key)), 2))
         relation = replace(relation, pairs=relation.pairs | alike, apart=relation.apart - alike)
     chosen = Counter(key for key in keys[k:] if key is not None) if jury_alone else counts
     ranked = {i for i, key in enumerate(distinct) if key in chosen} if jury_alone else set()

@@ -60,8 +60,8 @@ def with_options(
     """Return validated voting settings, built from the dictionary `tree` with a new vote rule and changed values.
 
     `rule` is the name of the new rule, or None to keep the current one. `options` maps setting names to new values.
-    `base` is the section that `tree` came from. If it belongs to an older run, the result treats ineligible answers as
-    that run did, unless `options` selects an extractor.
+    `base` is the section that `tree` came from. If it belongs to an older run, the result reads answers as that run
+    did, unless `options` selects an extractor.
     """
     if rule is not None:
         tree["rule"] = {"name": rule, "options": {}}
@@ -81,12 +81,19 @@ def with_options(
     if problems:
         raise ConfigError(problems)
     try:
-        made = VotingSection.model_validate(tree).hiding_stop(base.hidden_stop)
+        made = VotingSection.model_validate(tree).hiding_stop(base.hidden_stop).with_tools(base.has_tools)
     except ValidationError as error:
         raise ConfigError(describe(error, prefix=("voting",))) from error
     if problems := check(made):
         raise ConfigError(problems)
-    return made if base.counts_ineligible or "extractor" in (options or {}) else made.ignoring_ineligible()
+    return made if "extractor" in (options or {}) else _with_rules_of(base, made)
+
+
+def _with_rules_of(base: VotingSection, made: VotingSection) -> VotingSection:
+    """Return `made` with the rules of an earlier release that `base` keeps."""
+    if base.predates_version_7:
+        made = made.before_version_7()
+    return made if base.counts_ineligible else made.ignoring_ineligible()
 
 
 def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:

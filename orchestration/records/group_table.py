@@ -36,7 +36,7 @@ from quorum.types import (
 )
 
 from .jsonl import as_fields
-from .observation_column import OBSERVATION, read_observation, stored_observations
+from .observation_column import OBSERVATIONS, read_observation, stored_observations, with_current_observations
 from .rollbacks import Rollbacks
 
 ARROW_BYTES = (1 << 31) - 1
@@ -118,7 +118,7 @@ GROUP_SCHEMA = pa.schema(
         ("completions", _list_of(COMPLETION)),
         *VOTE_FIELDS,
         ("loss_weight", pa.float64()),
-        ("observations", _list_of(_list_of(OBSERVATION))),
+        OBSERVATIONS,
     ],
     metadata={"quorum.groups": "2"},
 )
@@ -269,7 +269,7 @@ def with_columns(rows: Any, names: Sequence[str]) -> Any:
     for name in names:
         if name not in rows.schema.names:
             rows = rows.append_column(name, pa.nulls(len(rows), GROUP_SCHEMA.field(name).type))
-    return rows.select(names)
+    return with_current_observations(rows.select(names))
 
 
 def read_file(path: Path, columns: Sequence[str] = (), row: int | None = None) -> pa.Table:
@@ -377,7 +377,9 @@ def _size_of(completion: Completion) -> int:
     """Return the size in bytes of a completion's text or of its token IDs, whichever is larger."""
     text, token_bytes = completion.text, completion.token_ids.nbytes
     for seen in completion.observations:
-        text += seen.turn_text + seen.text + "".join(one.arguments + one.output for one in seen.results)
+        text += (
+            seen.turn_text + seen.text + "".join(one.arguments + one.output + (one.value or "") for one in seen.results)
+        )
         token_bytes += seen.token_ids.nbytes
     return max(len(text) if text.isascii() else len(text.encode("utf-8", "replace")), token_bytes)
 

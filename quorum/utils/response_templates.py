@@ -22,6 +22,8 @@ CALL_TOKENS = (
     *("[TOOL_CALLS]", "[CALL_ID]", "[ARGS]"),  # Mistral
 )
 """The special tokens that are part of a tool call's syntax, apart from those that decoding always keeps."""
+BARE_JSON_CALL = re.compile(r'<\|python_tag\|>\s*+|(?=\{\s*+"(?:name|type)"[^{}]*"parameters"\s*+:)')
+"""Matches up to the JSON object of a call in the format of Llama 3."""
 
 _NAME = r"(?P<name>[\w.-]++)"
 

@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from quorum.types import GroupRequest
+from quorum.utils.reasoning import ALL_MARKERS
 
 from ..stop_strings import text_until_stop
 
@@ -30,6 +31,7 @@ such a pair, so they must be excluded explicitly.
 """
 CHANNELS = frozenset(("<|start|>", "<|channel|>", "<|message|>", "<|end|>"))
 """The special tokens that separate reasoning from the final answer in gpt-oss models."""
+MAX_MARKER_TOKENS = max(len(marker.encode()) for marker in ALL_MARKERS)
 MAX_BEGUN_TOKENS = 3
 """The maximum number of tokens that an incomplete UTF-8 character can occupy at the end of a completion.
 
@@ -88,21 +90,34 @@ def completion_text(
 
 
 def _decode(tokenizer: Any, token_ids: list[int], kept: tuple[str, ...]) -> str:
+    left_out = _left_out(tokenizer, kept)
+    token_ids = [
+        token
+        for index, token in enumerate(token_ids)
+        if token not in left_out or _starts_marker(tokenizer, token_ids[index : index + MAX_MARKER_TOKENS])
+    ]
+    return _decode_all(tokenizer, token_ids)
+
+
+def _starts_marker(tokenizer: Any, token_ids: list[int]) -> bool:
+    """Return whether the tokens begin with a marker that opens or closes reasoning."""
+    return _decode_all(tokenizer, token_ids).startswith(ALL_MARKERS)
+
+
+def _decode_all(tokenizer: Any, token_ids: list[int]) -> str:
     from transformers import PreTrainedTokenizerFast
 
-    left_out = _left_out(tokenizer, kept)
-    if left_out is not None:
-        token_ids = [token for token in token_ids if token not in left_out]
     # Call the Rust backend directly, because the transformers wrapper takes longer than the decoding itself.
     if getattr(type(tokenizer), "_decode", None) is PreTrainedTokenizerFast._decode:
-        return str(tokenizer._tokenizer.decode(token_ids, skip_special_tokens=left_out is None))
-    plain = {"skip_special_tokens": left_out is None, "clean_up_tokenization_spaces": False}
-    return str(tokenizer.decode(token_ids, **plain))
+        return str(tokenizer._tokenizer.decode(token_ids, skip_special_tokens=False))
+    # A tokenizer that does not list its special tokens must remove them itself.
+    skips = not getattr(tokenizer, "added_tokens_decoder", None)
+    return str(tokenizer.decode(token_ids, skip_special_tokens=skips, clean_up_tokenization_spaces=False))
 
 
 @lru_cache(maxsize=8)
-def _left_out(tokenizer: Any, kept: tuple[str, ...]) -> frozenset[int] | None:
-    """Return the IDs of the special tokens to remove from decoded text, or None to remove all special tokens.
+def _left_out(tokenizer: Any, kept: tuple[str, ...]) -> frozenset[int]:
+    """Return the IDs of the special tokens to remove from decoded text, unless they start a reasoning marker.
 
     Paired tags such as `<think>` and `</think>`, the channel markers of gpt-oss and the tokens in `kept` stay.
     """
@@ -111,17 +126,17 @@ def _left_out(tokenizer: Any, kept: tuple[str, ...]) -> frozenset[int] | None:
     named = {name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)} if special else set()
     opening = {name for name in special if len(name) > 1 and f"{name[0]}/{name[1:]}" in special}
     tags = (opening | {f"{name[0]}/{name[1:]}" for name in opening}) - named - BEGIN_AND_END
-    tags |= special.keys() & kept
+    tags |= special.keys() & {*kept, *ALL_MARKERS}
     if "<|channel|>" in special:
         tags |= CHANNELS & special.keys() - named
-    return frozenset(number for name, number in special.items() if name not in tags) if tags else None
+    return frozenset(number for name, number in special.items() if name not in tags)
 
 
 @lru_cache(maxsize=8)
 def _removed_names(tokenizer: Any, kept: tuple[str, ...]) -> tuple[str, ...]:
     """Return the names of the special tokens that decoding removes, such as `<|im_start|>`."""
     left_out, added = _left_out(tokenizer, kept), getattr(tokenizer, "added_tokens_decoder", {})
-    return tuple(str(one) for number, one in added.items() if (one.special if left_out is None else number in left_out))
+    return tuple(str(one) for number, one in added.items() if number in left_out)
 
 
 # ---- Requests

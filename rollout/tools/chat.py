@@ -15,6 +15,7 @@ from typing import Any
 
 from quorum.errors import ConfigError, one_line
 from quorum.types import Int32Array, ToolResult
+from quorum.utils.reasoning import split_reasoning
 from quorum.utils.response_templates import parameter_schemas
 from quorum.utils.strict_json import parse_json
 
@@ -28,7 +29,6 @@ _ARGUMENTS = {"quorumkey": _VALUE}
 # The quotation mark reveals whether the template writes a tool's output as a JSON string.
 _OUTPUT, _ANY_OUTPUT = 'quorum"output', re.compile(r'quorum\\?"output')
 _PART_OF_CALL = re.compile(r'</.*|<\|"\|>|.*tool.call.*', re.IGNORECASE)
-_REASONING = (("<think>", "</think>"), ("<|channel>", "<channel|>"), ("[THINK]", "[/THINK]"))
 
 
 class ChatFormat:
@@ -83,7 +83,7 @@ class ChatFormat:
         if not ends:
             raise ValueError("does not end a turn of tool calls with a special token")
         shared = re.sub(r"<[^<>]*\Z", "", os.path.commonprefix([header, chat]))  # Two tags may begin alike.
-        return _after_reasoning("", chat[len(shared) : ends[0].start()]).strip(), ends[0][0], output[0] != _OUTPUT
+        return _without_reasoning(chat[len(shared) : ends[0].start()]).strip(), ends[0][0], output[0] != _OUTPUT
 
     def _choose_parser(self, call: str) -> Parser:
         for parser in candidate_parsers(self._tokenizer, self._settings.schemas):
@@ -104,7 +104,7 @@ class ChatFormat:
 
     def parse(self, context_ids: Int32Array, turn_ids: Int32Array) -> Turn:
         before, text = self._tokens.decode(context_ids, turn_ids)
-        return Turn(text, _read_calls(self._parser, _after_reasoning(before, text)))
+        return Turn(text, _read_calls(self._parser, _without_reasoning(text, before)))
 
     def encode(self, turn: Turn, results: Sequence[ToolResult]) -> tuple[Int32Array, str]:
         # The model wrote the names, so an unknown one must not become part of the markup.
@@ -120,14 +120,10 @@ class ChatFormat:
         return self._tokens.encode([first, *rest], outputs)
 
 
-def _after_reasoning(before: str, text: str) -> str:
-    """Remove the reasoning from a turn. The context `before` may end with the tag that opens the reasoning."""
-    for opening, closing in _REASONING:
-        if before.rstrip().endswith(opening) or text.lstrip().startswith(opening):
-            return text.partition(closing)[2]
-        if opening in text:
-            return re.sub(rf"(?s){re.escape(opening)}.*?(?:{re.escape(closing)}|\Z)", "", text)
-    return text
+def _without_reasoning(text: str, context: str = "") -> str:
+    """Remove the reasoning from a turn. The `context` before the turn may have opened the reasoning."""
+    parts = split_reasoning(text, context)
+    return parts.preamble + parts.reply
 
 
 def _read_calls(parser: Parser, text: str) -> tuple[ToolCall, ...]:

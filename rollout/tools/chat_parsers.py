@@ -5,12 +5,13 @@ Each parser returns no calls for a final answer, and raises an exception for a c
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from quorum.utils.response_templates import FORMATS, parameter_schemas, parse_calls
+from quorum.utils.response_templates import BARE_JSON_CALL, FORMATS, parameter_schemas, parse_calls
 from quorum.utils.strict_json import parse_json
 
 Calls = list[tuple[Any, Any]]
@@ -18,7 +19,11 @@ Calls = list[tuple[Any, Any]]
 Parser = Callable[[str], Calls]
 
 _JSON_IN_TAGS = {"open": "<tool_call>", "close": "</tool_call>", "content": "json", "repeats": True}
-_BARE_JSON = re.compile(r'<\|python_tag\|>|(?=\{\s*+"(?:name|type)"(?s:.*)"parameters"\s*+:)')
+_NEXT_CALL = re.compile(r"\s*+[;,]?\s*+(?=\{)")
+_BUILT_IN_CALL = re.compile(
+    r"(?:\A|assistant|<\|channel\|>\w++) ?to=(?!functions\.)([\w.-]++)[^\n]{0,80}?<\|message\|>"
+)
+"""Matches a call of a tool that gpt-oss knows from its training, such as `python`."""
 
 
 def candidate_parsers(tokenizer: Any, schemas: Sequence[Mapping[str, Any]]) -> Iterator[Parser]:
@@ -32,6 +37,8 @@ def candidate_parsers(tokenizer: Any, schemas: Sequence[Mapping[str, Any]]) -> I
 
 
 def _parse_format(name: str, parameters: Mapping[str, Mapping[str, Any]], text: str) -> Calls:
+    if name == "gpt-oss" and (built_in := _BUILT_IN_CALL.search(text)):
+        return [(built_in[1], {})]  # The model gets an error that says which tools or arguments exist.
     return parse_calls(text, name, parameters) if any(opener in text for opener in FORMATS[name].openers) else []
 
 
@@ -48,9 +55,12 @@ def _parse_template(template: dict[str, Any], schemas: Sequence[Any], text: str)
 
 
 def _parse_bare_json(text: str) -> Calls:
-    """Read the format of Llama 3, in which the whole turn is one JSON object."""
-    text = text.strip()
-    if (start := _BARE_JSON.match(text)) is None:
-        return []
-    call = parse_json(text[start.end() : text.rfind("}") + 1])
-    return [(call["name"], call["parameters"])]
+    """Read the format of Llama 3, in which each call is a JSON object. Semicolons separate several calls."""
+    calls: Calls = []
+    start = BARE_JSON_CALL.search(text)
+    while start is not None:
+        end = json.JSONDecoder().raw_decode(text, start.end())[1]
+        call = parse_json(text[start.end() : end])
+        calls.append((call["name"], call["parameters"]))
+        start = _NEXT_CALL.match(text, end)
+    return calls

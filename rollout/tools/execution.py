@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import Any, get_type_hints
+from typing import Any, NamedTuple, get_type_hints
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -16,22 +17,36 @@ from quorum.configs.functions import resolve_function
 from quorum.types import CallStatus
 
 CUT_NOTE = "[output cut]"
+MAX_VALUE_CHARACTERS = 100_000
+"""The limit for a result that is stored for reward functions. A longer list loses its last items."""
+_MAX_DEPTH = 16
 
 
-def execute(address: str, arguments: str, max_characters: int) -> tuple[CallStatus, str]:
-    """Call a tool with the arguments in a JSON object, and return the status and the text for the model."""
+class Execution(NamedTuple):
+    """The outcome of one call. `ToolResult` describes the fields."""
+
+    status: CallStatus
+    output: str
+    value: str | None = None
+
+
+def execute(address: str, arguments: str, max_characters: int) -> Execution:
+    """Call a tool with the arguments in a JSON object, and return the outcome."""
     function = resolve_function(address)
     try:
         values = _checked_arguments(function, json.loads(arguments))
     except (TypeError, ValueError) as error:
-        return CallStatus.MALFORMED, limited(f"Error: {error}.", max_characters)
+        return Execution(CallStatus.MALFORMED, limited(f"Error: {error}.", max_characters))
     try:
         result = function(**values)
         if inspect.isawaitable(result):
             result = _event_loop().run_until_complete(result)
-        return CallStatus.OK, limited(_as_text(result), max_characters)
+        output = limited(_as_text(result), max_characters)
+        value = _as_literal(result)
+        return Execution(CallStatus.OK, output, None if value == repr(output) else value)
     except BaseException as error:  # noqa: BLE001 - a user's function can raise anything, including SystemExit
-        return CallStatus.ERROR, limited(f"Error: {type(error).__name__}: {error}", max_characters)
+        output = limited(f"Error: {type(error).__name__}: {error}", max_characters)
+        return Execution(CallStatus.ERROR, output, _as_literal({"error": str(error)}))
 
 
 def limited(text: str, max_characters: int) -> str:
@@ -65,6 +80,33 @@ def _as_text(result: Any) -> str:
         with suppress(TypeError, ValueError):
             return json.dumps(result, ensure_ascii=False, default=str)
     return str(result)
+
+
+def _as_literal(result: Any) -> str:
+    """Write a result as a Python literal. As in TRL, a list stays a list, and any other value becomes a string."""
+    if not isinstance(result, list):
+        return repr(limited(str(result), MAX_VALUE_CHARACTERS))
+    items = []
+    size = 0
+    for item in result:
+        literal = repr(_plain_data(item))
+        size += len(literal) + len(", ")
+        if size > MAX_VALUE_CHARACTERS:
+            break
+        items.append(literal)
+    return f"[{', '.join(items)}]"
+
+
+def _plain_data(value: Any, depth: int = 0) -> Any:
+    """Replace every object that has no Python literal, such as a date, with its text."""
+    if isinstance(value, dict) and depth < _MAX_DEPTH:
+        return {_plain_data(key, depth + 1): _plain_data(item, depth + 1) for key, item in value.items()}
+    if isinstance(value, list | tuple) and depth < _MAX_DEPTH:
+        items = [_plain_data(item, depth + 1) for item in value]
+        return items if isinstance(value, list) else tuple(items)
+    if isinstance(value, float) and math.isfinite(value):
+        return float(value)
+    return value if value is None or type(value) in (bool, int, bytes) else str(value)
 
 
 @cache

@@ -20,7 +20,7 @@ from quorum.types import CallStatus, ToolResult
 from quorum.utils.fork_server import DONE, encode_line
 from quorum.utils.forked_workers import START_SECONDS, Server, Worker
 
-from .execution import execute, limited
+from .execution import Execution, execute, limited
 from .interface import ToolCall, ToolSettings
 
 # A tool may run a model, so only its wall-clock time is limited.
@@ -73,21 +73,21 @@ class ToolRunner:
         """
         if call.problem or call.name not in self._addresses:
             problem = call.problem or f"there is no tool {call.name!r}. The tools are: {', '.join(self._addresses)}."
-            status, output = CallStatus.MALFORMED, f"Error: {problem}"
+            done = Execution(CallStatus.MALFORMED, f"Error: {problem}")
         else:
             self._num_running += 1
             try:
                 # This timeout allows for the worst case, in which all earlier calls run one after another.
                 async with asyncio.timeout(self._num_running * (self._limits.timeout_seconds + _FORK_SECONDS)):
                     async with self._slots:
-                        status, output = await self._run_in_worker(call)
+                        done = await self._run_in_worker(call)
             finally:
                 self._num_running -= 1
-        texts = (call.name, call.arguments, limited(output, self._limits.max_output_characters))
+        texts = (call.name, call.arguments, limited(done.output, self._limits.max_output_characters))
         name, arguments, output = (text.encode(errors="replace").decode() for text in texts)  # Replaces surrogates.
-        return ToolResult(name=name, arguments=arguments, output=output, status=status)
+        return ToolResult(name=name, arguments=arguments, output=output, status=done.status, value=done.value)
 
-    async def _run_in_worker(self, call: ToolCall) -> tuple[CallStatus, str]:
+    async def _run_in_worker(self, call: ToolCall) -> Execution:
         limits, loop = self._limits, asyncio.get_running_loop()
         job = (self._addresses[call.name], call.arguments, limits.max_output_characters)
         request = encode_line([_NO_CPU_LIMIT, f"{execute.__module__}:execute", [job]])
@@ -100,12 +100,14 @@ class ToolRunner:
                     reply += data
             outcome, value, _ = json.loads(reply)
             if is_reusable := outcome == DONE:
-                return CallStatus(value[0]), value[1]
-            return CallStatus.ERROR, f"Error: {value or 'MemoryError'}"
+                return Execution(CallStatus(value[0]), *value[1:])
+            return Execution(CallStatus.ERROR, f"Error: {value or 'MemoryError'}")
         except TimeoutError:
-            return CallStatus.TIMED_OUT, f"Error: the call took longer than {limits.timeout_seconds:g} seconds."
+            return Execution(
+                CallStatus.TIMED_OUT, f"Error: the call took longer than {limits.timeout_seconds:g} seconds."
+            )
         except (OSError, ValueError):
-            return CallStatus.ERROR, "Error: the tool's process ended without a result."
+            return Execution(CallStatus.ERROR, "Error: the tool's process ended without a result.")
         finally:
             if is_reusable:
                 self._idle.append(worker)

@@ -12,7 +12,8 @@ import numpy as np
 from quorum.errors import ConfigError
 from quorum.types import Int32Array
 
-_CONTEXT_TOKENS = 8
+# The decoded context must hold a whole reasoning marker, even if each byte is a token.
+_CONTEXT_TOKENS = 32
 
 
 class EpisodeTokenizer:

@@ -10,6 +10,17 @@ from quorum.rollout.tools.interface import ToolSettings
 from quorum.rollout.tools.schemas import describe_tool
 
 CALC = "quorum.tools:calc"
+JSON_CALL = '<tool_call>\n{"name": "calc", "arguments": {"expression": "7"}}\n</tool_call>'
+TURNS = {
+    "qwen2_5": f"{JSON_CALL}<|im_end|>",
+    "qwen3": f"<think>\nHm.\n</think>\n\n{JSON_CALL}<|im_end|>",
+    "qwen3_5_think": "<tool_call>\n<function=calc>\n<parameter=expression>\n7\n</parameter>\n</function>\n"
+    "</tool_call><|im_end|>",
+    "llama3_1": '{"name": "calc", "parameters": {"expression": "7"}}<|eot_id|>',
+    "glm4moe": "<tool_call>calc\n<arg_key>expression</arg_key>\n<arg_value>7</arg_value>\n</tool_call><|observation|>",
+    "gptoss": '<|channel|>commentary to=functions.calc json<|message|>{"expression": "7"}<|call|>',
+    "gemma4": '<|tool_call>call:calc{expression:<|"|>7<|"|>}<tool_call|><|tool_response>',
+}
 
 
 def settings_of(*addresses, **limits):

@@ -8,20 +8,19 @@ gives no answer unless the completion also marks one explicitly.
 from __future__ import annotations
 
 import re
-from collections import deque
 
 from quorum.registry import Options
 
 from ..answers.spelling import to_halfwidth
 from ..ineligible import NOTHING
 from .boxed import extract_boxed, last_match
+from .conclusion import UNANSWERED, extract_conclusion
 from .json_record import is_blank, leaves, read_record
 from .repetition import MIN_LOOP_CHARACTERS
+from .reply import split_thinking
 from .sentence import (
     IMPOSSIBLE,
     IN_GROUPS,
-    UNANSWERED,
-    extract_conclusion,
     is_formula,
     phrase,
     phrases,
@@ -32,16 +31,6 @@ from .sentence import (
 from .stated import ChoiceOptions, extract_choice, read_value, statement_at
 from .structure import Structure, closing_bracket, find_structures
 
-_THOUGHT = "(?:think(?:ing)?|thought|reasoning|seed:think)>"
-_OPENED = re.compile(
-    rf"<{_THOUGHT}|<\|channel>thought|<\|channel\|>analysis|\[THINK\]|◁think▷"
-    r"|<\|begin_of_thought\|>|<\|im_start\|>think"
-)
-_CLOSED = re.compile(
-    rf"</{_THOUGHT}|<channel\|>|<\|channel\|>final<\|message\|>|\[/THINK\]|◁/think▷"
-    r"|<\|end_of_thought\|>|<\|im_start\|>answer|\\end\{think[}>]?"
-)
-_MAY_THINK = ("<", "THINK]", "think▷", "\\end{think")
 _BOX = "\\boxed{"
 _ONLY_BOX = re.compile(r"\\boxed\{(-?[0-9]+(?:[./][0-9]+)?|[(\[][0-9]+, ?[0-9]+[)\]])\}[)\]$.\s\\]*")
 _MAX_CHARACTERS = 200_000
@@ -283,17 +272,6 @@ def _follows_bullet_list(text: str, place: int) -> bool:
         .lstrip()
         .startswith(("- ", "* ", "• "))
     )
-
-
-def split_thinking(text: str) -> tuple[str, str]:
-    """Split a completion into (thinking, reply). If a thinking block is never closed, the reply is empty."""
-    if not any(mark in text for mark in _MAY_THINK):
-        return "", text
-    end = deque(_CLOSED.finditer(text), maxlen=1)
-    closed = end[0].end() if end else 0
-    if (opened := _OPENED.search(text, closed)) is not None:
-        return text[opened.end() :], ""
-    return _OPENED.sub("", text[: end[0].start()]) if end else "", text[closed:]
 
 
 def _try_solution_tags(text: str) -> str | None:

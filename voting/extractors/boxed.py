@@ -1,7 +1,6 @@
 r"""Extractors for the last `\boxed{}` of a completion: a tolerant one, and one that mimics the official SRT code.
 
-The module also has two helpers for all extractors. `after_thinking` skips the thinking block, and `last_match` searches
-from the end of the text.
+The module also has `last_match`, with which all extractors search from the end of a text.
 """
 
 from __future__ import annotations
@@ -11,29 +10,10 @@ from collections import deque
 
 from quorum.registry import Options
 
+from .reply import after_thinking
+
 # `last_match` searches about this many characters at the end of a text before it searches the whole text.
 _TAIL = 400
-_THINKING = ("think", "thinking", "thought")
-
-
-def after_thinking(text: str) -> str:
-    """Return the text after the last thinking block, so that drafts inside the block are not taken as answers.
-
-    The result is the whole text if there is no such block, and "" if the block is never closed.
-
-    Example:
-        >>> after_thinking("<think>5? No.</think> It is 6."), after_thinking("It is 6."), after_thinking("<think>5?")
-        (' It is 6.', 'It is 6.', '')
-    """
-    if "<" not in text:
-        return text
-    for tag in _THINKING:
-        closed = text.rfind(f"</{tag}>")
-        if text.rfind(f"<{tag}>") > closed:
-            return ""
-        if closed >= 0:
-            text = text[closed + len(tag) + 3 :]
-    return text
 
 
 def last_match(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:

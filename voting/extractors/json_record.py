@@ -18,7 +18,7 @@ from quorum.registry import Options
 from quorum.utils.strict_json import parse_json
 
 from ..ineligible import NOTHING
-from .boxed import after_thinking
+from .reply import after_thinking
 
 MAX_CHARACTERS = 100_000
 """A JSON answer or list of tool calls with more characters than this casts no vote."""

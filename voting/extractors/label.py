@@ -9,7 +9,7 @@ from pydantic import Field, field_validator
 
 from quorum.registry import Options
 
-from .boxed import after_thinking
+from .reply import after_thinking
 
 _DECORATION = r"""[ \t*_`"'\u201c\u201d\u2018\u2019\[\]()$]{0,12}"""
 _MARKER = (

@@ -7,7 +7,8 @@ import re
 from quorum.registry import Options
 
 from ..answers.spelling import MATH
-from .boxed import after_thinking, extract_boxed, last_match
+from .boxed import extract_boxed, last_match
+from .reply import after_thinking
 from .stated import is_inline_math
 
 NUMBER = re.compile(

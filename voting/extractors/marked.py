@@ -15,8 +15,9 @@ from pydantic import Field, ValidationInfo, field_validator
 
 from quorum.registry import Options
 
-from .boxed import after_thinking, extract_boxed
+from .boxed import extract_boxed
 from .last_number import extract_last_number
+from .reply import after_thinking
 
 _OPEN, _CLOSE = "<answer>", "</answer>"
 

@@ -6,7 +6,7 @@ import re
 
 from quorum.registry import Options
 
-from .boxed import after_thinking
+from .reply import after_thinking
 
 _QUERY_START = r"(?:select\b|with\s[^;()]{1,200}(?:\([^;()]{0,500}\)\s{0,20}as[^;()]{0,40}|\bas\b[^;()]{0,40})\()"
 """Matches "SELECT", or "WITH name AS (" with an optional list of columns after the name."""

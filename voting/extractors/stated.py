@@ -15,7 +15,8 @@ from pydantic import Field, field_validator
 from quorum.registry import Options
 
 from ..answers.spelling import MATH
-from .boxed import after_thinking, extract_boxed, last_match
+from .boxed import extract_boxed, last_match
+from .reply import after_thinking
 
 _BLOCK = r"\{(?:align|equation|gather|center|aligned|gathered|split)\*?\}"
 SPACE = "".join(char for char in map(chr, range(0x3001)) if char.isspace())

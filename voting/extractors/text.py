@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from quorum.registry import Options
 
-from .auto import split_thinking
+from .reply import split_thinking
 
 
 class TextOptions(Options):

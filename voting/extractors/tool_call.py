@@ -16,11 +16,12 @@ from typing import Any, Literal
 
 from quorum.errors import ConfigError
 from quorum.registry import Options
+from quorum.utils.reasoning import split_reasoning
 from quorum.utils.response_templates import FORMATS, find_format, load_templates, parameter_schemas, parse_calls
 from quorum.utils.strict_json import parse_json
 
 from ..ineligible import NOTHING
-from .boxed import after_thinking
+from . import version_6
 from .json_record import MAX_CHARACTERS, RECORD_START, bracket_end, canonical_json
 from .repetition import without_loop
 from .structure import TOOL_MARKUP
@@ -50,10 +51,6 @@ _ATTEMPTED_CALL = re.compile(
 
 It does not match mathematics in a reply, such as `f(x) = 2x` or a LaTeX fraction.
 """
-_REASONING_CHANNEL = re.compile(
-    r"<\|channel\|>analysis<\|message\|>.*?(?:<\|end\|>|\Z)|<\|channel>thought.*?(?:<channel\|>|\Z)", re.DOTALL
-)
-"""Matches the reasoning of gpt-oss and of Gemma 4."""
 _JSON_CONSTANTS = {"true": True, "false": False, "null": None}
 
 
@@ -153,9 +150,11 @@ def read_declined_call(text: str, options: ToolCallOptions | None = None) -> str
 
 def _reply(text: str, options: ToolCallOptions | None) -> str:
     """Return a completion without its reasoning."""
-    if options and options.parser == "transformers":
-        text = _REASONING_CHANNEL.sub("", text).rpartition("<channel|>")[2]  # The prompt may have opened the channel.
-    return after_thinking(text)
+    if version_6.is_active():
+        has_channels = options is not None and options.parser == "transformers"
+        return version_6.after_thinking(version_6.without_channels(text) if has_channels else text)
+    parts = split_reasoning(text)
+    return parts.reply and parts.preamble + parts.reply
 
 
 def _all_calls(reply: str, options: ToolCallOptions | None) -> Iterator[Call]:

@@ -36,6 +36,7 @@ from .reward_signatures import (
     parameters_of,
 )
 from .reward_signatures import Function as Function
+from .transcripts import decode_messages
 
 Values = list[float | None]
 
@@ -57,7 +58,7 @@ class ScoringRequest(TypedDict):
     texts: list[str]
     """The text of each completion, including any tool calls and their output."""
     messages: NotRequired[list[list[dict[str, Any]]]]
-    """Each completion as chat messages. Present only if the prompt is a chat and a completion called a tool."""
+    """Each completion as encoded chat messages. Present only if the prompt is a chat and the run has tools."""
     token_ids: list[list[int]] | None
     """The tokens of each completion, or None if only the texts are known."""
     labels: Sequence[Any]
@@ -173,7 +174,7 @@ def _call_trl(function: Function, request: ScoringRequest) -> tuple[Any, list[di
     single_turns = [text if isinstance(prompt, str) else [{"role": "assistant", "content": text}] for text in texts]
     arguments |= {name: list(request["labels"]) for name in sorted(names)} | {
         "prompts": [prompt] * len(texts),
-        "completions": request.get("messages", single_turns),
+        "completions": list(map(decode_messages, request["messages"])) if "messages" in request else single_turns,
         "completion_ids": request["token_ids"],
         "log_extra": _ignore,
         "log_metric": partial(_log_metric, logged),

@@ -7,8 +7,7 @@ from collections.abc import Iterator, Sequence
 from quorum.configs.schema import RunConfig
 from quorum.data.ground_truth.answer_forms import requested_formats
 from quorum.errors import ConfigError
-
-_REASONING_ENDS = ("</think>", "</thinking>", "</thought>", "</reasoning>")
+from quorum.utils.reasoning import MARKERS
 
 
 def check_sampling(config: RunConfig, *, syncs_weights: bool) -> None:
@@ -46,7 +45,7 @@ def early_stop_notes(stop: Sequence[str], prompt: str) -> list[str]:
         f"rollout.stop contains {one!r}, which ends the model's reasoning. Completions would stop before the final "
         "answer, and the vote would read a draft or nothing. Remove this stop string."
         for one in stop
-        if one.strip() in _REASONING_ENDS
+        if one.strip() in MARKERS.values()
     ]
     return notes + [
         f"rollout.stop contains {one!r}, but the prompts ask for an answer as {form.name}. Completions would stop "

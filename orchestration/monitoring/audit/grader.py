@@ -16,9 +16,10 @@ from quorum.configs.sections import Plugin
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
-from quorum.voting.answers.ground_truth import matches_ground_truth
 from quorum.voting.answers.sql_execution import RESULT
 from quorum.voting.api import Voting
+from quorum.voting.extract import extractor_of
+from quorum.voting.grading import GroundTruth, has_latex
 from quorum.voting.inputs import group_of_texts
 from quorum.voting.similarity import chrf, field_overlap
 
@@ -28,6 +29,8 @@ _LOG = logging.getLogger(__name__)
 _MAX_CACHED_PAIRS = 1 << 20
 # For all other kinds, the ground truth is converted to the form in which answers are stored, and compared as text.
 _COMPARED_BY_EQUIVALENCE = (AnswerKind.SHORT, AnswerKind.TEXT)
+# The name of an extractor, a ground-truth answer and an extracted answer.
+_Comparison = tuple[str | None, str, str]
 
 
 class Grader:
@@ -59,8 +62,13 @@ class Grader:
         used = Plugin(name="math_verify") if section.equivalence.name == "raw" else section.equivalence
         reading = VotingSection(extractor=section.extractor, equivalence=used, service=section.service)
         self._section, self._run, self._voting = section, run, Voting(reading, plugins=plugins)
+        # These equivalences cannot read LaTeX. The workers of math-verify start only when they are first needed.
+        self._latex: Voting | None = None
+        is_short = answer_kind(section) is AnswerKind.SHORT
+        if used.name in ("exact", "numeric") and is_short and not section.predates_version_7:
+            self._latex = Voting(VotingSection(equivalence=Plugin(name="math_verify"), service=section.service))
         self._given_columns = columns
-        self._cache: dict[tuple[str, str], bool] = {}
+        self._cache: dict[_Comparison, bool] = {}
         # Maps (prompt ID, text) to the text's canonical record, class or query result. None means unusable.
         self._forms: dict[tuple[str, str], str | None] = {}
         self.unusable_prompts: set[str] = set()
@@ -87,23 +95,27 @@ class Grader:
         Raises:
             VotingError: no worker process can be started.
         """
-        self.compare_batch([(reference, answers)])
-        return [answer is not None and self._cache[reference, answer] for answer in answers]
+        self._compare_batch([(None, reference, answers)])
+        return [answer is not None and self._cache[None, reference, answer] for answer in answers]
 
-    def compare_batch(self, rows: Iterable[tuple[str, Sequence[str | None]]]) -> None:
-        """Compare many (ground truth, answers) rows in parallel and cache the results for later `grade` calls."""
+    def _compare_batch(self, rows: Iterable[tuple[str | None, str, Sequence[str | None]]]) -> None:
+        """Compare answers with ground truth in parallel, and cache the results.
+
+        Each row holds the name of its data source's own extractor (or None), the ground truth and the answers.
+        """
         if len(self._cache) > _MAX_CACHED_PAIRS:
             self._cache.clear()
-        pairs = {
-            (reference, answer): None
-            for reference, answers in rows
-            for answer in answers
-            if answer is not None and (reference, answer) not in self._cache
-        }
-        alike = {pair: matches_ground_truth(*pair) for pair in pairs}
-        comparable = [pair for pair in pairs if not alike[pair] and all(self._voting.key(text) for text in pair)]
-        verdicts = zip(comparable, self._voting.same(comparable), strict=True)
-        self._cache |= alike | dict(verdicts)
+        verdicts: dict[_Comparison, bool] = {}
+        for extractor, reference, answers in rows:
+            new = [one for one in answers if one is not None and (extractor, reference, one) not in self._cache]
+            if new:
+                truth = GroundTruth(reference, extractor_of(self._section, extractor))
+                verdicts |= {(extractor, reference, answer): truth.matches(answer) for answer in new}
+        verdicts |= _compare(self._voting, [one for one, is_right in verdicts.items() if not is_right])
+        if self._latex is not None:
+            rejected = [one for one, is_right in verdicts.items() if not is_right]
+            verdicts |= _compare(self._latex, [one for one in rejected if any(map(has_latex, one[1:]))])
+        self._cache |= verdicts
 
     def grade_prompts(
         self, prompts: Sequence[tuple[str, Sequence[str], Sequence[str | None]]]
@@ -117,8 +129,12 @@ class Grader:
             For each prompt, whether each answer is correct. The entry is None if the prompt has no usable ground truth,
             for example because its record is malformed or its query fails.
         """
-        plain = [(refs, answers) for name, refs, answers in prompts if self._kind(name) in _COMPARED_BY_EQUIVALENCE]
-        self.compare_batch((reference, answers) for refs, answers in plain for reference in refs)
+        self._compare_batch(
+            (self._extractors.get(name), reference, answers)
+            for name, references, answers in prompts
+            if self._kind(name) in _COMPARED_BY_EQUIVALENCE
+            for reference in references
+        )
         self._convert_batch(prompts)
         verdicts = [self._grade_prompt(*prompt) for prompt in prompts]
         unusable = [name for (name, refs, _), one in zip(prompts, verdicts, strict=True) if refs and one is None]
@@ -133,7 +149,12 @@ class Grader:
 
     def _grade_prompt(self, name: str, references: Sequence[str], answers: Sequence[str | None]) -> list[bool] | None:
         if self._kind(name) in _COMPARED_BY_EQUIVALENCE:
-            return [any(one) for one in zip(*(self.grade(one, answers) for one in references), strict=True)] or None
+            extractor = self._extractors.get(name)
+            verdicts = [
+                answer is not None and any(self._cache[extractor, reference, answer] for reference in references)
+                for answer in answers
+            ]
+            return verdicts if references and answers else None
         accepted = {self._forms[name, reference] for reference in references} - {None}
         forms = [answer and self._forms.get((name, answer), answer) for answer in answers]
         return [form in accepted for form in forms] if accepted else None
@@ -176,14 +197,22 @@ class Grader:
     @property
     def pids(self) -> list[int]:
         """The process IDs of the worker processes that compare answers."""
-        return self._voting.pids
+        return self._voting.pids + ([] if self._latex is None else self._latex.pids)
 
     def close(self) -> None:
         """Stop the worker processes."""
         self._voting.close()
+        if self._latex is not None:
+            self._latex.close()
 
     def __enter__(self) -> Grader:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _compare(voting: Voting, comparisons: Sequence[_Comparison]) -> dict[_Comparison, bool]:
+    """Return the verdict of an equivalence on each comparison in which neither answer is blank."""
+    comparable = [one for one in comparisons if all(map(voting.key, one[1:]))]
+    return dict(zip(comparable, voting.same([one[1:] for one in comparable]), strict=True))

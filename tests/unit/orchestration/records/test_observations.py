@@ -4,13 +4,17 @@ import asyncio
 import json
 import pickle
 from dataclasses import asdict, replace
+from datetime import date
 
 import numpy as np
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 from quorum.analysis.inspect.group_view import group_json, group_part
 from quorum.analysis.inspect.index import RoleIndex
+from quorum.configs.legacy import with_legacy_names
+from quorum.configs.load import load_config
 from quorum.configs.schema import VotingSection
 from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS, describe_tool_use, tool_metrics
 from quorum.orchestration.records.group_log import GroupLogWriter
@@ -22,7 +26,9 @@ from quorum.orchestration.records.group_table import (
     read_groups,
     to_batch,
 )
-from quorum.types import CallStatus, Role, RolloutMetadata
+from quorum.orchestration.records.observation_column import EARLIER_OBSERVATIONS
+from quorum.rollout.tools.execution import execute
+from quorum.types import CallStatus, Role, RolloutMetadata, ToolResult
 from quorum.voting.rewards.reward_functions import RewardFunctions
 from tests.support.builders import make_group, make_receipt, make_scored
 from tests.support.episodes import ANSWER, CALL, byte_ids, make_episode
@@ -60,6 +66,25 @@ def test_a_file_from_a_release_without_tools_keeps_its_hash(tmp_path):
     path = closed_files(tmp_path)[0].path
     pq.write_table(pq.read_table(path).drop_columns("observations"), path)
     assert [group.content_hash() for group in groups_of(read_groups(tmp_path))] == ["d14a2a5e3439d44e"]
+
+
+def test_log_and_group_file_without_the_field_value_open(tmp_path):
+    def earlier(table):
+        column = pa.array(table["observations"].to_pylist(), EARLIER_OBSERVATIONS.type)
+        return table.set_column(table.schema.get_field_index("observations"), EARLIER_OBSERVATIONS, column)
+
+    GroupLogWriter(str(tmp_path), 0).append_all(0, GROUP)
+    [log] = tmp_path.rglob("*.arrow")
+    table = earlier(pa.ipc.open_stream(log.read_bytes()).read_all())
+    with pa.ipc.new_stream(log, table.schema) as writer:
+        writer.write_table(table)
+    resumed = GroupLogWriter(str(tmp_path), 1)
+    resumed.recover(0, Role.TRAIN, 0)
+    np.testing.assert_equal(asdict(resumed.fetch(GROUP.key)[1]), asdict(GROUP))
+    store(tmp_path, GROUP)
+    path = closed_files(tmp_path)[0].path
+    pq.write_table(earlier(pq.read_table(path)), path)
+    np.testing.assert_equal(asdict(group_at(read_groups(tmp_path), 0)), asdict(GROUP))
 
 
 def test_completions_are_identical_only_if_their_observations_are():
@@ -114,3 +139,47 @@ def test_reward_functions_receive_all_turns(form, expected):
     functions = RewardFunctions(VotingSection(rewards=[{"function": "my:f", "format": form}]), {"my:f": reward})
     asyncio.run(functions.call(functions.loaded[0], GROUP, {0: None, 2: None}))
     assert received == [expected, [byte_ids(ANSWER), byte_ids(f"{CALL}6{ANSWER}")]]
+
+
+def look_up(key: str):
+    return {"rows": [(1, date(2020, 1, 2))], "text": "[1]", "record": {"a": True}, "many": [7] * 50}[key]
+
+
+def messages_of(completion, readers=7):
+    """Store a completion of a run with tools, and return the messages that a reward function then receives."""
+    received = []
+
+    def reward(completions):
+        received.extend(completions)
+        return [0]
+
+    settings = ["rollout.tools=[quorum.tools:calc]", "voting.rewards=[{function: 'my:f', format: chat}]"]
+    functions = RewardFunctions(with_legacy_names(load_config("demo", settings), readers).voting, {"my:f": reward})
+    [group] = groups_of(to_batch(0, 0, [make_group([completion])]))
+    asyncio.run(functions.call(functions.loaded[0], group, {0: None}))
+    return received[0]
+
+
+@pytest.mark.parametrize(
+    ("key", "content"),
+    [
+        ("rows", [(1, "2020-01-02")]),
+        ("text", "[1]"),
+        ("record", "{'a': True}"),
+        ("many", [7] * 50),
+        ("other", str({"error": "'other'"})),
+    ],
+)
+def test_result_has_the_type_that_trl_gives(key, content):
+    done = execute(f"{__file__}:look_up", json.dumps({"key": key}), max_characters=40)
+    result = ToolResult(name="look_up", arguments="{}", **done._asdict())
+    episode = make_episode(0, done.output)
+    episode = replace(episode, observations=(replace(episode.observations[0], results=(result,)),))
+    assert messages_of(episode)[1]["content"] == content
+    assert messages_of(episode, readers=6)[1]["content"] == done.output
+
+
+def test_reasoning_has_its_own_field_even_if_no_tool_was_called():
+    completion = replace(make_episode(0), text="<think>\nNo?\n</think>\n\nYes")
+    assert messages_of(completion) == [{"role": "assistant", "content": "Yes", "reasoning_content": "No?"}]
+    assert messages_of(completion, readers=6) == [{"role": "assistant", "content": completion.text}]
