@@ -97,6 +97,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "learner.max_update_kl": None,
     "learner.dither": False,
     "SOURCE.part": "all",
+    "SOURCE.prompt_template": None,
     "SOURCE.system_prompt": None,
     "SOURCE.prompt_suffix": None,
     "SOURCE.continue_final_message": False,

@@ -27,6 +27,11 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
 - Version 7 adds a question's choices, passage and input to its prompt, and holds out one copy of a repeated question.
   It also recognizes the same reasoning markers everywhere, and gives reward functions TRL's messages.
 """
+WHOLE_QUESTION_VERSION = 7
+"""Runs with an older `EXTRACTION_VERSION` omit choices and passages from prompts, and hold out every copy of a prompt.
+
+They also take an index or a class number in the ground truth literally.
+"""
 VISIBLE_STOP_VERSION = 5
 """In runs with exactly this `EXTRACTION_VERSION`, plug-in extractors always receive a closing stop string."""
 INELIGIBLE_VERSION = 6
@@ -69,6 +74,8 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
         config = changed(config, {"voting": config.voting.before_version_7()})
     if readers == VISIBLE_STOP_VERSION and config.rollout.stop:
         config = changed(config, {"voting": config.voting.hiding_stop(None)})
+    if readers < WHOLE_QUESTION_VERSION:
+        config = _with_legacy_sources(config, is_legacy=True)
     named = [text.partition("=")[0].strip() for text in overrides]
     kept = {field for field in ("voting.extractor", "voting.equivalence") if any(n.startswith(field) for n in named)}
     return _renamed(config, readers, lambda name, known: f"{name}_1" if name in known else name, kept)
@@ -79,6 +86,7 @@ def without_legacy_names(config: RunConfig, readers: int) -> RunConfig:
 
     A run stores its configuration without these suffixes. `readers` is the run's `EXTRACTION_VERSION`.
     """
+    config = _with_legacy_sources(config, is_legacy=False)
     return _renamed(config, readers, lambda name, known: one if (one := name.removesuffix("_1")) in known else name)
 
 
@@ -90,6 +98,13 @@ def without_solution_tags(plugin: Plugin) -> Plugin:
         members = [without_solution_tags(Plugin.model_validate(one)).model_dump() for one in plugin.options["of"]]
         return Plugin(name=plugin.name, options=plugin.options | {"of": members})
     return plugin
+
+
+def _with_legacy_sources(config: RunConfig, *, is_legacy: bool) -> RunConfig:
+    for name, sources in (("data.train", config.data.train), ("evaluation.data", config.evaluation.data)):
+        if sources:
+            config = changed(config, {name: tuple(one.with_legacy_reading(is_legacy) for one in sources)})
+    return config
 
 
 def _renamed(

@@ -144,7 +144,7 @@ _DEMO = "data/demo/"
 # These fields of a data source control how much data is used, as opposed to how it is read.
 _SAMPLING_FIELDS = ("size", "seed", "share", "part")
 # These fields of a data source control how a row becomes a prompt, and how its answers are read.
-_PROMPT_FIELDS = ("columns", "extractor", "system_prompt", "prompt_suffix", "continue_final_message")
+_PROMPT_FIELDS = ("columns", "prompt_template", "extractor", "system_prompt", "prompt_suffix", "continue_final_message")
 _COMMENT = re.compile(r"\s#")
 _MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
 """The smallest valid configuration, with placeholders for the required settings."""
@@ -524,7 +524,10 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
         return [f"override {override!r}: expected section.field=value"]
     try:
         # A "#" starts a comment in a YAML file, but on the command line it is part of the value.
-        value = text if _COMMENT.search(text) and text[0] not in "\"'[{" else read_yaml(text) if text else ""
+        has_hash = _COMMENT.search(text) and text[0] not in "\"'[{"
+        # YAML would read a template such as {question} as a mapping.
+        is_template = keys[-1] == "prompt_template" and "{" in text and text[0] not in "\"'"
+        value = text if has_hash or is_template or not text else read_yaml(text)
         _put(tree, keys, 0, value)
     except YamlError as error:
         return [f"override {override!r}: {problem}; quote the value" for problem in error.problems]

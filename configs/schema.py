@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, ValidationInfo, field_validator, model_validator
+from pydantic import Field, PrivateAttr, ValidationInfo, field_validator, model_validator
 
 from . import learner_sections, rollout_sections, sections, voting_sections
 from .learner_sections import LearnerSection
@@ -72,7 +72,7 @@ class ColumnNames(Section):
     prompt: str = "prompt"
     """Column that holds the prompt, as a string or a list of chat messages with role and content. If the data has no
     `prompt` column, Quorum tries `problem`, `question`, `messages`, `conversations`, `conversation`, `query`,
-    `instruction` and `text`.
+    `instruction` and `text`, and then `question_stem`, `ctx`, `goal`, `sentence`, `input` and `inputs`.
     """
     answer: str | None = None
     """Column that holds the ground-truth answer for measuring accuracy. If unset, Quorum tries common names such as
@@ -108,10 +108,15 @@ class DataSource(Section):
     """Split to read from a `datasets` directory or a Hub data set."""
     part: Literal["all", "train", "held_out"] = "all"
     """The rows to use. `held_out` is a random 10% of the distinct prompts, but at most 200, and `train` is the rest.
-    Copies of a prompt stay in one part. `quorum train --data` sets this.
+    `held_out` has one copy of each of its prompts, and `train` has none of them. `quorum train --data` sets this.
     """
     columns: ColumnNames = ColumnNames()
     """Names of the columns that hold the prompt, the answer and other fields."""
+    prompt_template: str | None = None
+    """Text that builds each question from columns, as in `"{premise} Does it follow that {claim}?"`. `{choices}` gives
+    the lettered choices. The template cannot name an answer column. None adds the choices, passage and input of the
+    common layouts to the prompt column, and `"{question}"` uses the column `question` alone.
+    """
     references: UserPath | None = None
     """Separate Parquet or JSONL file with the ground-truth answers. Its rows are matched to the prompts by
     `columns.id`. If unset, the answers come from the data's answer column, or from the answer file that `quorum data`
@@ -135,6 +140,21 @@ class DataSource(Section):
     """Whether the model continues a prompt's final assistant turn (a prefill). Enable this only if those turns do not
     reveal the answer. A turn that is only an opening tag, such as `<think>`, is always continued.
     """
+    _is_legacy: bool = PrivateAttr(default=False)
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the data is read as it was before `configs.legacy.WHOLE_QUESTION_VERSION`.
+
+        This is not a setting, and is never stored. It is True only for a run that an earlier release started.
+        """
+        return self._is_legacy
+
+    def with_legacy_reading(self, is_legacy: bool = True) -> DataSource:
+        """Return a copy of this source with the given value of `is_legacy`."""
+        copy = self.model_copy()
+        copy._is_legacy = is_legacy
+        return copy
 
 
 class DataSection(Section):
@@ -552,6 +572,7 @@ class RunConfig(Section):
         rollout, vote_seconds = self.rollout, self.deadlines.vote_seconds
         return [
             *self._length_problems(),
+            *self._split_problems(),
             *self._transfer_problems(),
             *self._dither_problems(),
             *rollout.problems(),
@@ -567,6 +588,15 @@ class RunConfig(Section):
                 top_p=rollout.top_p, top_k=rollout.top_k, min_p=rollout.min_p, num_steps=self.run.num_steps
             ),
         ]
+
+    def _split_problems(self) -> Iterator[str]:
+        for index, source in enumerate(self.evaluation.data):
+            trained = [one for one in self.data.train if (one.path, one.part) == (source.path, "train")]
+            if source.part == "held_out" and any(one.prompt_template != source.prompt_template for one in trained):
+                yield (
+                    f"evaluation.data.{index}.prompt_template is {source.prompt_template!r}, but the training part of "
+                    f"{source.path} has another one, so the parts would overlap. Give both the same template."
+                )
 
     def _length_problems(self) -> Iterator[str]:
         if (k := self.rollout.completions_per_prompt) < 2:

@@ -87,7 +87,7 @@ def train(
         config: a preset name, a YAML file, a dictionary or a `RunConfig`. It is optional with `resume`.
         overrides: a dictionary with dotted or nested keys, or strings of the form `section.field=value`.
         model: the Hub name or directory of the base model.
-        train_dataset: the prompts, as a `datasets.Dataset`, an Arrow table, a list or a path.
+        train_dataset: the prompts, as a `datasets.Dataset`, an Arrow table, a list of rows, a path, or a list of these.
         eval_dataset: held-out prompts, in the same forms.
         rewards: the terms of the reward. A term is "vote", a reward function of TRL or verl, or a dictionary such as
             `{"function": f, "weight": 0.5}`. The functions run in other processes.

@@ -10,39 +10,58 @@ from quorum.configs.schema import DataSource
 from quorum.configs.sections import changed
 from quorum.errors import DataError
 
+from ..sources.answer_columns import FALLBACK_COLUMNS, KEY_COLUMNS, TARGET_COLUMNS
 from ..sources.columns import ANSWER_COLUMNS, first_column, fold, top_level
 from ..sources.identity import resolved
-from ..sources.rows import columns_of, read_rows
+from ..sources.prompt_template import template_fields
+from ..sources.rows import SAMPLE_ROWS, columns_of, first_rows_of, read_rows
 from .answer_forms import is_no_answer
-
-FALLBACK_COLUMNS = ("answers", "label")
-"""These names are not in `ANSWER_COLUMNS`, because a configuration may use such a column for another purpose."""
-_ROWS_CHECKED = 1000
+from .choice_answers import has_choices
+from .class_names import class_names
 
 
 def with_fallback_answers(sources: Sequence[DataSource], voting_columns: Collection[str] = ()) -> list[DataSource]:
-    """Set `columns.answer` of each source that has a column in `FALLBACK_COLUMNS` which no other setting uses.
+    """Set `columns.answer` of each source whose ground truth is in a less usual column that no other setting uses.
 
-    Nothing changes if any source has other ground truth, because further answers would change its run's results.
+    If any source has usual ground truth, only sources with choices are changed. For the others, a name such as `label`
+    is too weak a reason to change the run's results.
     """
     with suppress(DataError):  # The prompt loader reports unreadable data.
-        if not any(map(_has_usual_answers, map(resolved, sources))):
-            return [changed(one, {"columns.answer": _find_column(resolved(one), voting_columns)}) for one in sources]
+        usual = [_has_usual_answers(resolved(one)) for one in sources]
+        return [
+            one
+            if is_usual or (any(usual) and not has_choices(one))
+            else changed(one, {"columns.answer": _find_column(resolved(one), voting_columns)})
+            for one, is_usual in zip(sources, usual, strict=True)
+        ]
     return list(sources)
 
 
 def _has_usual_answers(source: DataSource) -> bool:
-    is_configured = source.columns.answer or source.references
-    return bool(is_configured or first_column(columns_of(source), sorted(top_level(ANSWER_COLUMNS))))
+    if source.columns.answer or source.references:
+        return True
+    names, there = top_level(ANSWER_COLUMNS), columns_of(source)
+    if source.is_legacy or not first_column(there, (*FALLBACK_COLUMNS, *KEY_COLUMNS, *TARGET_COLUMNS)):
+        return first_column(there, sorted(names)) is not None
+    rows = read_rows(source if source.part == "all" else changed(source, {"part": "all", "size": None}), names)
+    return any(not is_no_answer(cell) for row in rows for cell in row.values.values())
 
 
 def _find_column(source: DataSource, voting_columns: Collection[str]) -> str | None:
-    used = set(map(fold, top_level([*voting_columns, *source.columns.model_dump(exclude_none=True).values()])))
-    name = first_column(columns_of(source), [one for one in FALLBACK_COLUMNS if one not in used])
-    if name is None:
-        return None
-    cells = (row.values.get(name) for row in islice(read_rows(source, frozenset([name])), _ROWS_CHECKED))
-    values = {str(cell).strip().lower().removesuffix(".0") for cell in cells if not is_no_answer(cell)}
-    # Class numbers and preference flags are not what a model writes, so they would give a wrong accuracy.
-    codes = {"true", "false", *map(str, range(-1, len(values) + 1))} if fold(name) == "label" else set()
-    return None if values <= codes else name
+    named = [*voting_columns, *template_fields(source.prompt_template), *(name for _, name in source.columns if name)]
+    used, there, is_choice = set(map(fold, top_level(named))), columns_of(source), has_choices(source)
+    names = [*(KEY_COLUMNS if is_choice else ()), *FALLBACK_COLUMNS]
+    if is_choice or (not source.is_legacy and first_column(there, ("input", "inputs"))):
+        names += TARGET_COLUMNS
+    found = [name for one in names if one not in used and (name := first_column(there, [one]))]
+    for name in found[:1] if source.is_legacy else found:
+        rows = read_rows(source if source.is_legacy else first_rows_of(source), frozenset([name]))
+        cells = (row.values.get(name) for row in islice(rows, SAMPLE_ROWS))
+        values = {str(cell).strip().lower().removesuffix(".0") for cell in cells if not is_no_answer(cell)}
+        # Preference flags and unnamed class numbers are not what a model writes, so they would give a wrong accuracy.
+        codes = {"true", "false"} if fold(name) in ("label", "correct") else set()
+        if fold(name) == "label" and not is_choice and not class_names(source, [name]):
+            codes.update(map(str, range(-1, len(values) + 1)))
+        if not values <= codes:
+            return name
+    return None

@@ -16,15 +16,17 @@ from itertools import chain
 from typing import Any
 
 from quorum.configs.schema import DataSource, VotingSection
-from quorum.configs.sections import Ramp
+from quorum.configs.sections import Ramp, changed
 from quorum.errors import DataError
 from quorum.types import RevealedLabel
 
-from ..sources.columns import ANSWER_COLUMNS, MISSING, lookup, require, top_level
+from ..sources.columns import ANSWER_COLUMNS, MISSING, fold, lookup, require, row_key, top_level
 from ..sources.identity import ANSWER_COLUMN, resolved, row_ids, source_identities
-from ..sources.rows import read_rows, source_format
+from ..sources.rows import SAMPLE_ROWS, read_rows, source_format
 from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
 from .answer_kinds import AnswerKind, allowed_calls, answer_kind, whole_answers
+from .choice_answers import ChoiceRow, choice_answers, has_choices, read_choices
+from .class_names import class_answers, class_names
 from .fallback_answers import with_fallback_answers
 
 LABEL_COLUMNS = ("prompt_id", "label", "agreement")
@@ -41,7 +43,10 @@ _ACCOUNTING = re.compile(r"[$€£]? *\((?:[0-9]+|[$€£][0-9,.]+|[0-9,]+\.[0-9
 """Matches a negative number or zero as accountants write it: "(7)", "7-" or "$ -"."""
 _CLASS_NUMBER = re.compile(r"[0-9]{1,6}(?:\.0)?")
 _DOT_GROUP = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
-_EUROPEAN = re.compile(r"-?(?:[0-9.]+,[0-9]{1,2}|[0-9]{1,3}(?:\.[0-9]{3}){2,})")
+_EUROPEAN = re.compile(r"-?[0-9]{1,3}\.[0-9]{3}(?:(?:\.[0-9]{3})*,[0-9]{1,2}|(?:\.[0-9]{3})+)")
+_DECIMAL_COMMA = re.compile(r"-?[0-9]+,[0-9]{1,2}")
+_DECIMAL_POINT = re.compile(r"-?(?:0?\.[0-9]+|[0-9]+\.(?:[0-9]{1,2}|[0-9]{4,}))")
+"""Matches a number whose dot cannot separate thousands."""
 
 
 class References:
@@ -145,8 +150,8 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
     """Read the ground-truth answers of all sources. A paraphrase gets the answer of its original prompt.
 
     If a source names a separate `references` file, answers are joined from it by the ID column. If `columns.answer` is
-    unset, the names in `ANSWER_COLUMNS` are tried, and rows with none of them have no answer. If no source has any of
-    them, a column named `answers` or `label` is used.
+    unset, the names in `ANSWER_COLUMNS` are tried, and rows with none of them have no answer. `with_fallback_answers`
+    finds less usual columns. An index of a choice becomes its label and text, and a `ClassLabel` becomes its name.
 
     A worked solution is reduced to its final answer. If the `voting` settings expect records, classes, queries or free
     text instead, each answer is kept whole.
@@ -156,35 +161,78 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
             `references` file is used without an ID column.
     """
     answers: dict[str, tuple[str, ...]] = {}
-    for given, identity in zip(sources, source_identities(sources), strict=True):
-        source = _answer_source(resolved(given))
-        configured = source.columns.answer
-        names = (configured,) if configured else ANSWER_COLUMNS
-        rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
-        first = next(rows)
-        kind = AnswerKind.SHORT if voting is None else answer_kind(voting, given.extractor)
-        parse = partial(whole_answers, kind=kind, has_fixed_fields=source_format(source) != "jsonl")
-        read = accepted_answers if kind is AnswerKind.SHORT else parse
-        found: dict[str, tuple[str, ...]] = {}
-        located: list[tuple[str, str]] = []
-        skipped: list[str] = []
-        for row in chain([first], rows):
-            if (value := first_answer(row.values, names)) is not None:
-                accepted = read(value)
+    identities = source_identities(sources)
+    for given, identity in zip(sources, identities, strict=True):
+        answers |= _read_answers(resolved(given), identity, voting)
+    if answers and (len(sources) == 1 or sources[0].is_legacy):
+        return References(answers)
+    others = with_fallback_answers(sources, voting.columns if voting else ())
+    for given, other, identity in zip(sources, others, identities, strict=True):
+        if other != given:
+            with suppress(DataError):  # The user did not ask for these columns, so they must not stop a run.
+                answers |= _read_answers(resolved(other), identity, voting)
+    return References(answers)
+
+
+def _read_answers(given: DataSource, identity: str, voting: VotingSection | None) -> dict[str, tuple[str, ...]]:
+    """Return the accepted answers of one source by prompt ID. `identity` is the source's name in those IDs."""
+    source = _answer_source(given)
+    configured = source.columns.answer
+    names = (configured,) if configured else ANSWER_COLUMNS
+    rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
+    first = next(rows)
+    kind = AnswerKind.SHORT if voting is None else answer_kind(voting, given.extractor)
+    parse = partial(whole_answers, kind=kind, has_fixed_fields=source_format(source) != "jsonl")
+    read = accepted_answers if kind is AnswerKind.SHORT else parse
+    named = _named_answers(given, names) if kind in (AnswerKind.SHORT, AnswerKind.LABEL) else {}
+    if voting is not None and kind is AnswerKind.LABEL:
+        named = _among_classes(named, voting.extractor.options.get("classes", ()))
+    found: dict[str, tuple[str, ...]] = {}
+    located: list[tuple[str, str]] = []
+    skipped: list[str] = []
+    for row in chain([first], rows):
+        if (value := first_answer(row.values, names)) is not None:
+            if accepted := named[key] if (key := row_key(row, source)) in named else read(value):
                 found |= dict.fromkeys(row_ids(row, source, identity), accepted)
                 located.append((row.where, accepted[0]))
-            elif any(isinstance(cell := lookup(row.values, name), str) and cell.strip() for name in names):
-                skipped.append(row.where)
-        if len(located) > 1 and all(answer.lower() == "none" for _, answer in located):
-            skipped, located, found = [*skipped, *(where for where, _ in located)], [], {}
-        if configured and not found:
-            require(first, configured, "answer")
-        _warn_of_doubtful_answers(located if kind is AnswerKind.SHORT else [], skipped)
-        answers |= found if voting is None else _spelled_out(found, kind, voting, source.path)
-    if not answers and (others := with_fallback_answers(sources, voting.columns if voting else ())) != list(sources):
-        with suppress(DataError):  # The user did not ask for these columns, so they must not stop a run.
-            return load_references(others, voting)
-    return References(answers)
+        elif any(isinstance(cell := lookup(row.values, name), str) and cell.strip() for name in names):
+            skipped.append(row.where)
+    if len(located) > 1 and all(answer.lower() == "none" for _, answer in located):
+        skipped, located, found = [*skipped, *(where for where, _ in located)], [], {}
+    if configured and not found:
+        require(first, configured, "answer")
+    _warn_of_doubtful_answers(located if kind is AnswerKind.SHORT else [], skipped)
+    return found if voting is None else _spelled_out(found, kind, voting, source.path)
+
+
+def _named_answers(given: DataSource, names: Sequence[str]) -> dict[str, tuple[str, ...]]:
+    """Return the answers that point to a choice or a class, by row ID. `names` holds the possible answer columns."""
+    classes, is_choice = class_names(_answer_source(given), names), False
+    with suppress(DataError):  # A separate file of answers can be read without the prompts.
+        is_choice = has_choices(given)
+    if not classes and not is_choice:
+        return {}
+    # A small part of the data may not show whether its indices start at 0 or at 1.
+    size = max(given.size, SAMPLE_ROWS) if given.size and given.part == "all" else None
+    whole = changed(given, {"part": "all", "size": size})
+    source = _answer_source(whole)
+    rows = read_rows(source, top_level([*names, *([source.columns.id] if source.columns.id else [])]))
+    cells = {
+        row_key(row, source): (row.where, cell) for row in rows if (cell := first_answer(row.values, names)) is not None
+    }
+    answers = {key: class_answers(cell, classes) for key, (_, cell) in cells.items() if classes and type(cell) is int}
+    listed = read_choices(whole) if is_choice and cells else ()
+    questions = {key: ChoiceRow(*cells[key], choices, labels) for key, choices, labels in listed if key in cells}
+    return answers | choice_answers(questions, classes)
+
+
+def _among_classes(answers: dict[str, tuple[str, ...]], classes: Iterable[str]) -> dict[str, tuple[str, ...]]:
+    """Keep the answers that are among the `classes` of the extractor `label`. Keep none if a row would lose all."""
+    known = {fold(name): name for name in classes}
+    if not known:
+        return answers
+    kept = {key: tuple(known[fold(one)] for one in given if fold(one) in known) for key, given in answers.items()}
+    return kept if all(kept[key] for key, given in answers.items() if given) else {}
 
 
 def _spelled_out(
@@ -243,7 +291,7 @@ def _warn_of_doubtful_answers(answers: Sequence[tuple[str, str]], skipped: Seque
             rows(_ACCOUNTING.fullmatch)
         ),
         "is read as a decimal, although other rows use European notation. Remove dots that separate thousands": (
-            rows(_DOT_GROUP.fullmatch) if rows(_EUROPEAN.fullmatch) else []
+            rows(_DOT_GROUP.fullmatch) if _is_european([answer for _, answer in answers], is_numeric) else []
         ),
         "is a worked solution without a clear final answer. End it with a line such as `#### 72`": (
             rows(is_unread_solution)
@@ -252,6 +300,17 @@ def _warn_of_doubtful_answers(answers: Sequence[tuple[str, str]], skipped: Seque
     for problem, places in doubts.items():
         if places:
             _LOG.warning("%s: the ground truth %s. Rows affected: %d.", places[0], problem, len(places))
+
+
+def _is_european(answers: Sequence[str], is_numeric: bool) -> bool:
+    """Return whether more answers use European notation than a decimal point. `is_numeric` says that none has words."""
+
+    def count(pattern: re.Pattern[str]) -> int:
+        return sum(pattern.fullmatch(answer) is not None for answer in answers)
+
+    # "1,2" may be a list. It needs the support of a second such answer, or of a round number such as "12.500".
+    is_supported = count(_DECIMAL_COMMA) > 1 or any(_DOT_GROUP.fullmatch(one) and one[-1] == "0" for one in answers)
+    return count(_EUROPEAN) + (count(_DECIMAL_COMMA) if is_numeric and is_supported else 0) > count(_DECIMAL_POINT)
 
 
 def _answer_source(source: DataSource) -> DataSource:
@@ -264,7 +323,7 @@ def _answer_source(source: DataSource) -> DataSource:
             "the prompts by ID. Set columns.id to the ID column that both files share."
         )
     columns = source.columns.model_copy(update={"answer": source.columns.answer or ANSWER_COLUMN})
-    return DataSource(path=source.references, columns=columns)
+    return DataSource(path=source.references, columns=columns).with_legacy_reading(source.is_legacy)
 
 
 def first_answer(values: Mapping[str, Any], names: Sequence[str]) -> Any:

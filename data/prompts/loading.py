@@ -25,18 +25,17 @@ from ..sources.columns import (
     PICTURE_COLUMNS,
     Row,
     data_source_name,
-    detect_prompt_column,
+    fold,
     lookup,
-    prompt_columns,
-    read_question,
     require,
     row_key,
 )
 from ..sources.conversation import ParsedPrompt
 from ..sources.identity import resolved, row_ids, source_identities
-from ..sources.rows import columns_of, read_rows
+from ..sources.questions import read_whole_question, whole_question_columns
+from ..sources.rows import columns_of, read_rows, with_prompt_column
 from ..sources.tools import Tools, read_tools
-from ..sources.unused_columns import is_missing_from, question_columns, unused_column_note
+from ..sources.unused_columns import is_missing_from, other_column_notes, question_columns, unused_column_note
 from ..sources.voting_columns import columns_to_read, encode_columns
 from .order import Part, PromptOrder
 from .render import Remark, Renderer
@@ -218,6 +217,7 @@ class _Loader:
         self._remarks: Counter[Remark] = Counter()
         # Counts, for each (data path, column), the prompts in which the column's content does not appear.
         self._unseen: Counter[tuple[str, str]] = Counter()
+        self._notes: list[str] = []
 
     def batches(self, identities: Sequence[str], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Read, render and tokenize the prompts of all data sets, and yield them as Arrow batches.
@@ -226,11 +226,10 @@ class _Loader:
         prompts. Raises DataError if the data is invalid.
         """
         for given, identity, renderer in zip(self._sources, identities, self._renderers, strict=True):
-            there = columns_of(given)
-            source = detect_prompt_column(given, there)
-            unused = question_columns(source, there)
+            source = with_prompt_column(given)
+            unused = question_columns(source, columns_of(source))
             may_repeat = source.columns.id is not None or identities.count(identity) > 1
-            rows = read_rows(source, prompt_columns(source) | columns_to_read(source, columns) | frozenset(unused))
+            rows = read_rows(source, whole_question_columns(source, [*columns_to_read(source, columns), *unused]))
             start = stop = self._parts[-1].stop if self._parts else 0
             self._has_tools, last = False, None
             while some := list(islice(rows, ROWS_PER_BATCH)):
@@ -243,6 +242,7 @@ class _Loader:
             if last is not None and source.columns.tools is not None and not self._has_tools:
                 require(last, source.columns.tools, "tools")  # Single rows may lack the column, but not all of them.
             self._parts.append(Part(start, stop, source.share))
+            self._notes += other_column_notes(source, [*unused, *columns], is_text=self._section.renders_as_first)
 
     def _prompts(
         self,
@@ -260,9 +260,11 @@ class _Loader:
         """
         settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
         reader = self._extractor and (source.extractor or self._extractor)
-        rendered, hashes = [], []
+        rendered, hashes, included = [], [], {}
         for row, setting in product(rows, settings):
-            asked = self._read(row, source, setting)
+            _check_text_only(row)
+            question = read_whole_question(row, source, setting, is_text=self._section.renders_as_first)
+            asked, included[row.key] = self._with_tools(question.asked, row, source), question.columns
             rendered.append(renderer.render(asked, row.where, reader))
             hashes.append(_hash_question(asked))
         prompts = zip(rendered, renderer.tokenize(rendered), hashes, strict=True)
@@ -274,7 +276,7 @@ class _Loader:
                 self._texts.add(hash(text.text))
                 self._remarks.update(text.remarks)
                 self._remarks[Remark.ENDED] += renderer.ends_with_end_token(token_ids)
-                for name in unused:
+                for name in (one for one in unused if fold(one) not in included[row.key]):
                     self._unseen[source.path, name] += is_missing_from(text.text, name, row.values.get(name))
                 yield {
                     "prompt_id": ids[place],
@@ -288,18 +290,8 @@ class _Loader:
                     "token_ids": token_ids,
                 }
 
-    def _read(self, row: Row, source: DataSource, setting: str) -> ParsedPrompt:
-        """Parse a row's prompt and tool definitions. `setting` is "prompt" or "paraphrase" and selects the column."""
-        _check_text_only(row)
-        value, is_text = require(row, getattr(source.columns, setting), setting), self._section.renders_as_first
-        asked = read_question(
-            row.values,
-            value,
-            source.columns.prompt,
-            row.where,
-            is_text=is_text,
-            is_continued=source.continue_final_message,
-        )
+    def _with_tools(self, asked: ParsedPrompt, row: Row, source: DataSource) -> ParsedPrompt:
+        """Add the row's tool definitions, or else the run's, to a prompt."""
         if source.columns.tools is None:
             return asked._replace(tools=self._tools) if self._tools else asked
         tools = lookup(row.values, source.columns.tools)
@@ -355,7 +347,7 @@ class _Loader:
             num_dropped_too_long=len(self._dropped),
             remarks={remark.value: count for remark, count in self._remarks.items() if count},
             end_token_ids=self._renderers[0].end_token_ids,
-            notes=tuple(dict.fromkeys(notes)),
+            notes=tuple(dict.fromkeys([*notes, *self._notes])),
             parts=tuple(self._parts),
         )
 

@@ -21,7 +21,7 @@ from quorum.types import Int32Array, Message
 from quorum.utils.text_files import read_text
 
 from ..ground_truth.answer_forms import adds_second_format, compatible_suffix
-from ..sources.conversation import ParsedPrompt, ToolMessage, restore_backslashes, validate_text
+from ..sources.conversation import KNOWN_USER_TURN, ParsedPrompt, ToolMessage, restore_backslashes, validate_text
 from ..sources.tools import Tools, read_tool_fields
 
 TEMPLATE_DATE = datetime(2024, 7, 26)
@@ -47,13 +47,6 @@ _SIGN = re.compile(r"[<\[｜|#]")
 _TOKEN_LIKE = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
 _THINKING_TAGS = re.compile(r"\s*</?think>\s*")
 _LAST_TAG = re.compile(r"(<\w+>)\s*\Z")
-_KNOWN_USER_TURN = re.compile(
-    r"<\|im_start\|>|<\|start_header_id\|>|<\|header_start\|>|<start_of_turn>|\[INST\]|<\|user\|>|<｜User｜>|<\|start\|>|"
-    r"<\|START_OF_TURN_TOKEN\|>|<\|start_of_role\|>|### ?(?:Human|Instruction|User):|\n\nHuman: |(?:USER|User): .*"
-    r"(?:ASSISTANT|Assistant):",
-    re.DOTALL,
-)
-"""Matches the start of a user turn in the chat templates of common model families."""
 
 
 class Delimiters(NamedTuple):
@@ -419,7 +412,7 @@ class Renderer:
 
         If this run uses no chat template, plain-text markers such as "### Instruction:" do not count.
         """
-        if (found := _KNOWN_USER_TURN.search(text)) is None:
+        if (found := KNOWN_USER_TURN.search(text)) is None:
             return False
         sign = found.group()
         if self.template is not None:

@@ -133,6 +133,14 @@ def write_cache(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[
     return read_cache(path)
 
 
+def _source_key(source: DataSource) -> dict[str, Any]:
+    """Return the settings of a source that belong in the cache key. An older run keeps the key that it had."""
+    fields = source.model_dump(mode="json", exclude={"path", "references"})
+    if source.prompt_template is None:
+        del fields["prompt_template"]
+    return fields if source.is_legacy else fields | {"whole_questions": True}
+
+
 def cache_path(
     folder: Path, sources: Sequence[DataSource], section: DataSection, tokenizer: Any, *others: Any
 ) -> Path | None:
@@ -152,7 +160,7 @@ def cache_path(
         return None
     read_by = [backend.to_str(), type(tokenizer).__name__, tokenizer.chat_template, tokenizer.special_tokens_map]
     asked = [section.model_dump(mode="json", exclude={"train", "shuffle", "groups"}), custom_template(section), *others]
-    data = [source.model_dump(mode="json", exclude={"path", "references"}) for source in sources]
+    data = list(map(_source_key, sources))
     asked.append(repairs_latex())
     key = json.dumps([FORMAT, read_by, asked, data, [hashes for _, hashes in contents]], sort_keys=True, default=str)
     return folder / f"{hashlib.blake2b(key.encode(), digest_size=16).hexdigest()}.arrow"

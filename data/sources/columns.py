@@ -34,18 +34,21 @@ ANSWER_COLUMNS = (
 """
 PROMPT_COLUMNS = ("prompt", "problem", "question", *RECORDS, "query", "instruction", "text")
 """Prompt columns, tried in this order when `columns.prompt` is unset."""
+RARE_PROMPT_COLUMNS = ("question_stem", "ctx", "goal", "sentence", "input", "inputs")
+"""Prompt columns that are tried after `PROMPT_COLUMNS`. They are too ambiguous to identify a file's header."""
+PASSAGE_COLUMNS = ("context", "passage", "body", "article", "story", "paragraph", "premise", "table")
 PICTURE_COLUMNS = frozenset(("images", "image", "videos", "video", "audio", "audios"))
 _SYSTEM_COLUMNS = ("system_prompt", "system")
 """Names of the columns that may hold a row's system prompt.
 
-The name `system` is ambiguous. That column is read only in chat data sets, whose prompt column holds whole
-conversations.
+The name `system` is ambiguous. That column is read only beside whole conversations and, in `questions.py`, beside an
+`instruction`.
 """
 _INPUT_COLUMN = "input"
 """Column that holds the input for an `instruction` column, as in Alpaca-style data."""
 SEPARATE_QUESTION_COLUMNS = (
     *({one} for one in ("choices", "options", "history", "tools", "functions")),
-    *({one} for one in ("context", "passage", "body", "article", "story", "paragraph", "premise", "table")),
+    *({one} for one in PASSAGE_COLUMNS),
     {"a", "b", "c", "d"},
     {"opa", "opb"},
     {"option_a", "option_b"},
@@ -191,7 +194,7 @@ def detect_prompt_column(source: DataSource, there: Sequence[str]) -> DataSource
     `there` lists the data set's columns. The source is unchanged if it already configures a prompt column or has a
     column named `prompt`.
     """
-    name = first_column(there, PROMPT_COLUMNS)
+    name = first_column(there, (*PROMPT_COLUMNS, *RARE_PROMPT_COLUMNS))
     if source.columns.prompt != "prompt" or name is None or fold(name) == "prompt":
         return source
     return changed(source, {"columns.prompt": name})

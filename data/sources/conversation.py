@@ -31,6 +31,13 @@ _ROLES = {
 """Maps alternative role names to the roles that chat templates expect."""
 RECORDS = ("messages", "conversations", "conversation")
 """Names of columns or keys that hold a complete conversation, including the final answer."""
+KNOWN_USER_TURN = re.compile(
+    r"<\|im_start\|>|<\|start_header_id\|>|<\|header_start\|>|<start_of_turn>|\[INST\]|<\|user\|>|<｜User｜>|<\|start\|>|"
+    r"<\|START_OF_TURN_TOKEN\|>|<\|start_of_role\|>|### ?(?:Human|Instruction|User):|\n\nHuman: |(?:USER|User): .*"
+    r"(?:ASSISTANT|Assistant):",
+    re.DOTALL,
+)
+"""Matches the start of a user turn in the chat templates of common model families."""
 _TAG = re.compile(r"\s*<\w+>\s*")
 # An assistant turn that ends with such a tag has only begun its reasoning, so it cannot be a finished answer.
 _OPENS_REASONING = re.compile(r"<(?:think|thinking|reasoning|thought)>\s*\Z")

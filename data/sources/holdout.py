@@ -9,7 +9,8 @@ from collections.abc import Iterable
 from quorum.configs.schema import DataSource
 from quorum.errors import DataError
 
-from .columns import Row, read_question, require
+from .columns import Row
+from .questions import read_whole_question
 
 FRACTION = 0.1
 MAX_QUESTIONS = 200
@@ -18,7 +19,8 @@ MAX_QUESTIONS = 200
 def rows_in_part(source: DataSource, rows: Iterable[Row]) -> list[bool]:
     """Return whether each of a source's `rows` belongs to `source.part`.
 
-    The questions with the smallest seeded hashes are held out, so all copies of a question end up on the same side.
+    The questions with the smallest seeded hashes are held out. Only the first copy of such a question is evaluated,
+    and no copy is trained on.
 
     Raises:
         DataError: A prompt is invalid, or all rows have the same question.
@@ -31,13 +33,14 @@ def rows_in_part(source: DataSource, rows: Iterable[Row]) -> list[bool]:
             "evaluation by setting evaluation.data=[]."
         )
     held_out = set(heapq.nsmallest(min(MAX_QUESTIONS, max(1, round(FRACTION * len(distinct)))), distinct))
-    return [(one in held_out) == (source.part == "held_out") for one in hashes]
+    if source.part == "train" or source.is_legacy:
+        return [(one in held_out) == (source.part == "held_out") for one in hashes]
+    first: dict[bytes, int] = {}
+    return [one in held_out and first.setdefault(one, index) == index for index, one in enumerate(hashes)]
 
 
 def _hash_question(source: DataSource, row: Row) -> bytes:
     """Hash the user turns of a row's prompt, ignoring case and whitespace."""
-    column = source.columns.prompt
-    value = require(row, column, "prompt")
-    turns = read_question(row.values, value, column, row.where, is_continued=source.continue_final_message).turns()
+    turns = read_whole_question(row, source).asked.turns()
     texts = [turn.content for turn in turns if turn.role == "user"] or [turn.content for turn in turns]
     return hashlib.blake2b(ascii((source.seed, "".join("".join(texts).casefold().split()))).encode()).digest()[:8]

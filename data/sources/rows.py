@@ -32,19 +32,23 @@ from quorum.utils.text_files import find_encoding
 
 from ..prepare.catalog import CATALOG
 from ..prepare.hints import how_to_make
+from .choices import find_choices
 from .columns import (
     ANSWER_COLUMNS,
     DATA_SOURCE_COLUMN,
     PROMPT_COLUMNS,
+    RARE_PROMPT_COLUMNS,
     Row,
     detect_prompt_column,
     fold,
     match_columns,
-    prompt_columns,
+    top_level,
 )
 from .conversation import is_conversation
 from .holdout import rows_in_part
 from .json_escapes import escape_latex
+from .prompt_template import check_template, template_fields
+from .questions import PART_COLUMNS, part_cells, whole_question_columns
 from .reasoning_gym_source import PREFIX, generate_rows
 
 # ---- Detecting compression and file type from the content
@@ -228,17 +232,24 @@ _FILLER = re.compile(r"(?:[\s,\ufeff]+|//[^\n]*|#[^\n]*|```\w*)*")
 _DECODER = json.JSONDecoder()
 
 
-def json_rows(text: TextIO, path: Path, split: str) -> Iterator[tuple[int, dict[str, Any]]]:
+def json_rows(text: TextIO, path: Path, split: str, named: Iterable[str] = ()) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield (line number, values by column name) for each row of a JSON or JSONL file.
 
     If the file has several lists of rows, as in {"train": [...], "test": [...]}, `split` names the list to read. Raises
-    DataError, with the line number, for invalid JSON or a value that is not a row.
+    DataError, with the line number, for invalid JSON or a value that is not a row. `named` holds the prompt columns
+    that the user configured, which help to find the rows.
     """
     values = _values(text, path)
     head = list(islice(values, 2))
     if len(head) == 1 and isinstance(head[0][1], dict):
         [(line, holder)] = head
-        head = [(line, row) for row in _rows_in_object(holder, path, split)]
+        rows = _rows_in_object(holder, path, split, PROMPT_COLUMNS)
+        for names in (tuple(map(fold, named)), RARE_PROMPT_COLUMNS):
+            is_row = any(isinstance(one, str) and fold(key) in names for key, one in holder.items())
+            if is_row or rows != [holder] or any(fold(key) in PROMPT_COLUMNS for key in holder):
+                break
+            rows = _rows_in_object(holder, path, split, names)
+        head = [(line, row) for row in rows]
     for line, value in chain(head, values):
         if isinstance(value, str) or is_conversation(value):
             yield line, {"prompt": value}
@@ -314,10 +325,10 @@ def _no_json(path: Path, line: int, error: json.JSONDecodeError) -> DataError:
     return DataError(f"{path} line {line}: not JSON ({error.msg} at column {error.colno}); {fix}")
 
 
-def _rows_in_object(holder: dict[str, Any], path: Path, split: str) -> Sequence[Any]:
+def _rows_in_object(holder: dict[str, Any], path: Path, split: str, names: Sequence[str]) -> Sequence[Any]:
     """Return the rows of a JSON file whose whole content is the single object `holder`.
 
-    These layouts are supported:
+    `names` holds the possible prompt columns. These layouts are supported:
 
     - one list of rows, as in {"data": [...]};
     - one list per split, as in {"train": [...], "test": [...]};
@@ -327,7 +338,7 @@ def _rows_in_object(holder: dict[str, Any], path: Path, split: str) -> Sequence[
     """
     if any(isinstance(one, str) and fold(key) in ("prompt", "problem", "question") for key, one in holder.items()):
         return [holder]  # a single row; any lists are its fields, such as choices
-    lists = {key: one for key, one in holder.items() if _has_prompts(one)}
+    lists = {key: one for key, one in holder.items() if _has_prompts(one, names)}
     if len(lists) > 1 and split not in lists:
         raise DataError(
             f"{path}: the file holds several lists ({', '.join(lists)}); choose one with the `split` setting"
@@ -340,25 +351,25 @@ def _rows_in_object(holder: dict[str, Any], path: Path, split: str) -> Sequence[
         return alone
     if {"columns", "data"} <= holder.keys() and isinstance(holder["data"], list):  # pandas, orient="split"
         return [dict(zip(holder["columns"], row, strict=True)) for row in holder["data"]]
-    if _has_prompts(list(holder.values())):
+    if _has_prompts(list(holder.values()), names):
         return list(holder.values())
-    return _by_column(holder, path) or [holder]
+    return _by_column(holder, path, names) or [holder]
 
 
-def _has_prompts(value: Any) -> bool:
+def _has_prompts(value: Any, names: Sequence[str]) -> bool:
     """Return whether a value is a list of rows that have a prompt column."""
     if not isinstance(value, list) or not value or not isinstance(value[0], dict) or is_conversation(value):
         return False
     first = value[0]["row"] if isinstance(value[0].get("row"), dict) else value[0]
-    return any(fold(key) in PROMPT_COLUMNS for key in first)
+    return any(fold(key) in names for key in first)
 
 
-def _by_column(holder: Mapping[str, Any], path: Path) -> Sequence[dict[str, Any]]:
+def _by_column(holder: Mapping[str, Any], path: Path, names: Sequence[str]) -> Sequence[dict[str, Any]]:
     """Convert a JSON object that maps column names to their values into rows. Return [] for any other layout.
 
     Each column is either a list or, as pandas writes it, a mapping from row name to value.
     """
-    own = next((value for key, value in holder.items() if fold(key) in PROMPT_COLUMNS), None)
+    own = next((value for key, value in holder.items() if fold(key) in names), None)
     if isinstance(own, dict):
         has_names = len(holder) > 1 or all(str(key).isdigit() for key in own)
         if not has_names or any(not isinstance(one, dict) or one.keys() != own.keys() for one in holder.values()):
@@ -390,6 +401,8 @@ PACKED_SUFFIXES = (".gz", ".zst", ".bz2", ".xz")
 DATASETS_MARKERS = ("dataset_dict.json", "state.json")
 """A directory that contains any of these files was saved by `datasets`."""
 BATCH_ROWS = 1024
+SAMPLE_ROWS = 1000
+"""The number of rows from which the layout of a data set is inferred."""
 ROW_BYTES = 128
 """Assumed size of a row, for estimating the size of Hub and generated data sets."""
 
@@ -407,8 +420,8 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
     read = READERS[source_format(source)]
     rows = read(source, wanted)
     if source.part != "all":
-        named = detect_prompt_column(source, columns_of(source))
-        rows = compress(rows, rows_in_part(named, read(source, prompt_columns(named))))
+        named = with_prompt_column(source)
+        rows = compress(rows, rows_in_part(named, read(source, whole_question_columns(named))))
     rows = islice(rows, source.size)
     if (first := next(rows, None)) is None:
         raise DataError(
@@ -421,6 +434,36 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 def columns_of(source: DataSource) -> tuple[str, ...]:
     """Return a source's column names. Raises DataError if the source is missing, unreadable or empty."""
     return next(read_rows(changed(source, {"size": 1, "part": "all"}), frozenset())).columns
+
+
+def first_rows_of(source: DataSource) -> DataSource:
+    """Return a source for the first rows of a data set. Its training and held-out parts give the same rows."""
+    size = min(source.size, SAMPLE_ROWS) if source.size and source.part == "all" else SAMPLE_ROWS
+    return changed(source, {"part": "all", "size": size})
+
+
+def with_prompt_column(given: DataSource) -> DataSource:
+    """Return a source with its prompt column detected. Raises DataError if its template does not fit the data."""
+    source = detect_prompt_column(given, columns_of(given))
+    if source.prompt_template is not None:
+        rows = list(read_rows(first_rows_of(source), whole_question_columns(source)))
+        check_template(source, rows, has_choices=any(find_choices(part_cells(row, source)) for row in rows))
+    return source
+
+
+def arrow_schema(source: DataSource) -> Any:
+    """Return the Arrow schema of a source, or None if its format stores none. A glob gives that of its first file."""
+    kind = source_format(source)
+    if kind in ("hub", "datasets"):
+        return (_load_hub if kind == "hub" else _load_saved)(source.path, source.split).features.arrow_schema
+    if kind not in SUFFIXES or (table := table_format(path := _matching_files(source)[0])) is None:
+        return None
+    from pyarrow import ipc, parquet
+
+    if table == "parquet":
+        return parquet.read_schema(path)
+    with (ipc.open_stream if table == "arrow stream" else ipc.open_file)(str(path)) as reader:
+        return reader.schema
 
 
 def content_fingerprint(source: DataSource) -> tuple[float, list[str]]:
@@ -556,8 +599,12 @@ def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) ->
             f"{path}: not a readable Parquet file: its content is in another format. "
             "Set `format` of this data set to the file's real format."
         )
+    named = top_level([source.columns.prompt, *template_fields(source.prompt_template)])
+    header = wanted or frozenset()
+    if not source.is_legacy:  # A name such as "a" or "table" may also be a cell above the header.
+        header = (header - PART_COLUMNS) | named
     with text_of(path) as text:
-        rows = csv_rows(text, path, wanted or frozenset()) if kind == "csv" else json_rows(text, path, source.split)
+        rows = csv_rows(text, path, header) if kind == "csv" else json_rows(text, path, source.split, named)
         columns: tuple[str, ...] = ()
         kept: dict[str, str] = {}
         for index, (line, values) in enumerate(rows):

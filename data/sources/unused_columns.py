@@ -1,16 +1,22 @@
-"""Detects data sets that keep part of each question, such as the answer choices, outside the prompt column."""
+"""Names the columns of a data set whose text the model does not see."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from quorum.configs.schema import DataSource
 
-from .columns import SEPARATE_QUESTION_COLUMNS, fold
-from .conversation import parsed
+from .answer_columns import reveals_answer
+from .cells import decode_cell
+from .columns import DATA_SOURCE_COLUMN, PICTURE_COLUMNS, SEPARATE_QUESTION_COLUMNS, Row, fold, lookup
+from .questions import read_whole_question, whole_question_columns
+from .rows import first_rows_of, read_rows, source_format
 
 _TOOL_COLUMNS = ("tools", "functions")
+# `ability` and `extra_info` belong to verl's data format.
+_METADATA_COLUMNS = ("id", "uid", "uuid", "ability", "extra_info", DATA_SOURCE_COLUMN, *PICTURE_COLUMNS)
 # The values under these keys, such as a turn's role, describe the content and need not appear in a prompt.
 _LABEL_KEYS = ("role", "from", "label", "type")
 
@@ -35,8 +41,7 @@ def is_missing_from(prompt: str, column: str, value: Any) -> bool:
 
 
 def _texts(value: Any, *, only_names: bool) -> Iterator[str]:
-    if isinstance(value, str) and (decoded := parsed(value)) is not None:
-        value = decoded
+    value = decode_cell(value)
     if isinstance(value, Mapping):
         keys = ("function", "name") if only_names else [key for key in value if key not in _LABEL_KEYS]
         value = [value.get(key) for key in keys]
@@ -49,7 +54,53 @@ def _texts(value: Any, *, only_names: bool) -> Iterator[str]:
 
 def unused_column_note(path: str, column: str, count: int) -> str:
     """Return a warning that the model does not see the content of `column` in `count` prompts of a data set."""
-    fix = "If the model needs it, add it to the prompt column."
+    fix = "If the model needs it, name it in the prompt_template of this data source."
     if fold(column) in _TOOL_COLUMNS:
         fix = f"To pass the tools to the chat template, set columns.tools={column} for this data source."
     return f"{path}: in {count:,} prompts, the model does not see the content of the column {column!r}. {fix}"
+
+
+def other_column_notes(source: DataSource, known: Sequence[str], *, is_text: bool = False) -> list[str]:
+    """Return a note that names the text columns whose content is missing from one of the first prompts.
+
+    Answers, IDs, the columns that a setting names and the columns in `known` are not named.
+    """
+    if source.is_legacy or source_format(source) == "reasoning_gym":
+        return []
+    sample = first_rows_of(source)
+    there = list(dict.fromkeys(name for row in read_rows(sample, frozenset()) for name in row.columns))
+    skipped = {*map(fold, known), *(fold(name) for _, name in source.columns if name), *_METADATA_COLUMNS}
+
+    @cache
+    def is_candidate(name: str) -> bool:
+        is_known = fold(name) in skipped or fold(name).endswith("_id")
+        return not is_known and not reveals_answer(name, source.columns.answer, there)
+
+    missing: set[str] = set()
+    wanted = whole_question_columns(source)
+    others = set(map(fold, filter(is_candidate, there))) - set(map(fold, wanted))
+    for row in read_rows(sample, wanted | others):
+        question = read_whole_question(row, source, is_text=is_text)
+        prompt = "\n".join(turn.content for turn in question.asked.turns())
+        included = {part for name in question.columns for part in name.split(".")}
+        for name, value in _cells(row, source).items():
+            if name not in missing and is_candidate(name) and fold(name).rpartition(".")[2] not in included:
+                words = [text for text in _texts(value, only_names=False) if any(map(str.isalpha, text))]
+                missing.update([name] if not isinstance(value, bool) and is_missing_from(prompt, name, words) else [])
+    if not missing:
+        return []
+    spelling = {fold(name): name for name in there}
+    names = ", ".join(repr(spelling.get(name, name)) for name in sorted(missing))
+    return [
+        f"{source.path}: the model does not see these text columns: {names}. If it needs one, name it in the "
+        "prompt_template of this data source."
+    ]
+
+
+def _cells(row: Row, source: DataSource) -> dict[str, Any]:
+    """Return a row's cells by name. A record that holds the prompt is replaced by its fields."""
+    cells, parent = dict(row.values), source.columns.prompt.rpartition(".")[0]
+    if isinstance(record := decode_cell(lookup(cells, parent)), Mapping):
+        cells.pop(parent.partition(".")[0], None)
+        cells |= {f"{parent}.{name}": value for name, value in record.items()}
+    return cells

@@ -12,12 +12,11 @@ from typing import Any
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.errors import DataError
 
-from .columns import ANSWER_COLUMNS, MISSING, Row, describe, detect_prompt_column, fold, lookup, top_level
+from .answer_columns import find_answer_field, overlaps_answer
+from .columns import MISSING, Row, describe, detect_prompt_column, lookup, top_level
 from .conversation import parsed
 from .identity import resolved, row_ids, source_identities
 from .rows import columns_of, read_rows
-
-_ANSWER_FIELDS = frozenset(name.rpartition(".")[2] for name in ANSWER_COLUMNS)
 
 
 def columns_to_read(source: DataSource, names: Sequence[str]) -> frozenset[str]:
@@ -26,11 +25,8 @@ def columns_to_read(source: DataSource, names: Sequence[str]) -> frozenset[str]:
     Raises:
         DataError: A name selects the ground-truth answer or the prompt, whose chat messages can include the answer.
     """
-    hidden = [fold(one) for one in (source.columns.answer, source.columns.prompt, *ANSWER_COLUMNS) if one]
     for name in names:
-        path = fold(name)
-        overlaps = any(f"{path}.".startswith(f"{one}.") or one.startswith(f"{path}.") for one in hidden)
-        if overlaps or path.rpartition(".")[2] in _ANSWER_FIELDS:
+        if overlaps_answer(name, (source.columns.answer, source.columns.prompt)):
             raise DataError(
                 f"{source.path}: voting.columns names the column {name!r}, which can hold the ground-truth answer. "
                 "Answers must stay out of training, so remove this name. Reward functions receive the prompt and the "
@@ -49,24 +45,13 @@ def encode_columns(row: Row, names: Sequence[str]) -> str | None:
     """
     values = {name: None if (value := lookup(row.values, name)) is MISSING else value for name in names}
     for name, value in values.items():
-        if field := _find_answer_field(parsed(value) if isinstance(value, str) else value):
+        if field := find_answer_field(parsed(value) if isinstance(value, str) else value):
             raise DataError(
                 f"{row.where}: voting.columns names the column {name!r}, whose field {field!r} can hold the "
                 "ground-truth answer. Answers must stay out of training. Name only the fields that you need, in the "
                 f"form {name}.FIELD."
             )
     return json.dumps(values, default=str) if names else None
-
-
-def _find_answer_field(value: Any) -> str | None:
-    if isinstance(value, (list, tuple)):
-        return next(filter(None, map(_find_answer_field, value)), None)
-    if not isinstance(value, Mapping):
-        return None
-    if "name" in value and "parameters" in value and ("description" in value or "properties" in str(value)):
-        value = {**value, "parameters": None}  # A tool's definition may declare a parameter named `answer`.
-    found = (key if fold(key) in _ANSWER_FIELDS else _find_answer_field(inner) for key, inner in value.items())
-    return next(filter(None, found), None)
 
 
 def require_columns(sources: Sequence[DataSource], names: Sequence[str], values: Iterable[Mapping[str, Any]]) -> None:

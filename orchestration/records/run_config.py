@@ -57,6 +57,25 @@ def stored_config(
     return with_legacy_names(config, readers, overrides if votes_again else ())
 
 
+def with_moved_evaluation_data(new: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:
+    """Return a resume's configuration, in which an evaluation set that shares a training file follows that file.
+
+    `old` is the run's saved configuration. A path that `overrides` sets is kept.
+    """
+    moved = {before.path: after.path for before, after in zip(old.data.train, new.data.train, strict=False)}
+    named = tuple(word.partition("=")[0].strip() + "." for word in overrides)
+    sources = list(new.evaluation.data)
+    for index, (before, after) in enumerate(zip(old.evaluation.data, new.evaluation.data, strict=False)):
+        # A resume that names a preset starts again from the path that the run had before its first move.
+        is_same = after.path == before.path or (after.part, Path(after.path).name) == (
+            "held_out",
+            Path(before.path).name,
+        )
+        if is_same and before.path in moved and not f"evaluation.data.{index}.path.".startswith(named):
+            sources[index] = changed(after, {"path": moved[before.path]})
+    return new if tuple(sources) == new.evaluation.data else changed(new, {"evaluation.data": tuple(sources)})
+
+
 class SettingChange(NamedTuple):
     """A setting that differs between a run's saved configuration and the configuration of a resume."""
 

@@ -51,12 +51,12 @@ def train(
         str | None, typer.Option("--model", metavar="NAME", help="Hub name or directory of the model to train.")
     ] = None,
     data: Annotated[
-        str | None,
+        list[str] | None,
         typer.Option(
             "--data",
             metavar="FILE",
             help="Prompts as a CSV, JSONL or Parquet file, or a Hub name. Answers are optional. Unless evaluation.data "
-            "is set, 10% of the prompts are held out, but at most 200.",
+            "is set, 10% of each file's prompts are held out, but at most 200. Repeat the option for several files.",
         ),
     ] = None,
 ) -> None:
@@ -72,7 +72,7 @@ def train(
         # CONFIG is optional, so the first positional argument may already be an override.
         words, config = [config, *words], None
     typed = words
-    if model is not None or data is not None:
+    if model is not None or data:
         with exit_on_signal():
             from ..inputs.options import with_options
 

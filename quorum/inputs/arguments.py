@@ -24,7 +24,7 @@ from quorum.rollout.tools.schemas import describe_tool
 from quorum.voting.rewards.reward_functions import name_callables
 
 from ..errors import ConfigError
-from .datasets import save_dataset
+from .datasets import list_datasets, save_dataset
 
 _LOG = logging.getLogger(__name__)
 
@@ -69,10 +69,10 @@ def resolve_arguments(
     settings = [one if isinstance(one, str) else (one[0], run.with_saved_functions(*one)) for one in settings]
     for argument, data in datasets.items():
         if data is not None:
-            name = _DATA_SETTINGS[argument]
+            name, paths = _DATA_SETTINGS[argument], run.saved_datasets(argument, data)
             # Replace the configured sources first, so that a setting such as data.train.0.columns applies to `data`.
-            cleared: list[Setting] = [] if run.resume else [(name, [own_source_options(source, name)])]
-            settings = [*cleared, *settings, (f"{name}.0.path", run.saved_dataset(argument, data))]
+            cleared: list[Setting] = [] if run.resume else [(name, [own_source_options(source, name)] * len(paths))]
+            settings = [*cleared, *settings, *((f"{name}.{index}.path", path) for index, path in enumerate(paths))]
     words = list(map(as_override, settings))
     if rewards is not None:  # A setting such as voting.rewards.1.weight applies to `rewards`, so it goes last.
         words.sort(key=lambda word: word.startswith("voting.rewards."))
@@ -132,16 +132,21 @@ class _Run:
     def _stored(self) -> RunConfig | None:
         return stored_config(self.path) if self.path.exists() else None
 
-    def saved_dataset(self, argument: str, data: Any) -> str:
-        """Save the value of `train_dataset` or `eval_dataset`, and return its path."""
+    def saved_datasets(self, argument: str, data: Any) -> list[str]:
+        """Save the value of `train_dataset` or `eval_dataset`, and return the path of each data set in it."""
+        first, *others = list_datasets(data, argument)
+        named = {argument: first} | {f"{argument}_{number}": one for number, one in enumerate(others, start=2)}
+        return [self._saved_dataset(argument, name, one) for name, one in named.items()]
+
+    def _saved_dataset(self, argument: str, name: str, data: Any) -> str:
         if isinstance(data, str | os.PathLike):
             return str(os.fspath(data))
-        path = save_dataset(data, argument, self._folder())
+        path = save_dataset(data, name, self._folder())
         if stored := self._stored():
             sources = stored.data.train if argument == "train_dataset" else stored.evaluation.data
             is_changed = path.parts[-2:] not in [Path(source.path).parts[-2:] for source in sources]
             if is_changed and argument == "train_dataset":
-                self.changes.append(argument)
+                self.changes.append(name)
             elif is_changed:
                 _LOG.warning("eval_dataset has changed, so new evaluations may not be comparable with earlier ones.")
         return str(path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 import sys
 import tempfile
@@ -14,12 +15,52 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import parquet
 
+from quorum.data.sources.conversation import is_conversation
+from quorum.data.sources.reasoning_gym_source import PREFIX
+from quorum.data.sources.rows import DATASETS_MARKERS, format_of_name
+
 from ..errors import DataError, one_line
 from ..utils.storage import storage_errors
 
 # The JSON reader repairs LaTeX such as `\neq`. It leaves these longer spellings of the same escapes unchanged.
 _ESCAPES = {json.dumps(character)[1:-1]: f"\\u{ord(character):04x}" for character in "\\\b\f\n\r\t"}
 _ESCAPE = re.compile(r"\\[\\bfnrt]")
+_HUB_NAME = re.compile(r"[A-Za-z][\w.-]+/[A-Za-z][\w.-]+(?::[\w.-]+)?")
+
+
+def list_datasets(data: Any, name: str) -> list[Any]:
+    """Return the data sets in the argument `name`. A list holds either paths and data sets, or one data set's rows.
+
+    Raises:
+        DataError: A list mixes data sets with rows.
+    """
+    if not isinstance(data, list | tuple) or not data:
+        return [data]
+    rows = [one for one in data if not _is_dataset(one) and not _looks_like_path(one)]
+    if not rows:
+        return list(data)
+    if any(map(_is_dataset, data)):
+        raise DataError(
+            f"{name} mixes data sets or paths with rows such as {rows[0]!r:.60}. Put the rows in a list of their own."
+        )
+    return [data]
+
+
+def _is_dataset(item: Any) -> bool:
+    if isinstance(item, str):  # Unlike pathlib, os.path accepts a text that is too long for a file name.
+        if "\n" in item or not item or not os.path.exists(item):
+            return False
+        return bool(format_of_name(Path(item))) or any(Path(item, one).exists() for one in DATASETS_MARKERS)
+    if isinstance(item, list | tuple):
+        return bool(item) and isinstance(item[0], str | Mapping) and not is_conversation([item[0]])
+    return isinstance(item, os.PathLike) or hasattr(item, "column_names") or hasattr(item, "__arrow_c_stream__")
+
+
+def _looks_like_path(item: Any) -> bool:
+    """Return whether a text has the form of a file name, a glob, a Hub name or a generated task."""
+    if not isinstance(item, str) or len(item.split()) != 1:
+        return False
+    return bool(format_of_name(Path(item)) or item.startswith(PREFIX) or _HUB_NAME.fullmatch(item))
 
 
 def save_dataset(data: Any, name: str, folder: Path) -> Path:

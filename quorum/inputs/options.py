@@ -14,38 +14,49 @@ from quorum.data.sources.columns import path_name
 
 
 def with_options(
-    config: str | None, overrides: Sequence[str], *, model: str | None, data: str | None, is_resumed: bool
+    config: str | None,
+    overrides: Sequence[str],
+    *,
+    model: str | None,
+    data: str | Sequence[str] | None,
+    is_resumed: bool,
 ) -> list[str]:
     """Return `overrides` with the settings that the options stand for.
 
     A new run also gets a directory and held-out prompts, unless the user has set them.
     """
-    paths = {"model.path": model, "data.train.0.path": data}
+    files = [data] if isinstance(data, str) else list(data or ())
+    paths = {"model.path": model} | {f"data.train.{index}.path": file for index, file in enumerate(files)}
     words = [*overrides, *(as_override(one) for one in paths.items() if one[1] is not None)]
-    if is_resumed or (model is None and data is None):
+    if is_resumed or (model is None and not files):
         return words
     if own_value(config, "run.dir") is None and given_value(None, overrides, "run.dir") is None:
-        name = re.sub(r"[^\w-]", "", path_name(data or config or "")) or "run"
+        name = re.sub(r"[^\w-]", "", path_name(files[0] if files else config or "")) or "run"
         words.append(as_override(("run.dir", f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}")))
-    if data is not None:
-        options = own_source_options(config, "data.train") | json.loads(source_like(config, data)) if config else {}
-        words.insert(0, as_override(("data.train", [options])))
-        words += _holdout(config, words)
+    if files:
+        shared = own_source_options(config, "data.train")
+        options = [shared | json.loads(source_like(config, file)) if config else {} for file in files]
+        words.insert(0, as_override(("data.train", options)))
+        words = _with_holdout(config, words, len(files))
     return words
 
 
-def _holdout(config: str | None, overrides: Sequence[str]) -> list[str]:
-    """Return the overrides that hold out a part of the first training source, if there is no other evaluation data."""
-    match given_value(config, overrides, "evaluation.data"):
-        case None:
-            own = dict[str, object]()
-        case [dict() as own] if "path" not in own:  # The user set only an option, such as evaluation.data.0.size.
-            pass
-        case _:
-            return []
-    match given_value(config, overrides, "data.train"):
-        case [dict() as source, *_]:
-            held_out = merged(source | {"part": "held_out", "share": None}, own)
-            trained = source | {"part": "train", "seed": held_out.get("seed", 0)}  # Both parts need the same seed.
-            return [as_override(("data.train.0", trained)), as_override(("evaluation.data", [held_out]))]
-    return []  # Loading the configuration reports the invalid data.train.
+def _with_holdout(config: str | None, overrides: Sequence[str], count: int) -> list[str]:
+    """Add overrides that hold out a part of the first `count` training sources, unless there is evaluation data."""
+    words = list(overrides)
+    if given_value(config, (), "evaluation.data") is None:  # An option such as evaluation.data.1.size needs its entry.
+        words.insert(0, as_override(("evaluation.data", [{}] * count)))
+    options, sources = (given_value(config, words, name) for name in ("evaluation.data", "data.train"))
+    # Loading the configuration reports an invalid value.
+    if not (_are_sources(options) and _are_sources(sources)) or any("path" in one for one in options):
+        return list(overrides)
+    parts = []
+    for index, source in enumerate(sources[:count]):
+        parts.append(merged(source | {"part": "held_out", "share": None}, options[index] if options[index:] else {}))
+        trained = source | {"part": "train", "seed": parts[-1].get("seed", 0)}  # Both parts need the same seed.
+        words.append(as_override((f"data.train.{index}", trained)))
+    return [*words, as_override(("evaluation.data", [*parts, *options[count:]]))]
+
+
+def _are_sources(value: object) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(one, dict) for one in value)

@@ -19,8 +19,9 @@ from quorum.configs.load import ONE_VIEW, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.configs.tool_sections import tool_name
-from quorum.data.sources.columns import detect_prompt_column, prompt_columns, read_question, require
+from quorum.data.sources.columns import detect_prompt_column
 from quorum.data.sources.identity import resolved, row_ids, source_identities
+from quorum.data.sources.questions import read_whole_question, whole_question_columns
 from quorum.data.sources.rows import columns_of, content_fingerprint, read_rows, source_format
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.config_loader import registries
@@ -266,11 +267,9 @@ def _read_questions(config: RunConfig) -> dict[str, str]:
     sources, found = config.evaluation.data, {}
     for given, identity in zip(map(resolved, sources), source_identities(sources), strict=True):
         source = detect_prompt_column(given, columns_of(given))
-        options = {"is_text": config.data.renders_as_first, "is_continued": source.continue_final_message}
-        for row in read_rows(source, prompt_columns(source)):
+        for row in read_rows(source, whole_question_columns(source)):
             for prompt_id, setting in zip(row_ids(row, source, identity), ("prompt", "paraphrase"), strict=False):
-                value = require(row, getattr(source.columns, setting), setting)
-                asked = read_question(row.values, value, source.columns.prompt, row.where, **options)
+                asked = read_whole_question(row, source, setting, is_text=config.data.renders_as_first).asked
                 found[prompt_id] = asked.turns()[-1].content.strip()
     return found
 
@@ -282,6 +281,8 @@ def _answer_settings(config: RunConfig) -> dict[str, Any]:
         source["path"] = Path(source["path"]).name
         if source["part"] == "all":  # Earlier releases stored their answers without this setting.
             del source["part"]
+        if source["prompt_template"] is None:
+            del source["prompt_template"]
     calls = config.rollout.tool_calls.model_dump(mode="json", exclude={"max_concurrent"})
     return {
         "evaluation": sources,

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.data.ground_truth.fallback_answers import with_fallback_answers
 from quorum.data.sources.columns import ANSWER_COLUMNS, detect_prompt_column, first_column, fold
 from quorum.data.sources.identity import resolved
-from quorum.data.sources.rows import columns_of
+from quorum.data.sources.questions import read_whole_question, whole_question_columns
+from quorum.data.sources.rows import columns_of, first_rows_of, read_rows
+from quorum.errors import DataError
 from quorum.utils.terminal import counted
 
 from .preflight import Preflight
@@ -30,9 +33,19 @@ def data_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
 
 def _columns(source: DataSource) -> str:
     there = columns_of(source)
-    prompt = detect_prompt_column(source, there).columns.prompt
     names = [source.columns.answer] if source.columns.answer else ANSWER_COLUMNS
     answer = first_column(there, [fold(part) for name in names for part in (name, name.partition(".")[0])])
     answers = f"answer column {answer!r}" if answer else "no answer column"
     answers = f"answers in {source.references}" if source.references else answers
-    return f"prompt column {first_column(there, [fold(prompt)]) or prompt!r}, {answers}"
+    return f"{_prompt_columns(detect_prompt_column(source, there), there)}, {answers}"
+
+
+def _prompt_columns(source: DataSource, there: Sequence[str]) -> str:
+    if source.prompt_template is not None:
+        return f"prompt template {source.prompt_template!r}"
+    names = dict.fromkeys([source.columns.prompt])
+    with suppress(DataError):  # The loader has accepted the prompts, possibly with an older way of reading them.
+        for row in read_rows(first_rows_of(source), whole_question_columns(source)):
+            names |= dict.fromkeys(read_whole_question(row, source).columns)
+    prompt, *others = (repr(first_column(there, [fold(name)]) or name) for name in names)
+    return f"prompt column {prompt}" + (f" with {' + '.join(others)}" if others else "")

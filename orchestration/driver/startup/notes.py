@@ -58,12 +58,14 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
 def _text_notes(config: RunConfig) -> list[str]:
     """Return warnings about prompt suffixes and stop strings that were probably quoted wrongly."""
     suffixes = {"data.prompt_suffix": config.data.prompt_suffix}
+    templates: dict[str, str] = {}
     for section, sources in (("data.train", config.data.train), ("evaluation.data", config.evaluation.data)):
         suffixes |= {f"{section}.{index}.prompt_suffix": one.prompt_suffix or "" for index, one in enumerate(sources)}
+        templates |= {f"{section}.{n}.prompt_template": one.prompt_template or "" for n, one in enumerate(sources)}
     notes = [
         f"{name}: {text!r} contains a backslash followed by n, not a line break. For a line break, put the value in "
         "double quotes in YAML."
-        for name, text in (*suffixes.items(), *(("rollout.stop", stop) for stop in config.rollout.stop))
+        for name, text in (*(suffixes | templates).items(), *(("rollout.stop", stop) for stop in config.rollout.stop))
         if _LITERAL_BREAK.search(text)
     ]
     return notes + [

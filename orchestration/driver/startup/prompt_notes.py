@@ -76,9 +76,8 @@ def _notes_on(prompts: PromptSet, kind: str) -> list[str]:
             notes.append(f"{facts.remarks[remark]:,} of {count:,} {kind} prompts {text}")
     notes += facts.notes
     if count and facts.num_distinct <= MAX_DISTINCT_FRACTION * count:
-        notes.append(
-            f"The {count:,} {kind} prompts contain only {facts.num_distinct:,} distinct texts. Duplicates are kept."
-        )
+        effect = "Duplicates are kept." if kind == "training" else "The copies of a question are averaged."
+        notes.append(f"The {count:,} {kind} prompts contain only {facts.num_distinct:,} distinct texts. {effect}")
     return notes
 
 
@@ -118,7 +117,8 @@ def check_formats(
     with Voting(VotingSection(extractor=config.voting.extractor), plugins=config.run.plugins) as voting:
         for index, place in firsts:
             source = sources[index]
-            names, is_read = _test_extractor(voting, prompts.prompts[place], source)
+            has_tools = bool(source.columns.tools or config.rollout.tools)
+            names, is_read = _test_extractor(voting, prompts.prompts[place], source, has_tools=has_tools)
             if not is_read and (source.extractor or config.voting.extractor.name) in CANONICAL:
                 is_read = None  # The example answers are not records, tool calls or classes.
             setting = f"{section}.{index}.extractor" if source.extractor else "voting.extractor"
@@ -132,7 +132,9 @@ def check_formats(
     return checks
 
 
-def _test_extractor(voting: Voting, prompt: Prompt, source: DataSource) -> tuple[tuple[str, ...], bool | None]:
+def _test_extractor(
+    voting: Voting, prompt: Prompt, source: DataSource, *, has_tools: bool
+) -> tuple[tuple[str, ...], bool | None]:
     """Test whether the data source's answer extractor can read the answer format that `prompt` requests.
 
     Returns:
@@ -140,7 +142,9 @@ def _test_extractor(voting: Voting, prompt: Prompt, source: DataSource) -> tuple
         format was read. The extractor may then expect other answers, such as class names, so the test proves nothing.
     """
     # With tools, the chat template asks for JSON inside a tool call, which is not the format of the answer.
-    forms = [form for form in requested_formats(prompt.text) if not (source.columns.tools and form.name == "JSON")]
+    own = requested_formats("\n".join(message.content for message in prompt.messages))
+    ignores_json = has_tools and all(form.name != "JSON" for form in own)
+    forms = [form for form in requested_formats(prompt.text) if not (ignores_json and form.name == "JSON")]
     examples = {
         (name, answer): example_completion(name, answer, prompt.text) if name else f"{_REASONING} = {answer}."
         for name in ("", *FORMAT_NAMES)

@@ -28,7 +28,7 @@ from ...records.jsonl import quarantined_groups
 from ...records.label_history import LabelHistory
 from ...records.log_client import RecoveredGroup, WriteAheadLog
 from ...records.remote_copy import fetch_run, is_url
-from ...records.run_config import setting_changes, stored_config
+from ...records.run_config import setting_changes, stored_config, with_moved_evaluation_data
 from ...records.run_dir import RunDir, read_info, resolve_run
 from ..groups.votes import label_history
 from ..guard_actions import complete_rollback
@@ -60,7 +60,7 @@ def config_of_run(
     old = stored_config(path)
     given = stored_config(path, overrides, registries(), source=config)
     _refuse_another_place(path, given, overrides)
-    new = with_defaults_of_run(given, old)
+    new = with_moved_evaluation_data(with_defaults_of_run(given, old), old, overrides)
     different = identity_differences(old, new)
     if different:
         source = "the configuration" if isinstance(config, RunConfig) else config

@@ -1,16 +1,28 @@
 """From a prompt file to a run with one command."""
 
+import json
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 import yaml
 
 import quorum
 from quorum.cli.main import run
+from quorum.configs.sections import changed
+from quorum.data.model_files import load_tokenizer
+from quorum.data.prompts import table
 from quorum.data.sources.rows import read_rows
-from quorum.errors import DataError
+from quorum.data.sources.source_names import with_distinct_names
+from quorum.errors import ConfigError, DataError
+from quorum.inputs.arguments import resolve_arguments
 from quorum.inputs.options import with_options
 from quorum.offline import probe
+from quorum.orchestration.driver.startup.inputs import load_run_prompts
+from quorum.orchestration.driver.startup.labels import make_label_provider
+from quorum.orchestration.driver.startup.prompt_notes import check_formats
+from quorum.orchestration.driver.startup.resume import config_of_run
+from quorum.orchestration.records.run_dir import RunDir
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +45,7 @@ def split(lines, *overrides):
 def test_copies_of_a_question_stay_on_one_side():
     lines = ["task", *(text.format(i) for text in ("Add {} + 1", "add  {}+1") for i in range(50))]
     train, held_out = split(lines, "data.train.0.columns.prompt=task")
-    assert sorted(train + held_out) == list(range(100)) and len(held_out) == 10
+    assert len(train) == 90 and len(held_out) == len({row % 50 for row in held_out}) == 5
     assert {row % 50 for row in train}.isdisjoint(row % 50 for row in held_out)
 
 
@@ -44,6 +56,79 @@ def test_split_depends_on_the_sources_seed_but_not_on_answers_or_the_runs_seed()
     assert split(plain) == split(answered, "run.seed=1") != split(plain, "data.train.0.seed=1")
     assert split(plain, "evaluation.data.0.seed=1") == split(plain, "data.train.0.seed=1")
     assert split(plain, "evaluation.data.0.size=5")[1] == split(plain)[1][:5]
+
+
+def test_every_data_option_is_trained_on_and_held_out():
+    overrides = ["data.train.1.prompt_template={a} or {b}?", "evaluation.data.1.size=3"]
+    words = with_options("stable", overrides, model="./m", data=["a.csv", "b.csv"], is_resumed=False)
+    config = quorum.load_config("stable", words)
+    assert [
+        (one.path, one.part, one.prompt_template, one.size) for one in (*config.data.train, *config.evaluation.data)
+    ] == [
+        ("a.csv", "train", None, None),
+        ("b.csv", "train", "{a} or {b}?", None),
+        ("a.csv", "held_out", None, None),
+        ("b.csv", "held_out", "{a} or {b}?", 3),
+    ]
+    with pytest.raises(ConfigError, match="the parts would overlap"):
+        configure("evaluation.data.0.prompt_template={a}")
+
+
+def test_every_path_and_data_set_in_a_list_is_used():
+    def prompts(data):
+        request = resolve_arguments("stable", [], model="./m", train_dataset=data)
+        sources = quorum.load_config(request.config, request.overrides).data.train
+        return [[row.values["prompt"] for row in read_rows(one, None)] for one in sources]
+
+    Path("my file.csv").write_text("prompt\na")
+    assert prompts(["my file.csv", pa.table({"prompt": ["b"]}), [{"prompt": "c"}], ["d"]]) == [[one] for one in "abcd"]
+    for rows in (["Describe a.csv", "x" * 5000], ["1/2", "x/y"], [[{"role": "user", "content": "a"}]]):
+        assert prompts(rows) == [rows]
+    with pytest.raises(DataError, match="no such file"):
+        prompts(["a.jsonl", "b.jsonl"])
+    with pytest.raises(DataError, match="mixes data sets"):
+        prompts(["my file.csv", "What is 1 + 1?"])
+
+
+def start_run(model, *overrides):
+    words = with_options(
+        "stable", ["run.dir=a", "cluster.device=cpu", *overrides], model=model, data="p.jsonl", is_resumed=False
+    )
+    RunDir.create(config_of_run("stable", words, None)[0], "hash", words).close()
+
+
+def test_held_out_part_follows_a_moved_file(model):
+    start_run(model)
+    words = with_options(None, [], model=None, data=["new/p.jsonl"], is_resumed=True)
+    for preset in (None, "stable"):
+        assert config_of_run(preset, words, "a")[0].evaluation.data[0].path == "new/p.jsonl"
+    assert config_of_run(None, [*words, "evaluation.data.0.path=p.jsonl"], "a")[0].evaluation.data[0].path == "p.jsonl"
+
+
+def test_stored_run_keeps_its_prompts_split_and_labels_despite_the_cache(model, monkeypatch):
+    monkeypatch.setattr(table, "MIN_CACHED_BYTES", 0)
+    rows = [{"question": f"{n}+0", "choices": [n + 50, n + 60], "answer": 0} for n in range(20)] * 3
+    Path("p.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    start_run(model, "voting.labels=ground_truth", "data.chat_template=never")
+    for readers, num_lines, num_held_out, label in ((7, 3, 2, "A"), (6, 1, 6, "0")):
+        Path("a/run.json").write_text(json.dumps(json.loads(Path("a/run.json").read_text()) | {"readers": readers}))
+        config, _ = config_of_run(None, [], "a")
+        tokenizer, renamed = load_tokenizer(config.model), with_distinct_names(config.evaluation.data * 2)[:1]
+        train, held_out = (load_run_prompts(config, one, tokenizer).prompts for one in (config.data.train, renamed))
+        assert {len(one.text.splitlines()) for one in (*train, *held_out)} == {num_lines}
+        assert (len(train), len(held_out)) == (54, num_held_out)
+        assert make_label_provider(config, train).reveal(train[0].prompt_id).answer == label
+    assert len(list(Path(table.FOLDER).iterdir())) == 4
+
+
+def test_templates_request_for_json_calls_is_not_an_answer_format(model):
+    Path("p.csv").write_text("prompt\n1+1")
+    config = changed(configure("evaluation.data=[]"), {"model.path": model})
+    config = changed(config, {"data.chat_template": "For a call, return a json object. {{ messages[0].content }}"})
+    prompts = load_run_prompts(config, config.data.train, load_tokenizer(config.model))
+    for tools, formats in (((), ("JSON",)), (("quorum.tools:calc",), ())):
+        [check] = check_formats(changed(config, {"rollout.tools": tools}), prompts, config.data.train, "data.train")
+        assert check.formats == formats
 
 
 def test_single_question_cannot_be_split():

@@ -316,7 +316,8 @@ def test_column_is_reported_only_where_the_prompt_lacks_its_content(tmp_path):
     rows = [{"prompt": "Metal? 1) wood 2) tin", "choices": choices, "context": None}, {"prompt": "Q?", "context": ""}]
     assert not load(tmp_path, rows).facts.notes
     assert not load(tmp_path, [{"context": "Q?"}], {"columns": {"prompt": "context"}}).facts.notes
-    [note] = load(tmp_path, [*rows, {"prompt": "Metal?", "choices": choices}]).facts.notes
+    rows.append({"prompt": "Metal?", "choices": choices})
+    [note] = load(tmp_path, rows, {"prompt_template": "{prompt}"}).facts.notes
     assert "in 1 prompts" in note and "column 'choices'" in note
 
 

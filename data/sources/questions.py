@@ -1,0 +1,181 @@
+"""Assembles the whole question of a row from its prompt, passage, input and choices.
+
+A stored run must keep its prompts, so any change to the assembled text needs a new version in `configs.legacy`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from quorum.configs.schema import DataSource
+from quorum.errors import DataError
+
+from .answer_columns import find_answer_field
+from .cells import cell_text, decode_cell, find_phrase, squeeze
+from .choices import CHOICE_COLUMNS, CORRECT_COLUMN, SCORED_COLUMNS, Choices, find_choices, is_listed_in, labels_in
+from .columns import MISSING, PASSAGE_COLUMNS, Row, fold, lookup, prompt_columns, read_question, require, top_level
+from .conversation import KNOWN_USER_TURN, ParsedPrompt
+from .prompt_template import fill_template, template_fields
+
+_INPUT_COLUMNS = ("input", "instances", "text")
+PART_COLUMNS = CHOICE_COLUMNS.union(PASSAGE_COLUMNS, _INPUT_COLUMNS, ("instruction", "system"))
+"""The normalized names of all columns that may be added to a prompt."""
+_PASSAGE_FIELDS = ("title", "text", "content", "sentences", "contexts")
+"""The fields of a passage record that are shown. Other fields may be annotations that reveal the answer."""
+_ANSWER_CUE = re.compile(r"\n+(?:Answer|A):\s*\Z|\Z")
+
+
+class Question(NamedTuple):
+    """The whole question of a row."""
+
+    asked: ParsedPrompt
+    choices: Choices | None = None
+    labels: tuple[str, ...] = ()
+    """The label under which the model sees each choice. Empty if it sees no labels."""
+    columns: tuple[str, ...] = ()
+    """The normalized names of the further columns that the question includes."""
+
+
+def whole_question_columns(source: DataSource, others: Iterable[str] = ()) -> frozenset[str]:
+    """Return the columns that `read_whole_question` needs, together with `others`."""
+    wanted = prompt_columns(source).union(others)
+    # A column is read under one spelling only, and a setting's spelling takes precedence.
+    for names in (top_level(template_fields(source.prompt_template)), () if source.is_legacy else PART_COLUMNS):
+        taken = set(map(fold, wanted))
+        wanted |= {name for name in names if fold(name) not in taken}
+    return wanted
+
+
+def read_whole_question(row: Row, source: DataSource, setting: str = "prompt", *, is_text: bool = False) -> Question:
+    """Return a row's question, built from the source's template or else from the columns of a known layout.
+
+    Args:
+        setting: "prompt" or "paraphrase", which selects the column that holds the question itself.
+        is_text: Treat a string as plain text, even if it looks like a chat in JSON.
+
+    Raises:
+        DataError: The prompt is missing or invalid, or the template includes an answer.
+    """
+    if source.prompt_template is not None:
+        return _from_template(row, source, setting, is_text=is_text)
+    asked = _read_prompt_column(row, source, setting, is_text=is_text)
+    if source.is_legacy or not (cells := part_cells(row, source)):
+        return Question(asked)
+    is_instruction, choices = fold(source.columns.prompt) == "instruction", find_choices(cells)
+    if is_instruction and not asked.system and isinstance(cells.get("system"), str):
+        asked = asked._replace(system=cells["system"])
+    own, seen = _user_text(asked), "\n".join(turn.content for turn in asked.turns())
+    labels = labels_in(seen, choices) if choices else ()
+    if not own or (asked.text and KNOWN_USER_TURN.search(own)):  # Added text would land outside the user's turn.
+        return Question(asked, choices, labels)
+    parts = _missing_parts(cells, own, seen, is_instruction=is_instruction)
+    before = [text for name, text in parts.items() if not is_instruction and name not in _INPUT_COLUMNS]
+    text = "\n\n".join([*before, own, *list(parts.values())[len(before) :]])
+    if choices is None:
+        return Question(_with_user_text(asked, text), columns=tuple(parts))
+    labels = labels or (labels_in(text, choices) if parts else ())
+    if not labels and not is_listed_in(seen, choices):
+        text, labels = _ANSWER_CUE.sub(lambda cue: f"\n{choices.render()}{cue[0]}", text, count=1), choices.letters
+    return Question(_with_user_text(asked, text), choices, labels, (*parts, *choices.columns))
+
+
+def part_cells(row: Row, source: DataSource) -> dict[str, Any]:
+    """Return the cells that may be added to a row's prompt, by normalized name.
+
+    If the prompt is a field of a record, the record's other fields count too. A column that a setting names does not.
+    """
+    column = source.columns.prompt
+    parent = column.rpartition(".")[0] or column
+    record = decode_cell(lookup(row.values, parent))
+    cells = [(name, name, value) for name, value in row.values.items()]
+    if isinstance(record, Mapping) and (parent != column or "stem" in record):
+        cells += [(f"{parent}.{name}", name, value) for name, value in record.items()]
+    if not (cells := [cell for cell in cells if fold(cell[1]) in PART_COLUMNS]):
+        return {}
+    taken = set(map(fold, top_level(name for _, name in source.columns if name))) - {CORRECT_COLUMN, *SCORED_COLUMNS}
+    return {fold(name): value for path, name, value in cells if fold(path) not in taken}
+
+
+def _read_prompt_column(row: Row, source: DataSource, setting: str, *, is_text: bool) -> ParsedPrompt:
+    value = require(row, getattr(source.columns, setting), setting)
+    if not source.is_legacy and isinstance(record := decode_cell(value), Mapping):
+        value = record.get("stem", value)
+    values = row.values if source.prompt_template is None else {**row.values, "input": None}
+    is_continued = source.continue_final_message
+    return read_question(values, value, source.columns.prompt, row.where, is_text=is_text, is_continued=is_continued)
+
+
+def _from_template(row: Row, source: DataSource, setting: str, *, is_text: bool) -> Question:
+    names = tuple(map(fold, template_fields(source.prompt_template)))
+    asked, own = ParsedPrompt("", system=cell_text(row.values.get("system_prompt"))), None
+    value = lookup(row.values, source.columns.prompt)
+    if fold(source.columns.prompt) in names and value is not MISSING and value and not isinstance(value, int | float):
+        asked = _read_prompt_column(row, source, setting, is_text=is_text)
+        own = _user_text(asked)
+    text, choices = fill_template(row, source, own, find_choices(part_cells(row, source)))
+    if not text.strip():
+        raise DataError(f"{row.where}: the columns that prompt_template names are empty. Remove this row.")
+    if choices is None:
+        return Question(_with_user_text(asked, text), columns=names)
+    labels = choices.letters if choices.render() in text else labels_in(text, choices)
+    return Question(_with_user_text(asked, text), choices, labels, (*names, *(choices.columns if labels else ())))
+
+
+def _missing_parts(cells: Mapping[str, Any], own: str, seen: str, *, is_instruction: bool) -> dict[str, str]:
+    """Return the instruction, passages and input that a prompt lacks, by column and in that order.
+
+    `own` is the prompt's last user turn, and `seen` is the text of all its turns.
+    """
+    parts: dict[str, str] = {}
+    for name in ("instruction", *PASSAGE_COLUMNS, *_INPUT_COLUMNS):
+        # Elsewhere, a column `text` often holds a reply or a whole training example.
+        if name not in cells or (name == "text" and (not is_instruction or "input" in cells)):
+            continue
+        value = decode_cell(cell := cells[name])
+        if name == "instances":  # Self-Instruct lists pairs of an input and an output.
+            value = cell = _first_input(value)
+        if find_answer_field(value):
+            continue
+        lines = _passage_lines(value) if name in PASSAGE_COLUMNS else [cell_text(cell)]
+        text, known = "\n".join(lines).strip(), squeeze("\n".join([seen, *parts.values()]))
+        is_example = name not in PASSAGE_COLUMNS and " " in own and squeeze(own) in squeeze(text)
+        is_new_input = is_instruction and (name == "instances" or (name == "input" and not isinstance(cell, str)))
+        is_missing = any(not find_phrase(known, squeeze(line)) for line in lines if line.strip())
+        if text and not is_example and (is_missing or is_new_input):
+            parts[name] = text
+    return parts
+
+
+def _first_input(instances: Any) -> Any:
+    match instances:
+        case [{"input": first}, *_] | {"input": [first, *_]}:
+            return first
+    return None
+
+
+def _passage_lines(value: Any) -> list[str]:
+    """Return the lines of a passage, which may be a text, a list of paragraphs, a table or a record."""
+    if isinstance(value, Mapping):
+        value = [value[name] for name in _PASSAGE_FIELDS if name in value]
+        if all(isinstance(one, list) and len(one) == len(value[0]) for one in value):  # Each title precedes its text.
+            value = [one for group in zip(*value, strict=True) for one in group]
+        value = [line for one in value for line in _passage_lines(one)]
+    if not isinstance(value, list | tuple):
+        return [cell_text(value)]
+    return [line for one in value for line in (_passage_lines(one) if isinstance(one, Mapping) else [cell_text(one)])]
+
+
+def _user_text(asked: ParsedPrompt) -> str:
+    return next((turn.content for turn in reversed(asked.turns()) if turn.role == "user"), "")
+
+
+def _with_user_text(asked: ParsedPrompt, text: str) -> ParsedPrompt:
+    """Return a prompt with `text` in place of its last user turn."""
+    if not asked.messages:
+        return asked._replace(text=text)
+    last = max((index for index, turn in enumerate(asked.messages) if turn.role == "user"), default=None)
+    turns = (replace(turn, content=text) if index == last else turn for index, turn in enumerate(asked.messages))
+    return asked._replace(messages=tuple(turns))
