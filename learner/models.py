@@ -26,6 +26,7 @@ from .model.kernels import select_kernels
 from .model.lora import WithoutAdapters, add_adapters, dither_merges
 from .model.packed import run_body
 from .model.policy import Forward, Policy, load_policy_model
+from .model.sampler_parity import vllm_context
 from .zero import (
     MOMENTS,
     FrozenModule,
@@ -332,6 +333,7 @@ def build_models(
         model = load_policy_model(
             own if path is None else ModelSection(path=path, trust_remote_code=own.trust_remote_code),
             dtype,
+            context_length=vllm_context(config),
             gradient_checkpointing=is_trained and bool(section.gradient_checkpointing),
             use_reentrant=use_reentrant,
         )

@@ -29,6 +29,7 @@ from trl.trainer.dpo_trainer import DataCollatorForPreference
 from quorum.configs.schema import ModelSection
 
 from .model.lora import name_of
+from .model.sampler_parity import match_sampler
 from .sync.export import write_model
 
 Method = Literal["sft", "dpo", "scpo"]
@@ -61,6 +62,8 @@ class OfflineSettings:
     """Compute precision. With bfloat16, the policy keeps float32 weights under autocast and the reference model is
     loaded in bfloat16."""
     gradient_checkpointing: bool
+    context_length: int | None = None
+    """The context length in tokens of the vLLM engines that sampled the completions. See `match_sampler`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +233,7 @@ def _trainer(
     # Use at most one GPU. Otherwise the trainer multiplies the batch size by the number of visible GPUs.
     config._n_gpu = min(config.n_gpu, 1)
     common = {"args": config, "processing_class": tokenizer, "callbacks": [_ProgressCallback(settings.max_tokens, say)]}
-    model = _load(settings.model)
+    model = _load(settings)
     if is_supervised:
         pairs = list(zip(columns["prompt_ids"], columns["completion_ids"], strict=True))
         data = Dataset.from_dict(
@@ -245,7 +248,7 @@ def _trainer(
         is_weighted = settings.method == "scpo"
         collator = (_WithWeights if is_weighted else DataCollatorForPreference)(pad_token_id=pad)
         data = Dataset.from_dict({name: list(values) for name, values in columns.items()})
-        reference = _load(settings.model, getattr(torch, settings.precision)).eval()
+        reference = _load(settings, getattr(torch, settings.precision)).eval()
         trainer = (WeightedTrainer if is_weighted else PreferenceTrainer)(
             model, reference, data_collator=collator, train_dataset=data, **common
         )
@@ -254,7 +257,10 @@ def _trainer(
     return trainer
 
 
-def _load(section: ModelSection, dtype: torch.dtype = torch.float32) -> Any:
-    return AutoModelForCausalLM.from_pretrained(
+def _load(settings: OfflineSettings, dtype: torch.dtype = torch.float32) -> Any:
+    section = settings.model
+    model = AutoModelForCausalLM.from_pretrained(
         section.path, revision=section.revision, trust_remote_code=section.trust_remote_code, dtype=dtype
     )
+    match_sampler(model, settings.context_length)
+    return model

@@ -193,14 +193,15 @@ def packed_attention(
     """Compute causal attention within each packed sequence. This implements transformers' `AttentionInterface`.
 
     Args:
-        module: the attention layer, which is not used.
+        module: the attention layer.
         query: [1, heads, T, head_dim]
         key: [1, key_heads, T, head_dim], where key_heads divides heads.
         value: has the same shape as `key`.
         attention_mask: must be None, because `packing` determines which tokens attend to each other.
         packing: the layout of the row's sequences, which is required.
         scaling: the factor applied to the attention scores. None means head_dim ** -0.5.
-        sliding_window: how many tokens each token attends to, including itself. None or 0 means no limit.
+        sliding_window: how many tokens each token attends to, including itself. With None or 0, the configuration
+            of `module` decides.
         softcap: if set, each score becomes softcap * tanh(score / softcap).
         **kwargs: other arguments from the model. Attention sinks and position biases raise a TypeError.
 
@@ -215,7 +216,7 @@ def packed_attention(
             "Packed attention does not support attention masks, attention sinks or position biases. Pass "
             f"attention_mask=None and remove any keyword arguments in this list: {unknown}."
         )
-    device, window = query.device, sliding_window or 0
+    device, window = query.device, sliding_window or _configured_window(module)
     if torch.is_autocast_enabled(device.type):  # The rotary embedding returns float32 tensors even under autocast.
         query, key, value = (states.to(torch.get_autocast_dtype(device.type)) for states in (query, key, value))
     q, k, v = (states.transpose(1, 2) for states in (query, key, value))
@@ -229,6 +230,19 @@ def packed_attention(
     seen_sizes = [count * (past + length) for count, length, past in packing.runs]
     parts = zip(packing.runs, q.split(sizes, 1), k.split(seen_sizes, 1), v.split(seen_sizes, 1), strict=True)
     return torch.cat([_equal_lengths(*part, scaling, window, softcap) for part in parts], dim=1), None
+
+
+def _configured_window(layer: nn.Module) -> int:
+    """Return the size of an attention layer's sliding window according to its configuration, or 0 if it has none.
+
+    Some models, such as PhiMoE, put their window only into the attention mask, which packed attention does not get.
+    As in vLLM, the window applies to all layers if the configuration lists no layer types.
+    """
+    config = getattr(layer, "config", None)
+    kinds, index = getattr(config, "layer_types", None), getattr(layer, "layer_idx", None)
+    if kinds and (index is None or kinds[index] != "sliding_attention"):
+        return 0
+    return getattr(config, "sliding_window", None) or 0
 
 
 def choose_kernel(packing: Packing, query: Tensor, value: Tensor, window: int) -> Callable[..., Tensor]:

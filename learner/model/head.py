@@ -19,41 +19,52 @@ import torch
 from torch import Tensor
 
 from .. import devices
+from .logit_transform import IDENTITY, LogitTransform, soft_cap
 
 
-def token_statistics(logits: Tensor, targets: Tensor, temperature: float) -> Tensor:
+def token_statistics(logits: Tensor, targets: Tensor, temperature: float, cap: float | None = None) -> Tensor:
     """Reduce float32 `logits` [N, V] to five values per token, as an [N, 5] tensor.
 
     The first three columns are the log-probability of the token in `targets` [N], the entropy and the self-certainty,
     KL(uniform || p). The last two are for `logit_gradient`. They hold the largest logit and the logarithm of the
-    softmax's denominator.
+    softmax's denominator. The soft cap `cap` applies before the temperature.
     """
-    largest = logits.amax(-1, keepdim=True)
-    shifted = (logits - largest) / temperature
+    largest = soft_cap(logits.amax(-1, keepdim=True), cap)
+    shifted = (soft_cap(logits, cap) - largest) / temperature
     weights = shifted.exp()
     total = weights.sum(-1, keepdim=True)
     log_total = total.log()
-    logprobs = (logits.gather(-1, targets.unsqueeze(-1)) - largest) / temperature - log_total
+    logprobs = (soft_cap(logits.gather(-1, targets.unsqueeze(-1)), cap) - largest) / temperature - log_total
     entropies = log_total - (weights * shifted).sum(-1, keepdim=True) / total
     certainties = log_total - shifted.mean(-1, keepdim=True) - math.log(logits.shape[-1])
     return torch.cat([logprobs, entropies, certainties, largest, log_total], dim=-1)
 
 
 def logit_gradient(
-    logits: Tensor, targets: Tensor, statistics: Tensor, upstream: Tensor, temperature: float, dtype: torch.dtype
+    logits: Tensor,
+    targets: Tensor,
+    statistics: Tensor,
+    upstream: Tensor,
+    temperature: float,
+    dtype: torch.dtype,
+    cap: float | None = None,
 ) -> Tensor:
     """Return the gradient of the loss with respect to `logits` [N, V], as a tensor of type `dtype`.
 
     `statistics` is the result of `token_statistics`. The first two columns of `upstream` are the loss's gradients with
     respect to each token's log-probability and entropy. For scaled logits z and p = softmax(z), the derivatives are
-    d log p_t / dz = onehot(t) - p and dH / dz = -p (log p + H).
+    d log p_t / dz = onehot(t) - p and dH / dz = -p (log p + H). A soft cap multiplies both by 1 - tanh^2.
     """
     _, entropies, _, largest, log_total = statistics.split(1, dim=-1)
     logprob_grad, entropy_grad = upstream[:, :1], upstream[:, 1:2]
-    log_p = (logits - largest) / temperature - log_total
+    capped = soft_cap(logits, cap)
+    log_p = (capped - largest) / temperature - log_total
     is_target = torch.arange(logits.shape[-1], device=logits.device) == targets.unsqueeze(-1)
     spread = log_p.exp() * (logprob_grad + entropy_grad * (log_p + entropies))
-    return ((is_target * logprob_grad - spread) / temperature).to(dtype)
+    gradient = (is_target * logprob_grad - spread) / temperature
+    if cap is not None:
+        gradient = gradient * (1 - (capped / cap).square())
+    return gradient.to(dtype)
 
 
 def compile_rowwise(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
@@ -96,14 +107,15 @@ class FusedHead:
     gradient: Callable[..., Tensor] = logit_gradient
     """`logit_gradient`, or a compiled version of it."""
 
-    def __call__(self, hidden: Tensor, weight: Tensor, targets: Tensor) -> Tensor:
+    def __call__(self, hidden: Tensor, weight: Tensor, targets: Tensor, transform: LogitTransform = IDENTITY) -> Tensor:
         """Return [N, 3] float32 scores: the log-probability of each target, the entropy and the self-certainty.
 
         `hidden` is [N, H], `weight` is [V, H] and `targets` holds N token IDs. Self-certainty has no gradient.
+        `transform` applies before the temperature.
         """
         kind = hidden.device.type
         dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else hidden.dtype
-        scores: Tensor = _ChunkedScores.apply(hidden.to(dtype), weight, targets, self)
+        scores: Tensor = _ChunkedScores.apply(hidden.to(dtype), weight, targets, self, transform)
         return scores
 
     def chunks(self, *tensors: Tensor) -> list[tuple[Tensor, ...]]:
@@ -124,26 +136,29 @@ class _ChunkedScores(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, head: FusedHead) -> Tensor:
+    def forward(
+        ctx: Any, hidden: Tensor, weight: Tensor, targets: Tensor, head: FusedHead, transform: LogitTransform
+    ) -> Tensor:
+        ctx.temperature, ctx.cap = head.temperature / transform.scale, transform.cap
         matrix, parts = weight.to(hidden.dtype), []
         for rows, chunk_targets in head.chunks(hidden, targets):
             ctx.logits = None  # Free the previous chunk before allocating the next.
             ctx.logits = _logits(rows, matrix)
-            parts.append(head.statistics(ctx.logits, chunk_targets, head.temperature))
+            parts.append(head.statistics(ctx.logits, chunk_targets, ctx.temperature, ctx.cap))
         statistics = torch.cat(parts)
         ctx.head = head
         ctx.save_for_backward(hidden, weight, targets, statistics)
         return statistics[:, :3].clone()
 
     @staticmethod
-    def backward(ctx: Any, upstream: Tensor) -> tuple[Tensor, Tensor | None, None, None]:
+    def backward(ctx: Any, upstream: Tensor) -> tuple[Tensor, Tensor | None, None, None, None]:
         hidden, weight, targets, statistics = ctx.saved_tensors
         head, matrix, hidden_grads = ctx.head, weight.to(hidden.dtype), []
         weight_grad = torch.zeros_like(weight) if ctx.needs_input_grad[1] else None
         for rows, *per_token in reversed(head.chunks(hidden, targets, statistics, upstream.contiguous())):
             if ctx.logits is None:
                 ctx.logits = _logits(rows, matrix)
-            grad = head.gradient(ctx.logits, *per_token, head.temperature, hidden.dtype)
+            grad = head.gradient(ctx.logits, *per_token, ctx.temperature, hidden.dtype, ctx.cap)
             ctx.logits = None
             hidden_grads.append(grad @ matrix)
             if weight_grad is not None and weight_grad.dtype == grad.dtype:
@@ -151,4 +166,4 @@ class _ChunkedScores(torch.autograd.Function):
             elif weight_grad is not None:  # Under autocast, the chunks are summed in float32.
                 weight_grad += grad.T @ rows
             del grad
-        return torch.cat(hidden_grads[::-1]), weight_grad, None, None
+        return torch.cat(hidden_grads[::-1]), weight_grad, None, None, None

@@ -14,6 +14,7 @@ from .. import devices
 from . import attention
 from .attention import AttentionShape, Packing
 from .head import FusedHead
+from .logit_transform import IDENTITY, LogitTransform
 from .packed import first_layers
 from .policy import Policy
 
@@ -139,7 +140,9 @@ def _some_elements(tensor: Tensor) -> Tensor:
 # ---- Single kernels
 
 
-def check_head(head: FusedHead, vocabulary: int, dtype: torch.dtype, device: str) -> None:
+def check_head(
+    head: FusedHead, vocabulary: int, dtype: torch.dtype, device: str, transform: LogitTransform = IDENTITY
+) -> None:
     """Compare the scores and gradients of `head` with those of a float32 softmax over `vocabulary` tokens.
 
     Raises:
@@ -149,9 +152,9 @@ def check_head(head: FusedHead, vocabulary: int, dtype: torch.dtype, device: str
         hidden, weight, upstream = _random_tensors(device, (rows, 16), (vocabulary, 16), (rows, 2))
         inputs = [one.to(dtype).requires_grad_() for one in (hidden, weight)]
         targets = torch.linspace(0, vocabulary - 1, rows, device=device).long()
-        log_p = torch.log_softmax(inputs[0].float() @ inputs[1].float().T / head.temperature, dim=-1)
+        log_p = torch.log_softmax(transform(inputs[0].float() @ inputs[1].float().T) / head.temperature, dim=-1)
         expected = torch.stack([log_p.gather(-1, targets[:, None]).squeeze(-1), -(log_p.exp() * log_p).sum(-1)], -1)
-        found = head(inputs[0], inputs[1], targets)[:, :2]
+        found = head(inputs[0], inputs[1], targets, transform)[:, :2]
         for column, name in enumerate(("log-probabilities", "entropies")):
             _compare(name, found[:, column], expected[:, column], FLOAT32_TOLERANCE)
         _compare_gradients(found, expected, inputs, upstream)

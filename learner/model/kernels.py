@@ -97,14 +97,15 @@ def _passes(name: str, device: str, check: Callable[[], None]) -> bool:
 
 def enable_fused_head(policy: Policy, device: str) -> bool:
     """Give `policy` the compiled output layer if that layer passes its check, and return whether it did."""
-    if not policy.can_fuse_head or FLOAT32_LOGITS in devices.disabled_kernels:
+    transform = policy.logit_transform
+    if transform is None or not policy.can_fuse_head or FLOAT32_LOGITS in devices.disabled_kernels:
         return False
     head = FusedHead(policy.temperature, policy.max_chunk)
 
     def compile_and_check() -> None:
         nonlocal head
         head = replace(head, statistics=compile_rowwise(token_statistics), gradient=compile_rowwise(logit_gradient))
-        check_head(head, policy.model.config.get_text_config().vocab_size, policy.compute_dtype, device)
+        check_head(head, policy.model.config.get_text_config().vocab_size, policy.compute_dtype, device, transform)
 
     if _passes(COMPILED_HEAD, device, compile_and_check):
         policy.fused_head = head

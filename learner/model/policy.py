@@ -7,7 +7,6 @@ tensor in memory.
 from __future__ import annotations
 
 import functools
-import logging
 import math
 import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,7 +27,9 @@ from ..batching import RankBatchPlan
 from ..micro_batches import MicroBatch, Row, common_prefixes, computed_tokens, plan_rows
 from .attention import PACKED, Slice, enable_sequence_parallel, groups
 from .head import FusedHead
+from .logit_transform import IDENTITY, LogitTransform, find_logit_transform
 from .packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
+from .sampler_parity import check_model_type, match_sampler
 
 # ---- Float32 logits from a half-precision output layer, matching what the samplers compute on GPUs.
 #
@@ -48,13 +49,19 @@ def keep_logits_precise(model: Any) -> None:
         head.forward = types.MethodType(_forward, head)
 
 
-def _forward(self: nn.Linear, hidden: Tensor, fused: FusedHead | None = None, targets: Tensor | None = None) -> Tensor:
+def _forward(
+    self: nn.Linear,
+    hidden: Tensor,
+    fused: FusedHead | None = None,
+    targets: Tensor | None = None,
+    transform: LogitTransform = IDENTITY,
+) -> Tensor:
     """Return the output layer's logits. With `fused` and `targets`, return the token scores of `FusedHead` instead.
 
     The fused computation goes through this method because ZeRO-3 gathers the weight only during a call of the layer.
     """
     if fused is not None and targets is not None:
-        return fused(hidden, self.weight, targets)
+        return fused(hidden, self.weight, targets, transform)
     kind = hidden.device.type
     dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else hidden.dtype
     if dtype not in _HALF or not devices.has_float32_product(hidden.device):
@@ -95,23 +102,29 @@ def score(
     want_self_certainty: bool = False,
     *,
     temperature: float = 1.0,
+    transform: LogitTransform = IDENTITY,
 ) -> tuple[Tensor, ...]:
     """Return the log-probabilities of `targets` [N] and the entropies [N] of the distributions that `logits` define.
 
     With `want_self_certainty`, also return each distribution's self-certainty, KL(uniform || p). Half-precision logits
-    are scored in float32. To save memory, the backward pass overwrites `logits` [N, V].
+    are scored in float32. To save memory, the backward pass overwrites `logits` [N, V]. `transform` applies before
+    the temperature.
     """
-    found = _Scores.apply(logits, targets, temperature, want_entropy_gradient, want_self_certainty)
+    temperature /= transform.scale
+    found = _Scores.apply(logits, targets, temperature, transform.cap, want_entropy_gradient, want_self_certainty)
     return found if want_self_certainty else found[:2]
 
 
-def _scaled_blocks(logits: Tensor, temperature: float) -> Iterator[tuple[slice, Tensor]]:
-    """Yield a few rows of `logits` at a time, divided by the temperature and in at least float32."""
+def _scaled_blocks(logits: Tensor, temperature: float, cap: float | None) -> Iterator[tuple[slice, Tensor]]:
+    """Yield a few rows of `logits` at a time, soft-capped, divided by the temperature and in at least float32."""
     num_rows = max(1, devices.DEVICES[logits.device.type].max_scored // logits.shape[-1])
     for start in range(0, len(logits), num_rows):
         rows = slice(start, start + num_rows)
         block = logits[rows].to(torch.promote_types(logits.dtype, torch.float32))
-        yield rows, block if temperature == 1.0 else block / temperature
+        if cap is not None:
+            yield rows, (block / cap).tanh_().mul_(cap / temperature)
+        else:
+            yield rows, block if temperature == 1.0 else block / temperature
 
 
 def _finite(log_p: Tensor) -> Tensor:
@@ -123,16 +136,22 @@ class _Scores(torch.autograd.Function):
     """Computes token log-probabilities and entropies, and their gradients, without copying the logits.
 
     The backward pass overwrites the logits with their gradient. For scaled logits z and p = softmax(z), the derivatives
-    are d log p_t / dz = onehot(t) - p and dH / dz = -p (log p + H).
+    are d log p_t / dz = onehot(t) - p and dH / dz = -p (log p + H). A soft cap multiplies both by 1 - tanh^2.
     """
 
     @staticmethod
     def forward(
-        ctx: Any, logits: Tensor, targets: Tensor, temperature: float, entropy_gradient: bool, certainty: bool
+        ctx: Any,
+        logits: Tensor,
+        targets: Tensor,
+        temperature: float,
+        cap: float | None,
+        entropy_gradient: bool,
+        certainty: bool,
     ) -> tuple[Tensor, ...]:
         dtype = torch.promote_types(logits.dtype, torch.float32)
         logprobs, entropies, certainties = (logits.new_empty(len(logits), dtype=dtype) for _ in range(3))
-        for rows, block in _scaled_blocks(logits, temperature):
+        for rows, block in _scaled_blocks(logits, temperature, cap):
             log_p = block.log_softmax(-1)
             logprobs[rows] = log_p.gather(-1, targets[rows, None]).squeeze(-1)
             if certainty:
@@ -140,25 +159,27 @@ class _Scores(torch.autograd.Function):
             entropies[rows] = -_finite(log_p).mul_(block.softmax(-1)).sum(-1)
         ctx.save_for_backward(logits, targets, entropies)
         ctx.mark_non_differentiable(*((certainties,) if entropy_gradient else (entropies, certainties)))
-        ctx.temperature, ctx.entropy_gradient = temperature, entropy_gradient
+        ctx.temperature, ctx.cap, ctx.entropy_gradient = temperature, cap, entropy_gradient
         return logprobs, entropies, certainties
 
     @staticmethod
     def backward(ctx: Any, logprob_grad: Tensor, entropy_grad: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
         logits, targets, entropies = ctx.saved_tensors
         logprob_grad, entropy_grad = (grad[:, None] / ctx.temperature for grad in (logprob_grad, entropy_grad))
-        for rows, block in _scaled_blocks(logits, ctx.temperature):
+        for rows, block in _scaled_blocks(logits, ctx.temperature, ctx.cap):
             factor = -logprob_grad[rows]
             if ctx.entropy_gradient:
                 centered = _finite(block.log_softmax(-1)).add_(entropies[rows, None])
                 factor = centered.mul_(-entropy_grad[rows]).add_(factor)
-            logits[rows] = block.softmax(-1).mul_(factor).scatter_add_(-1, targets[rows, None], logprob_grad[rows])
-        return logits, None, None, None, None
+            gradient = block.softmax(-1).mul_(factor).scatter_add_(-1, targets[rows, None], logprob_grad[rows])
+            if ctx.cap is not None:
+                gradient *= block.mul_(ctx.temperature / ctx.cap).square_().neg_().add_(1)
+            logits[rows] = gradient
+            del gradient  # Free this block before allocating the next.
+        return logits, None, None, None, None, None
 
 
 # ---- The policy
-
-logger = logging.getLogger(__name__)
 
 
 class Policy(nn.Module):
@@ -195,7 +216,8 @@ class Policy(nn.Module):
         keep_logits_precise(model)
         with first_layers(model):
             choose_attention(model)
-            self.has_plain_head = _has_plain_head(model)
+            self.logit_transform = find_logit_transform(model)
+            """The model's scale and soft cap, or None if only the model itself can compute its logits."""
         enable_sequence_parallel(model)
 
     @property
@@ -208,7 +230,7 @@ class Policy(nn.Module):
         """Whether the logits come from a plain linear layer without a bias or an adapter, as `FusedHead` requires."""
         head = self.model.get_output_embeddings()
         is_patched = getattr(getattr(head, "forward", None), "__func__", None) is _forward
-        return self.has_plain_head and is_patched and head.bias is None
+        return self.logit_transform is not None and is_patched and head.bias is None
 
     def shares_prompts(self, device: torch.device) -> bool:
         """Return whether the model should compute a prompt only once for several completions on `device`.
@@ -259,11 +281,11 @@ class Policy(nn.Module):
         """
         options = (want_entropy_gradient, want_self_certainty)
         with torch.autocast(input_ids.device.type, dtype=self.autocast, enabled=self.autocast is not None):
-            if not self.has_plain_head:
+            if self.logit_transform is None:
                 return self._score(run_model(self.model, input_ids, lengths, continues)[positions], targets, *options)
             hidden = run_body(self.model, input_ids, lengths, continues)[positions]
             if self.fused_head is not None:
-                scores = self.model.get_output_embeddings()(hidden, self.fused_head, targets)
+                scores = self.model.get_output_embeddings()(hidden, self.fused_head, targets, self.logit_transform)
                 found = scores[:, 0], (scores if want_entropy_gradient else scores.detach())[:, 1]
                 return (*found, scores.detach()[:, 2]) if want_self_certainty else found
             if num_chunks == 1:
@@ -303,15 +325,23 @@ class Policy(nn.Module):
             weight.ds_grad_is_ready = is_complete
 
     def _score(self, logits: Tensor, targets: Tensor, *options: bool) -> tuple[Tensor, ...]:
-        return score(logits, targets, *options, temperature=self.temperature)
+        return score(
+            logits, targets, *options, temperature=self.temperature, transform=self.logit_transform or IDENTITY
+        )
 
 
 def load_policy_model(
-    section: ModelSection, dtype: torch.dtype, *, gradient_checkpointing: bool = False, use_reentrant: bool = False
+    section: ModelSection,
+    dtype: torch.dtype,
+    *,
+    context_length: int | None = None,
+    gradient_checkpointing: bool = False,
+    use_reentrant: bool = False,
 ) -> nn.Module:
     """Load a causal language model for training.
 
-    Dropout is disabled, so that the importance ratio of an on-policy update is exactly 1.
+    Dropout and router noise are disabled, so that the importance ratio of an on-policy update is exactly 1.
+    `match_sampler` describes `context_length`.
 
     Raises:
         DataError: no usable model was found in the directory or under the hub name.
@@ -329,6 +359,8 @@ def load_policy_model(
         raise DataError(
             f"Cannot load a causal language model from {section.path!r}. Check model.path. The loader reported: {error}"
         ) from error
+    check_model_type(model.config.model_type, section.path)
+    match_sampler(model, context_length)
     _turn_dropout_off(model)
     if gradient_checkpointing:
         model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": use_reentrant})
@@ -341,28 +373,8 @@ def _turn_dropout_off(model: nn.Module) -> None:
         if isinstance(module, nn.Dropout):
             module.p = 0.0
         for name, value in vars(module).items():
-            if "dropout" in name and isinstance(value, float):
+            if ("dropout" in name or name == "layerdrop") and isinstance(value, float):
                 setattr(module, name, 0.0)
-
-
-def _has_plain_head(model: Any) -> bool:
-    """Return whether the model's logits are simply its output layer applied to the last hidden state.
-
-    This is false for models that scale or soft-cap their logits afterwards.
-    """
-    head = model.get_output_embeddings()
-    if head is None or model.base_model is model:
-        return False
-    tokens, lengths = torch.arange(4, device=next(model.parameters()).device).unsqueeze(0), (4,)
-    with torch.no_grad():
-        plain, full = head(run_body(model, tokens, lengths)), run_model(model, tokens, lengths)
-    same = torch.equal(plain, full) or torch.allclose(plain.float(), full.float(), rtol=1e-3, atol=1e-4)
-    if not same:
-        logger.warning(
-            "This model transforms its logits after the output layer. Logits will be computed at every position, "
-            "which needs more memory."
-        )
-    return same
 
 
 # ---- Forward passes over micro-batches

@@ -109,6 +109,7 @@ def read_shape(model: ModelSection) -> ModelShape:
 
 def read_model_config(model: ModelSection) -> Any:
     """Return a model's transformers configuration. Raise DataError if it cannot be read."""
+    from huggingface_hub.errors import StrictDataclassError
     from transformers import AutoConfig
 
     require_model_path(model)
@@ -117,7 +118,7 @@ def read_model_config(model: ModelSection) -> Any:
         return AutoConfig.from_pretrained(
             model.path, revision=model.revision, trust_remote_code=model.trust_remote_code
         )
-    except (OSError, ValueError, KeyError) as error:
+    except (OSError, ValueError, KeyError, ImportError, StrictDataclassError) as error:
         words = " ".join(str(error).split())
         raise DataError(
             f"{model.path}: cannot read the model configuration: {words[:300]}. Planning needs a directory with "

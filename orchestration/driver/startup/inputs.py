@@ -19,12 +19,12 @@ from quorum.voting.resolve import needs_scores
 
 from ...cluster.resources import Teacher, teacher_of
 from ...records.guard_record import GuardRecord
-from ...records.run_config import suffix_reader
+from ...records.run_config import stored_config, suffix_reader
 from ...records.run_dir import readers_of
 from ..groups.stored_groups import GroupSource, find_groups
 from ..guard_actions import switched
 from .labels import check_pairs, needs_pairs
-from .model_checks import check_fit
+from .model_checks import check_fit, check_same_rope
 from .tool_checks import check_tools, prompt_tools
 
 
@@ -88,6 +88,8 @@ def load_training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet,
     """
     if config.run.mode == "train_only":
         source = find_groups(config, tokenizer)
+        if (source.path / "config.yaml").is_file():
+            check_same_rope(stored_config(source.path), config, f"train on the groups of run {source.path}")
         return source.prompts, source
     train = load_run_prompts(config, config.data.train, tokenizer)
     require_columns(config.data.train, config.voting.columns, train.column("columns"))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from quorum.configs.schema import ModelSection, RunConfig
@@ -10,21 +11,90 @@ from quorum.data.model_files import ModelFacts, check_trainable
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.learner.batching import needs_reference
+from quorum.learner.model.sampler_parity import check_model_type, long_rope_threshold, vllm_context
 from quorum.rollout.engines import vision
+
+from ...planning.shape import read_model_config
 
 
 def check_weights(config: RunConfig, mode: str) -> None:
-    """Raise `DataError` if a model that the learner must load is quantized. Only samplers can load such models.
+    """Raise `DataError` if a model that the learner must load is quantized or belongs to an unsupported family.
 
     `mode` is the run mode. Nothing is checked for "rollout_only", which has no learner.
     """
     if mode == "rollout_only":
         return
-    check_trainable(config.model)
+    models = _learner_models(config)
+    for model in models:
+        check_trainable(model)
+    for path, architecture in _architectures(models):
+        check_model_type(architecture.model_type, path)
+
+
+def _learner_models(config: RunConfig) -> list[ModelSection]:
+    """Return the policy's model, and the models of the KL reference and the critic if they are different ones."""
     learner = config.learner
-    for path in (learner.kl.reference if needs_reference(learner.kl) else None, learner.critic.model):
-        if path not in (None, "base", "average"):
-            check_trainable(ModelSection(path=path, trust_remote_code=config.model.trust_remote_code))
+    paths = (learner.kl.reference if needs_reference(learner.kl) else None, learner.critic.model)
+    return [config.model] + [
+        ModelSection(path=path, trust_remote_code=config.model.trust_remote_code)
+        for path in paths
+        if path not in (None, "base", "average")
+    ]
+
+
+def _architectures(models: Sequence[ModelSection]) -> Iterator[tuple[str, Any]]:
+    """Yield the path and the language model's configuration for each model that transformers can read."""
+    for model in models:
+        with contextlib.suppress(DataError):  # Loading the model reports the cause.
+            yield model.path, read_model_config(model).get_text_config()
+
+
+# For these model types, vLLM's own code applies a sliding window to all layers or to none.
+_TYPES_WITHOUT_MIXED_WINDOWS = ("qwen2", "qwen2_moe", "qwen3")
+
+
+def check_sampler_parity(config: RunConfig) -> None:
+    """Raise `ConfigError` if vLLM would ignore the model's sliding window, or choose LongRoPE's factors by batch."""
+    if config.rollout.engine.name != "vllm":
+        return
+    is_native = vllm_context(config) is not None
+    for path, architecture in _architectures([config.model]):
+        if is_native and architecture.model_type in _TYPES_WITHOUT_MIXED_WINDOWS:
+            window = architecture.sliding_window
+            if window and window < config.max_model_len and len(set(architecture.layer_types)) > 1:
+                raise ConfigError(
+                    f"{path} has a sliding window of {window:,} tokens in only some layers, which vLLM's code for "
+                    f"{architecture.model_type} does not support. Set rollout.engine.options.model_impl=transformers."
+                )
+        threshold = long_rope_threshold(architecture)
+        if not is_native and threshold is not None and threshold < config.max_model_len:
+            raise ConfigError(
+                f"With rollout.engine.options.model_impl=transformers, the position encoding of {path} (LongRoPE) "
+                f"changes whenever a batch has a sequence of more than {threshold:,} tokens. Remove that option, or "
+                f"shorten the context from {config.max_model_len:,} to {threshold:,} tokens."
+            )
+
+
+def check_same_rope(old: RunConfig, new: RunConfig, action: str) -> None:
+    """Raise `ConfigError` if the context lengths of a stored run and of `new` select different LongRoPE factors.
+
+    `action` says what is refused, such as "resume".
+    """
+    before, after = old.max_model_len, new.max_model_len
+    if before == after:
+        return
+    for path, architecture in _architectures(_learner_models(new)):
+        threshold = long_rope_threshold(architecture)
+        if threshold is None or (before > threshold) == (after > threshold):
+            continue
+        fix = f"Set rollout.max_model_len={before}"
+        if after > threshold:
+            setting = "rollout.max_model_len" if new.rollout.max_model_len else new.longest_completion[0]
+            fix = f"Lower {setting} by at least {after - threshold:,} tokens"
+        raise ConfigError(
+            f"Cannot {action} with a context of {after:,} tokens, because the run used {before:,} tokens. {path} "
+            f"switches to another position encoding (LongRoPE) if the context exceeds {threshold:,} tokens. {fix}."
+        )
 
 
 def check_tokens(sets: Sequence[PromptSet | None], model: ModelFacts, tokenizer: Any) -> None:

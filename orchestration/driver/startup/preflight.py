@@ -41,7 +41,7 @@ from .engine_checks import check_sampling, early_stop_notes
 from .inputs import choose_teacher, load_run_prompts, load_training_prompts, with_teacher_prompts
 from .labels import make_label_provider
 from .lora_checks import check_lora
-from .model_checks import check_fit, check_tokens, check_torchvision, check_weights
+from .model_checks import check_fit, check_sampler_parity, check_tokens, check_torchvision, check_weights
 from .notes import answer_notes, setting_notes
 from .prompt_notes import check_formats, prompt_notes
 from .reward_trial import reward_notes
@@ -136,10 +136,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
         attempt(check_gpu_dtypes, config, plan, gpus)
     model = attempt(check_model_dir, config.model)
     if model is not None:
-        attempt(check_fit, config, model)
-        attempt(check_weights, config, mode)
-        if mode != "train_only":
-            attempt(check_torchvision, config, model)
+        _check_model(config, model, mode, problems)
     tokenizer = attempt(_checked_tokenizer, config, problems) if model is not None else None
     train, evaluation, dispenser, source = PromptSet((), 0), None, None, None
     base: Mapping[str, float] = {}
@@ -173,6 +170,15 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     return Preflight(
         plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, overrides
     )
+
+
+def _check_model(config: RunConfig, model: ModelFacts, mode: str, problems: _Problems) -> None:
+    """Check that the learner and the samplers support the model, and add the errors to `problems`."""
+    problems.attempt(check_fit, config, model)
+    problems.attempt(check_weights, config, mode)
+    if mode != "train_only":
+        problems.attempt(check_torchvision, config, model)
+        problems.attempt(check_sampler_parity, config)
 
 
 def _checked_tokenizer(config: RunConfig, problems: _Problems) -> Any:

@@ -32,6 +32,7 @@ from ...records.run_config import setting_changes, stored_config, with_moved_eva
 from ...records.run_dir import RunDir, read_info, resolve_run
 from ..groups.votes import label_history
 from ..guard_actions import complete_rollback
+from .model_checks import check_same_rope
 from .preflight import Preflight
 
 _LOG = logging.getLogger(__name__)
@@ -89,7 +90,7 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
 
     Raises:
         DataError: the training prompts differ from those that the run started with.
-        ConfigError: the run is already finished.
+        ConfigError: the run is already finished, or its new context length would change the position encoding.
     """
     held = read_info(path).prompts_hash
     if not held:
@@ -110,6 +111,7 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
     if read_info(path).readers < DISTINCT_SOURCES_VERSION and with_distinct_names(sets) != list(sets):
         notes.append("This run keeps scoring evaluation sets with the same name as one set, as its first release did.")
     old = stored_config(path)
+    check_same_rope(old, new, "resume")
     if different := bit_differences(old, new):
         notes.append(f"Changing {', '.join(different)} ends bitwise reproducibility with the original run.")
     if found is not None and new.run.mode != "rollout_only":

@@ -214,7 +214,7 @@ class LogitTraffic(TorchDispatchMode):
             return logits.new_empty(len(logits), 5)
 
         def gradient(logits: Tensor, *rest: Any) -> Tensor:
-            result = logits.new_empty(logits.shape, dtype=rest[-1])
+            result = logits.new_empty(logits.shape, dtype=rest[-2])
             self.num_bytes += logits.nbytes + result.nbytes
             return result
 
@@ -348,9 +348,10 @@ def _random_models(shape: str) -> Iterator[None]:
     from transformers.models.qwen3 import modeling_qwen3  # noqa: F401
 
     from quorum.learner.model.attention import PACKED
+    from quorum.learner.model.logit_transform import IDENTITY
 
     def load(
-        section: Any, dtype: torch.dtype, *, gradient_checkpointing: bool = False, use_reentrant: bool = False
+        section: Any, dtype: torch.dtype, *, gradient_checkpointing: bool = False, use_reentrant: bool = False, **_: Any
     ) -> Any:
         model = AutoModelForCausalLM.from_config(transformers_config(SHAPES[shape]), dtype=dtype)
         if gradient_checkpointing:
@@ -362,7 +363,7 @@ def _random_models(shape: str) -> Iterator[None]:
         f"{coordinator}.assert_ints_same_as_other_ranks": lambda *_: None,
         "quorum.learner.models.load_policy_model": load,
         "quorum.learner.model.policy.choose_attention": lambda model: model.set_attn_implementation(PACKED),
-        "quorum.learner.model.policy._has_plain_head": lambda model: True,
+        "quorum.learner.model.policy.find_logit_transform": lambda model: IDENTITY,
         "quorum.learner.memory.min_over_ranks": lambda value, device: value,
     }
     with ExitStack() as stack:

@@ -11,6 +11,7 @@ from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
 from quorum.learner.model.head import FusedHead, compile_rowwise, logit_gradient, token_statistics  # noqa: E402
 from quorum.learner.model.kernels import check_head  # noqa: E402
+from quorum.learner.model.logit_transform import LogitTransform  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
 from tests.gpu.rehearsal.update import LogitTraffic  # noqa: E402
 from tests.support.learner.tiny_policy import BATCH, tiny_model  # noqa: E402
@@ -106,14 +107,15 @@ def graphs(monkeypatch):
     return found
 
 
-def test_training_compiles_nothing_after_the_startup_check(graphs):
+@pytest.mark.parametrize("transform", [LogitTransform(), LogitTransform(scale=0.5, cap=3.0)])
+def test_training_compiles_nothing_after_the_startup_check(graphs, transform):
     """Only the startup check can fall back to the plain computation if the compiler fails."""
     head = FusedHead(0.7, 1024, compile_rowwise(token_statistics), compile_rowwise(logit_gradient))
-    check_head(head, 50, torch.bfloat16, "cpu")
+    check_head(head, 50, torch.bfloat16, "cpu", transform)
     for count, is_trained, is_frozen in [(3, True, False), (50, False, False), (2500, True, True), (0, True, False)]:
         hidden, weight = torch.randn(count, 8, requires_grad=True), torch.randn(50, 8, requires_grad=not is_frozen)
         with torch.set_grad_enabled(is_trained), torch.autocast("cpu", torch.bfloat16):
-            scores = head(hidden, weight, torch.arange(count) % 50)
+            scores = head(hidden, weight, torch.arange(count) % 50, transform)
         if is_trained:
             scores[:, :2].sum().backward()
     assert len(graphs) == 2

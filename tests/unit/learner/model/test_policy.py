@@ -55,15 +55,6 @@ def test_chunks_do_not_change_the_gradient(use_reentrant):
     torch.testing.assert_close(*gradients, rtol=1e-5, atol=1e-7)
 
 
-def test_a_head_with_a_soft_cap_is_computed_by_the_model_itself():
-    model = tiny_model(transformers.Gemma2Config, head_dim=8, final_logit_softcapping=0.01)
-    policy = Policy(model, temperature=1.0)
-    assert not policy.has_plain_head
-    assert Policy(tiny_model(), temperature=1.0).has_plain_head
-    _, entropies = policy(*BATCH)
-    assert entropies.tolist() == pytest.approx([math.log(32)] * 4, abs=1e-3)
-
-
 def by_hand(logits, targets):
     log_p = torch.log_softmax(logits, -1)
     chosen = log_p.gather(-1, targets[:, None])[:, 0]
