@@ -13,6 +13,8 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.errors import DataError
 
+PHIMOE_NAME = "PhiMoEForCausalLM"
+"""The published architecture name of PhiMoE, by which vLLM finds its own code for that family."""
 PHIMOE_ROUTER_THRESHOLD = 0.01
 """vLLM's constant for masking unlikely experts in PhiMoE. transformers uses `router_jitter_noise` in its place."""
 WIDER_WINDOW_TYPES = ("cohere2", "cohere2_moe")

@@ -26,6 +26,7 @@ from quorum.sync.wire import adapter_names
 
 from ..checkpoint import temporary_path, weight_write_errors
 from ..model.lora import Weight, base_name, name_of, published_weights, write_adapter
+from ..model.sampler_parity import PHIMOE_NAME
 from ..zero import ZeroEngine, shape_of
 
 
@@ -324,7 +325,11 @@ def write_model(
         staged.mkdir(parents=True)
         keep_valid_defaults(model)
         is_converted = state is not None  # transformers must not convert the state a second time.
+        names = model.config.architectures
         model.save_pretrained(staged, state_dict=state, save_original_format=not is_converted)
+        if names == [PHIMOE_NAME]:  # Saving has replaced the name with one that vLLM does not know.
+            model.config.architectures = names
+            model.config.save_pretrained(staged)
         _rewrite(staged / "config.json", lambda values: with_older_rope({**values, "dtype": dtype}))
         tokenizer = AutoTokenizer.from_pretrained(
             section.path, revision=section.revision, trust_remote_code=section.trust_remote_code

@@ -11,7 +11,7 @@ from quorum.data.model_files import ModelFacts, check_trainable
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.learner.batching import needs_reference
-from quorum.learner.model.sampler_parity import check_model_type, long_rope_threshold, vllm_context
+from quorum.learner.model.sampler_parity import PHIMOE_NAME, check_model_type, long_rope_threshold, vllm_context
 from quorum.rollout.engines import vision
 
 from ...planning.shape import read_model_config
@@ -54,11 +54,13 @@ _TYPES_WITHOUT_MIXED_WINDOWS = ("qwen2", "qwen2_moe", "qwen3")
 
 
 def check_sampler_parity(config: RunConfig) -> None:
-    """Raise `ConfigError` if vLLM would ignore the model's sliding window, or choose LongRoPE's factors by batch."""
+    """Raise `ConfigError` if vLLM would not compute the model that config.json describes."""
     if config.rollout.engine.name != "vllm":
         return
     is_native = vllm_context(config) is not None
     for path, architecture in _architectures([config.model]):
+        if architecture.model_type == "phimoe":
+            _check_phimoe(path, architecture)
         if is_native and architecture.model_type in _TYPES_WITHOUT_MIXED_WINDOWS:
             window = architecture.sliding_window
             if window and window < config.max_model_len and len(set(architecture.layer_types)) > 1:
@@ -73,6 +75,20 @@ def check_sampler_parity(config: RunConfig) -> None:
                 f"changes whenever a batch has a sequence of more than {threshold:,} tokens. Remove that option, or "
                 f"shorten the context from {config.max_model_len:,} to {threshold:,} tokens."
             )
+
+
+def _check_phimoe(path: str, architecture: Any) -> None:
+    """Raise `ConfigError` if a PhiMoE model differs from the published ones in a way that vLLM cannot run."""
+    if not architecture.attention_bias:
+        raise ConfigError(
+            f"{path} has attention_bias=false, but vLLM's code for PhiMoE needs attention biases. Use a model that has "
+            "them."
+        )
+    if architecture.architectures == ["PhimoeForCausalLM"]:
+        raise ConfigError(
+            f"{path}: vLLM cannot run this model under the name PhimoeForCausalLM, which transformers saves. Set "
+            f'"architectures" to ["{PHIMOE_NAME}"] in its config.json.'
+        )
 
 
 def check_same_rope(old: RunConfig, new: RunConfig, action: str) -> None:

@@ -18,6 +18,7 @@ from quorum.learner.model.attention import PACKED  # noqa: E402
 from quorum.learner.model.packed import choose_attention, run_model  # noqa: E402
 from quorum.learner.model.policy import load_policy_model  # noqa: E402
 from quorum.learner.model.sampler_parity import match_sampler  # noqa: E402
+from quorum.learner.sync.export import write_model  # noqa: E402
 from tests.support.builders import run_config  # noqa: E402
 from tests.support.learner.tiny_policy import tiny_model  # noqa: E402
 
@@ -40,6 +41,12 @@ def long_rope_model(family="phi3", **parameters):
     return model_of(family, max_position_embeddings=64, rope_parameters=rope | original | parameters, **original)
 
 
+def save_as_published(model, folder):
+    model.save_pretrained(folder)
+    file = folder / "config.json"
+    file.write_text(file.read_text().replace("PhimoeFor", "PhiMoEFor"))
+
+
 def assert_rotates(model, factors, magnitude):
     frequencies = torch.tensor([1, 0.1, 0.01, 0.001]) / torch.tensor(factors)
     for length in (5, 30, 5):
@@ -59,12 +66,25 @@ def assert_rotates(model, factors, magnitude):
     ],
 )
 def test_only_the_context_selects_long_rope_factors(tmp_path, dtype, family, parameters, context, factors, magnitude):
-    long_rope_model(family, **parameters).save_pretrained(tmp_path)
+    save_as_published(long_rope_model(family, **parameters), tmp_path)
     model = load_policy_model(ModelSection(path=str(tmp_path)), dtype, context_length=context)
     assert_rotates(model, factors, magnitude)
     plain = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, dtype=dtype)
     assert model.config.to_json_string() == plain.config.to_json_string()
     assert model.state_dict().keys() == plain.state_dict().keys()
+
+
+def test_every_export_keeps_the_rope_factors_and_the_architecture_name(tmp_path):
+    base, out = tmp_path / "base", tmp_path / "out"
+    save_as_published(long_rope_model("phimoe", **MSCALES), base)
+    transformers.GPT2Tokenizer().save_pretrained(base)
+    section, expected = ModelSection(path=str(base)), transformers.AutoConfig.from_pretrained(base)
+    model = load_policy_model(section, torch.float32, context_length=64)
+    for _ in range(2):
+        write_model(model, None, section, "float32", out)
+        exported = transformers.AutoConfig.from_pretrained(out)
+        assert exported.architectures == ["PhiMoEForCausalLM"]
+        assert exported.rope_parameters.items() >= expected.rope_parameters.items()
 
 
 def test_policy_average_reference_and_critic_get_the_same_factors(tmp_path, monkeypatch):

@@ -72,6 +72,14 @@ def test_long_factors_need_the_model_code_of_vllm(tmp_path: Path) -> None:
         check_sampler_parity(changed(config, {CONTEXT: 4097} | TRANSFORMERS_CODE))
 
 
+def test_phimoe_needs_its_published_name_and_attention_biases(tmp_path: Path) -> None:
+    model = {"model_type": "phimoe", "architectures": ["PhiMoEForCausalLM"], "attention_bias": True}
+    check_sampler_parity(config_for(tmp_path, **model))
+    for field, value in (("architectures", ["PhimoeForCausalLM"]), ("attention_bias", False)):
+        with pytest.raises(ConfigError, match=field):
+            check_sampler_parity(config_for(tmp_path, **model | {field: value}))
+
+
 @pytest.mark.parametrize("family", ["qwen2", "qwen2_moe", "qwen3"])
 def test_window_that_vllm_would_ignore_is_refused(tmp_path: Path, family: str) -> None:
     model = {"model_type": family, "sliding_window": 64, "max_window_layers": 4}
