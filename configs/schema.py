@@ -146,7 +146,7 @@ class DataSource(Section):
     def is_legacy(self) -> bool:
         """Whether the data is read as it was before `configs.legacy.WHOLE_QUESTION_VERSION`.
 
-        This is not a setting, and is never stored. It is True only for a run that an earlier release started.
+        This is not a setting, and is never stored. A run that an earlier release started reads its data this way.
         """
         return self._is_legacy
 

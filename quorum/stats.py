@@ -2,11 +2,15 @@
 
 No interval has zero width, even if all observations are equal. A score is between 0 and 1 and belongs to one prompt.
 `sources` names the data source of each score. All data sources have equal weight, whatever their size.
+`questions` identifies the question of each score. Copies of a question are averaged and count as one observation. If
+`questions` is empty, all questions differ.
 """
 
 from __future__ import annotations
 
+import hashlib
 import math
+from collections import Counter
 from collections.abc import Sequence
 from statistics import NormalDist, fmean, stdev
 from typing import NamedTuple
@@ -42,17 +46,23 @@ def format_difference(difference: Interval) -> str:
     return f"{value} points (95% interval: {low} to {high})"
 
 
-def source_mean(scores: Sequence[float], sources: Sequence[str]) -> float:
+def question_key(prompt_text: str | None, prompt_id: str) -> str:
+    """Return a key that the copies of a prompt share, whatever their case and spacing. Without a text, it is the ID."""
+    words = (prompt_text or "").casefold().split()
+    return hashlib.blake2b(ascii(words).encode(), digest_size=8).hexdigest() if words else prompt_id
+
+
+def source_mean(scores: Sequence[float], sources: Sequence[str], questions: Sequence[str] = ()) -> float:
     """Average the scores with equal weight for each data source.
 
     Example:
         >>> source_mean([1, 1, 1, 0], ["a", "a", "a", "b"])
         0.5
     """
-    return round(float(_weights(sources) @ scores), 12) + 0.0  # Rounding keeps an exact tie at 0.
+    return round(float(_weights(sources, questions) @ scores), 12) + 0.0  # Rounding keeps an exact tie at 0.
 
 
-def mean_interval(scores: Sequence[float], sources: Sequence[str]) -> Interval:
+def mean_interval(scores: Sequence[float], sources: Sequence[str], questions: Sequence[str] = ()) -> Interval:
     """Return the mean score with a 95% interval, from a normal approximation with four added prompts.
 
     Two added prompts score 0, and two score 1. For right-or-wrong scores from one source, this is the Agresti-Coull
@@ -62,27 +72,36 @@ def mean_interval(scores: Sequence[float], sources: Sequence[str]) -> Interval:
         >>> [round(value, 2) for value in mean_interval([0] * 30, ["a"] * 30)]
         [0.0, 0.0, 0.14]
     """
-    _, index, sizes = np.unique(sources, return_inverse=True, return_counts=True)
-    means = np.bincount(index, scores) / sizes
+    shares, index, sizes = _strata(sources, questions)
+    means = np.bincount(index, shares * scores) / sizes
     mean = float(means.mean())
     # The sources are fixed, so the differences between their means are not sampling noise.
     aligned = scores - np.where(sizes >= _MIN_STRATUM, means - mean, 0)[index]
-    return _padded_interval(mean, aligned, sources, [0, 0, 1, 1])
+    return _padded_interval(mean, aligned, sources, questions, [0, 0, 1, 1])
 
 
-def paired_difference(scores: Sequence[float], baseline: Sequence[float], sources: Sequence[str]) -> Interval:
+def paired_difference(
+    scores: Sequence[float], baseline: Sequence[float], sources: Sequence[str], questions: Sequence[str] = ()
+) -> Interval:
     """Return the mean of `scores` minus the mean of `baseline` on the same prompts, with a 95% interval.
 
     The interval is a normal approximation with two added prompts, whose differences are +1 and -1. For right-or-wrong
     scores from one source, this is the Bonett-Price interval for paired proportions.
     """
     differences = [one - other for one, other in zip(scores, baseline, strict=True)]
-    return _padded_interval(source_mean(differences, sources), np.array(differences), sources, [-1, 1])
+    mean = source_mean(differences, sources, questions)
+    return _padded_interval(mean, np.array(differences), sources, questions, [-1, 1])
 
 
-def _padded_interval(mean: float, values: np.ndarray, sources: Sequence[str], added: Sequence[float]) -> Interval:
+def _padded_interval(
+    mean: float, values: np.ndarray, sources: Sequence[str], questions: Sequence[str], added: Sequence[float]
+) -> Interval:
     """Return a normal interval for `mean`, as if there were further prompts with the extreme values in `added`."""
-    weights = _weights(sources)
+    weights = _weights(sources, questions)
+    if len(set(questions)) < len(questions):  # Copies are not independent, even in different sources.
+        index = np.unique(questions, return_inverse=True)[1]
+        totals = np.bincount(index, weights)
+        values, weights = np.bincount(index, weights * values) / totals, totals
     weights = np.append(weights, [weights @ weights] * len(added))
     weights /= weights.sum()
     center = weights @ np.append(np.full(len(values), mean), added)
@@ -91,9 +110,17 @@ def _padded_interval(mean: float, values: np.ndarray, sources: Sequence[str], ad
     return Interval(mean, low, high)
 
 
-def _weights(sources: Sequence[str]) -> np.ndarray:
-    _, index, sizes = np.unique(sources, return_inverse=True, return_counts=True)
-    return np.asarray(1 / (len(sizes) * sizes[index]))
+def _weights(sources: Sequence[str], questions: Sequence[str]) -> np.ndarray:
+    shares, index, sizes = _strata(sources, questions)
+    return np.asarray(shares / (len(sizes) * sizes[index]))
+
+
+def _strata(sources: Sequence[str], questions: Sequence[str]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return (each score's share of its question, each score's source number, each source's number of questions)."""
+    keys = list(zip(sources, questions or range(len(sources)), strict=True))
+    copies, index = Counter(keys), np.unique(sources, return_inverse=True)[1]
+    shares = np.array([1 / copies[key] for key in keys])
+    return shares, index, np.bincount(index, shares).round()
 
 
 # The 97.5% quantiles of Student's t distribution for 1 to 30 degrees of freedom.

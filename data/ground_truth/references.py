@@ -184,7 +184,7 @@ def _read_answers(given: DataSource, identity: str, voting: VotingSection | None
     kind = AnswerKind.SHORT if voting is None else answer_kind(voting, given.extractor)
     parse = partial(whole_answers, kind=kind, has_fixed_fields=source_format(source) != "jsonl")
     read = accepted_answers if kind is AnswerKind.SHORT else parse
-    named = _named_answers(given, names) if kind in (AnswerKind.SHORT, AnswerKind.LABEL) else {}
+    named = named_answers(given) if kind in (AnswerKind.SHORT, AnswerKind.LABEL) else {}
     if voting is not None and kind is AnswerKind.LABEL:
         named = _among_classes(named, voting.extractor.options.get("classes", ()))
     found: dict[str, tuple[str, ...]] = {}
@@ -205,8 +205,9 @@ def _read_answers(given: DataSource, identity: str, voting: VotingSection | None
     return found if voting is None else _spelled_out(found, kind, voting, source.path)
 
 
-def _named_answers(given: DataSource, names: Sequence[str]) -> dict[str, tuple[str, ...]]:
-    """Return the answers that point to a choice or a class, by row ID. `names` holds the possible answer columns."""
+def named_answers(given: DataSource) -> dict[str, tuple[str, ...]]:
+    """Return the accepted answers of the rows whose ground truth points to a choice or a class, by row ID."""
+    names = (given.columns.answer,) if given.columns.answer else ANSWER_COLUMNS
     classes, is_choice = class_names(_answer_source(given), names), False
     with suppress(DataError):  # A separate file of answers can be read without the prompts.
         is_choice = has_choices(given)

@@ -18,14 +18,25 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.schema import DataSource
+from quorum.configs.schema import ColumnNames, DataSource
 from quorum.errors import DataError, one_line
 from quorum.types import Message
 
 from ..ground_truth.answer_forms import accepted_answers, is_no_answer
+from ..ground_truth.fallback_answers import with_fallback_answers
+from ..ground_truth.references import named_answers
 from ..prompts.render import append_suffix
-from ..sources.columns import ANSWER_COLUMNS, MISSING, PROMPT_COLUMNS, first_column, lookup, read_question
+from ..sources.columns import (
+    ANSWER_COLUMNS,
+    MISSING,
+    PROMPT_COLUMNS,
+    RARE_PROMPT_COLUMNS,
+    Row,
+    first_column,
+    lookup,
+)
 from ..sources.conversation import ParsedPrompt, read_prompt
+from ..sources.questions import read_whole_question
 from ..sources.reasoning_gym_source import PREFIX, generate_rows
 from ..sources.rows import DATASETS_MARKERS, SUFFIXES, format_of_name, import_datasets, read_rows
 from .catalog import CATALOG, Generated, Origin, Recipe
@@ -108,6 +119,8 @@ def prepare(
             splits = [split] if split else sorted(named, key=lambda name: name != recipe.role)
             origin, (rows, read_from) = None, _read_local(local, splits)
         examples, provenance = _make_examples(recipe, origin or _origin_of(recipe, rows, columns), rows, columns)
+        if recipe.is_own and local is not None:
+            examples = _with_named_answers(examples, local, splits, columns)
         provenance = {"origin": read_from, **provenance}
     if suffix:
         examples = [replace(one, prompt=suffixed(one.prompt, suffix)) for one in examples]
@@ -164,19 +177,38 @@ def _read_local(path: Path, splits: Sequence[str]) -> tuple[Rows, dict[str, Any]
     Returns:
         A tuple (rows, details). `details` holds the names and hashes of the files that were read, for the manifest.
     """
-    split, root = splits[0], path
-    if path.is_file() or any((path / marker).exists() for marker in DATASETS_MARKERS):
-        files, root = [path], path.parent
-        if (saved := path / "dataset_dict.json").is_file():
-            split = _choose_split(path, json.loads(saved.read_text(encoding="utf-8"))["splits"], splits)
-    else:
-        files = _files_in(path, splits)
+    files, root, split = _find_local(path, splits)
     read = [[dict(row.values) for row in read_rows(DataSource(path=str(file), split=split), None)] for file in files]
     file_hashes = [
         {"name": file.relative_to(root).as_posix(), "rows_hash": rows_hash(rows)}
         for file, rows in zip(files, read, strict=True)
     ]
     return list(chain(*read)), {"kind": "local", "files": file_hashes}
+
+
+def _find_local(path: Path, splits: Sequence[str]) -> tuple[list[Path], Path, str]:
+    """Return the files of a local copy, the directory that holds them, and the split to read."""
+    if (saved := path / "dataset_dict.json").is_file():
+        return [path], path.parent, _choose_split(path, json.loads(saved.read_text(encoding="utf-8"))["splits"], splits)
+    if path.is_file() or any((path / marker).exists() for marker in DATASETS_MARKERS):
+        return [path], path.parent, splits[0]
+    return _files_in(path, splits), path, splits[0]
+
+
+def _with_named_answers(
+    examples: Sequence[Example], path: Path, splits: Sequence[str], columns: Mapping[str, str]
+) -> list[Example]:
+    """Replace the indices of choices and the class numbers in the examples that were read from `path`."""
+    files, _, split = _find_local(path, splits)
+    sources = [DataSource(path=str(file), split=split, columns=ColumnNames(**columns)) for file in files]
+    answers = []
+    for source in with_fallback_answers(sources):
+        named = named_answers(source)
+        answers += [named.get(row.key) for row in read_rows(source, frozenset())]
+    return [
+        one if found is None else replace(one, answer=read_reference(found or None))
+        for one, found in zip(examples, answers, strict=True)
+    ]
 
 
 def _files_in(path: Path, splits: Sequence[str]) -> list[Path]:
@@ -242,6 +274,8 @@ def _make_examples(
             "tests from a local copy of the data, and pass that copy with --from."
         )
     names = {"prompt": columns.get("prompt", origin.prompt), "answer": columns.get("answer", origin.answer)}
+    # The prompts of a catalog set stay as its paper has them.
+    source = DataSource(path=recipe.name, columns=ColumnNames(**names)).with_legacy_reading(not recipe.is_own)
     texts, answers, sources = [], [], []
     for index, row in enumerate(kept):
         where = f"{recipe.name} row {index}"
@@ -251,7 +285,7 @@ def _make_examples(
                 f"{where}: column {names['prompt']!r} has no prompt. The row's columns are {', '.join(map(str, row))}. "
                 "Select the right ones with --columns prompt=COLUMN,answer=COLUMN."
             )
-        prompt = _as_text(read_question(row, value, names["prompt"], where)).strip()
+        prompt = _as_text(read_whole_question(Row(where, str(index), row, tuple(row)), source).asked).strip()
         answer = read_reference(lookup(row, names["answer"]), is_whole=not recipe.is_own)
         if answer is None and not recipe.is_own:
             raise DataError(
@@ -284,7 +318,7 @@ def _origin_of(recipe: Recipe, rows: Sequence[Mapping[str, Any]], columns: Mappi
     there, plain = tuple(rows[0]) if rows else (), Origin("a local copy")
     origins = recipe.origins if any(one.choices for one in recipe.origins) else (*recipe.origins, plain)
     if recipe.is_own:
-        prompt = first_column(there, PROMPT_COLUMNS) or plain.prompt
+        prompt = first_column(there, (*PROMPT_COLUMNS, *RARE_PROMPT_COLUMNS)) or plain.prompt
         origins = (replace(plain, prompt=prompt, answer=_answer_column(there, rows)),)
     for origin in origins:
         needed = [columns.get("prompt", origin.prompt), *origin.choices]

@@ -20,6 +20,7 @@ from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
 from quorum.types import Prompt
 
+from ..sources.choices import CHOICE_COLUMNS
 from ..sources.columns import (
     MISSING,
     PICTURE_COLUMNS,
@@ -264,7 +265,8 @@ class _Loader:
         for row, setting in product(rows, settings):
             _check_text_only(row)
             question = read_whole_question(row, source, setting, is_text=self._section.renders_as_first)
-            asked, included[row.key] = self._with_tools(question.asked, row, source), question.columns
+            asked = self._with_tools(question.asked, row, source)
+            included[row.key] = CHOICE_COLUMNS.intersection(question.columns)  # Their labels may have been rewritten.
             rendered.append(renderer.render(asked, row.where, reader))
             hashes.append(_hash_question(asked))
         prompts = zip(rendered, renderer.tokenize(rendered), hashes, strict=True)

@@ -139,7 +139,9 @@ def _missing_parts(cells: Mapping[str, Any], own: str, seen: str, *, is_instruct
             value = cell = _first_input(value)
         if find_answer_field(value):
             continue
-        lines = _passage_lines(value) if name in PASSAGE_COLUMNS else [cell_text(cell)]
+        lines = (
+            _passage_lines(value, " | " if name == "table" else " ") if name in PASSAGE_COLUMNS else [cell_text(cell)]
+        )
         text, known = "\n".join(lines).strip(), squeeze("\n".join([seen, *parts.values()]))
         is_example = name not in PASSAGE_COLUMNS and " " in own and squeeze(own) in squeeze(text)
         is_new_input = is_instruction and (name == "instances" or (name == "input" and not isinstance(cell, str)))
@@ -156,16 +158,16 @@ def _first_input(instances: Any) -> Any:
     return None
 
 
-def _passage_lines(value: Any) -> list[str]:
-    """Return the lines of a passage, which may be a text, a list of paragraphs, a table or a record."""
+def _passage_lines(value: Any, separator: str) -> list[str]:
+    """Return the lines of a passage, which may be a text, a list or a record. `separator` joins inner lists."""
     if isinstance(value, Mapping):
-        value = [value[name] for name in _PASSAGE_FIELDS if name in value]
-        if all(isinstance(one, list) and len(one) == len(value[0]) for one in value):  # Each title precedes its text.
-            value = [one for group in zip(*value, strict=True) for one in group]
-        value = [line for one in value for line in _passage_lines(one)]
+        fields = [value[name] for name in _PASSAGE_FIELDS if name in value]
+        if all(isinstance(one, list) and len(one) == len(fields[0]) for one in fields):  # Each title precedes its text.
+            fields = [one for group in zip(*fields, strict=True) for one in group]
+        value = fields
     if not isinstance(value, list | tuple):
         return [cell_text(value)]
-    return [line for one in value for line in (_passage_lines(one) if isinstance(one, Mapping) else [cell_text(one)])]
+    return [separator.join(map(str.strip, _passage_lines(one, separator))) for one in value]
 
 
 def _user_text(asked: ParsedPrompt) -> str:

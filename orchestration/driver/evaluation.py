@@ -12,6 +12,7 @@ from dataclasses import asdict, fields, replace
 from typing import Any
 
 from quorum.configs.schema import RunConfig
+from quorum.stats import question_key
 from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 from quorum.utils.terminal import counted
 
@@ -120,7 +121,7 @@ class Evaluator:
             values |= tool_metrics("eval", (group.receipt for group in groups[Role.EVAL]))
         if self._book is None:
             return values
-        found, names = self._with_prompt_ids(drawn[health_role or Role.EVAL])
+        found, names = self._with_prompt_ids(self._without_copies(drawn[health_role or Role.EVAL]))
         before = self._book.before(step)
         now = answered(found, names, is_greedy=health_role is None)
         self._book.write(step, self._branch, self._incarnation, now)
@@ -134,6 +135,16 @@ class Evaluator:
             share = consistency([tallies[index] for index in both], [again[index] for index in both])
             values |= {} if share is None else {"eval/consistency_share": share}
         return values
+
+    def _without_copies(self, tallies: Mapping[int, Tally]) -> Mapping[int, Tally]:
+        """Keep the first copy of each question, because the guard's estimates of noise assume independent prompts."""
+        if any(source.is_legacy for source in self._config.evaluation.data):  # The stored baseline has all copies.
+            return tallies
+        first: dict[str, int] = {}
+        for index in sorted(tallies):
+            first.setdefault(question_key(self._prompts[index].text, self._prompts[index].prompt_id), index)
+        kept = set(first.values())
+        return {index: tally for index, tally in tallies.items() if index in kept}
 
     def _with_prompt_ids(self, tallies: Mapping[int, Tally]) -> tuple[list[Tally], list[str]]:
         return list(tallies.values()), [self._prompts[index].prompt_id for index in tallies]

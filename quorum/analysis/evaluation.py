@@ -6,14 +6,15 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal, NamedTuple
+from statistics import fmean
+from typing import Any, Literal, NamedTuple
 
 from quorum.orchestration.monitoring.vote_metrics import majority_of
 from quorum.orchestration.records.group_table import row_groups
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
 
-from ..stats import Interval, paired_difference, source_mean
+from ..stats import Interval, paired_difference, question_key, source_mean
 from ..types import Role
 from ..utils.terminal import counted
 
@@ -98,7 +99,10 @@ class Change(NamedTuple):
 
 @dataclass
 class Evaluation:
-    """The results of one evaluation for each prompt. If any prompt has ground truth, only such prompts are included."""
+    """The results of one evaluation for each prompt. If any prompt has ground truth, only such prompts are included.
+
+    `read_evaluation` averages the copies of a question in an evaluation set, and stores them under one of their IDs.
+    """
 
     step: int
     """The number of training steps before the evaluation."""
@@ -121,6 +125,8 @@ class Evaluation:
     """
     votes: dict[str, Sequence[int]] = field(default_factory=dict)
     """Maps a prompt ID to the number of votes for each of its distinct answers."""
+    questions: dict[str, str] = field(default_factory=dict)
+    """Maps a prompt ID to a key that all copies of its question share, even in other evaluation sets."""
 
     @property
     def model_name(self) -> str:
@@ -154,7 +160,23 @@ def read_evaluation(run: RunReader, step: int, scores: Mapping[str, Row] | None 
         # Earlier releases stored no `greedy_correct`, not even for a greedy evaluation.
         if found.is_greedy or "greedy_correct" in row:
             found.values["greedy"][prompt_id] = float(row.get("greedy_correct", row["is_correct"]))
+    _merge_copies(found)
     return found
+
+
+def _merge_copies(found: Evaluation) -> None:
+    """Keep one copy of each question per evaluation set. It keeps its answers, and gets the copies' mean values."""
+    copies = defaultdict(list)
+    for name, source in found.sources.items():
+        copies[source, found.questions.get(name, name)].append(name)
+    details: list[dict[str, Any]] = [found.sources, found.questions, found.votes, *found.answers.values()]
+    for kept, *others in (sorted(names) for names in copies.values() if len(names) > 1):
+        for values in (*found.values.values(), *found.truncated.values()):
+            if known := [values.pop(name) for name in (kept, *others) if name in values]:
+                values[kept] = fmean(known)
+        for by_prompt in details:
+            for name in others:
+                by_prompt.pop(name, None)
 
 
 def voted_groups(path: Path, columns: Sequence[str] = ()) -> Iterator[Row]:
@@ -164,10 +186,11 @@ def voted_groups(path: Path, columns: Sequence[str] = ()) -> Iterator[Row]:
 
 def _add_completions(found: Evaluation, path: Path, scores: Mapping[str, Row], *, is_greedy: bool) -> None:
     """Add the answers in the file `path` to `found`. If `scores` lists any prompts by ID, add only those prompts."""
-    rows = list(voted_groups(path))
+    rows = list(voted_groups(path, ["prompt_text"]))
+    questions = {row["prompt_id"]: question_key(row["prompt_text"], row["prompt_id"]) for row in rows}
     kept = [row for row in rows if not scores or row["prompt_id"] in scores]
     if not is_greedy:
-        found.num_unscored = len(rows) - len(kept)
+        found.num_unscored = len(set(questions.values()) - {questions[row["prompt_id"]] for row in kept})
         found.num_completions = min((len(row["answers"]) for row in kept), default=0)
         found.votes = {row["prompt_id"]: row["sizes"] for row in kept}
     answered = found.values["greedy_answered" if is_greedy else "answered"]
@@ -176,7 +199,7 @@ def _add_completions(found: Evaluation, path: Path, scores: Mapping[str, Row], *
     for row in kept:
         prompt_id, ends = row["prompt_id"], [completion["finish_reason"] for completion in row["completions"]]
         unanswered, count = [end for end, cluster in zip(ends, row["cluster"], strict=True) if cluster < 0], len(ends)
-        found.sources[prompt_id] = row["data_source"]
+        found.sources[prompt_id], found.questions[prompt_id] = row["data_source"], questions[prompt_id]
         answered[prompt_id], cut_off[prompt_id] = 1 - len(unanswered) / count, unanswered.count("length") / count
         answers[prompt_id] = majority_of(row)
         found.truncated["greedy" if is_greedy else "average"][prompt_id] = ends.count("length") / count
@@ -202,10 +225,11 @@ class EvaluationPair:
             return None
         old, new = ([values[name] for name in common] for values in (before, after))
         sources = [self.last.sources[name] for name in common]
+        questions = [self.last.questions.get(name, name) for name in common]
         cut_old, cut_new = self.first.truncated[baseline or measure], self.last.truncated[measure]
         parts = [truncation_gain(after[one] - before[one], cut_old.get(one, 0), cut_new.get(one, 0)) for one in common]
-        mean_old, mean_new, part = (source_mean(values, sources) for values in (old, new, parts))
-        return Change(mean_old, mean_new, paired_difference(new, old, sources), len(common), part)
+        mean_old, mean_new, part = (source_mean(values, sources, questions) for values in (old, new, parts))
+        return Change(mean_old, mean_new, paired_difference(new, old, sources, questions), len(set(questions)), part)
 
     def truncation_caveat(self) -> str:
         """Return a clause for a verdict if a gain in greedy, or else sampled, accuracy mostly comes from truncation."""

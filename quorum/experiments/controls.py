@@ -340,7 +340,7 @@ def _grade(run: RunReader, step: int, references: References, grader: Grader, *,
 
 def _mean_over_seeds(runs: Sequence[Evaluation]) -> Evaluation:
     """Average each prompt's greedy score and truncation over several evaluations on the same prompts."""
-    mean = Evaluation(runs[0].step, sources=runs[0].sources)
+    mean = Evaluation(runs[0].step, sources=runs[0].sources, questions=runs[0].questions)
     for name in mean.sources:
         mean.values["greedy"][name] = statistics.fmean(run.values["greedy"][name] for run in runs)
         mean.truncated["greedy"][name] = statistics.fmean(run.truncated["greedy"].get(name, 0) for run in runs)

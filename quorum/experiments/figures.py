@@ -72,6 +72,8 @@ class RunCurves:
     machine: str = ""
     prompt_sources: Mapping[str, str] = field(default_factory=dict)
     """The evaluation set of each prompt ID in the last evaluation."""
+    questions: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    """Maps a prompt ID to a key that all copies of its question share."""
     caveat: str = ""
     """A clause that says if no step had a learning signal, or if the gain comes from truncated base answers."""
 
@@ -110,7 +112,7 @@ def read_run(arm: str, seed: int, path: Path) -> RunCurves:
     seconds = sum(row.get(name) or 0.0 for row in stream_rows(path / METRICS_FILE) for name in TIMES)
     caveat = NO_SIGNAL if lacks_signal(run) else compared.truncation_caveat() if compared else ""
     found = RunCurves(arm, seed, series, scored, guard, run.config.model.path, tuple(done), *scores, seconds)
-    return replace(found, prompt_sources=last.sources, caveat=caveat)
+    return replace(found, prompt_sources=last.sources, questions=last.questions, caveat=caveat)
 
 
 Runs = Mapping[str, Sequence[RunCurves]]

@@ -433,7 +433,8 @@ def _format_prompt_interval(runs: Sequence[RunCurves], *, is_peak: bool = False)
     if not scores[0] or any(own.keys() != scores[0].keys() for own in scores):
         return ""
     means = {name: statistics.fmean(own[name] for own in scores) for name in scores[0]}
-    found = mean_interval([*means.values()], [runs[0].prompt_sources.get(name, "") for name in means])
+    sources = [runs[0].prompt_sources.get(name, "") for name in means]
+    found = mean_interval([*means.values()], sources, [runs[0].questions.get(name, name) for name in means])
     digits = int(found.high - found.low < 0.02)  # Whole percentages could round both bounds to the same number.
     return f" ({100 * found.low:.{digits}f} to {100 * found.high:.{digits}f})"
 

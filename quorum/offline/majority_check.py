@@ -141,7 +141,8 @@ def check_majority(path: Path, step: int, prompts: Sequence[Prompt]) -> Majority
     found, by_id = read_evaluation(run, step), {prompt.prompt_id: prompt for prompt in prompts}
     sampled, greedy = (EvaluationPair(found, found).change("majority", baseline=one) for one in ("average", "greedy"))
     assert sampled is not None
-    confident = {name: row for name, row in run.audited_prompts[step].items() if _is_confident(found.votes[name])}
+    scored = run.audited_prompts[step]
+    confident = {name: scored[name] for name, votes in found.votes.items() if _is_confident(votes)}
     wrong = [
         _wrong_majority(row, by_id[name], found.votes[name]) for name, row in confident.items() if not row["is_correct"]
     ]

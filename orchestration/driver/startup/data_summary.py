@@ -10,7 +10,7 @@ from quorum.data.ground_truth.fallback_answers import with_fallback_answers
 from quorum.data.sources.columns import ANSWER_COLUMNS, detect_prompt_column, first_column, fold
 from quorum.data.sources.identity import resolved
 from quorum.data.sources.questions import read_whole_question, whole_question_columns
-from quorum.data.sources.rows import columns_of, first_rows_of, read_rows
+from quorum.data.sources.rows import columns_of, first_rows_of, read_rows, source_format
 from quorum.errors import DataError
 from quorum.utils.terminal import counted
 
@@ -45,7 +45,8 @@ def _prompt_columns(source: DataSource, there: Sequence[str]) -> str:
         return f"prompt template {source.prompt_template!r}"
     names = dict.fromkeys([source.columns.prompt])
     with suppress(DataError):  # The loader has accepted the prompts, possibly with an older way of reading them.
-        for row in read_rows(first_rows_of(source), whole_question_columns(source)):
+        has_parts = source_format(source) != "reasoning_gym"
+        for row in read_rows(first_rows_of(source), whole_question_columns(source)) if has_parts else ():
             names |= dict.fromkeys(read_whole_question(row, source).columns)
     prompt, *others = (repr(first_column(there, [fold(name)]) or name) for name in names)
     return f"prompt column {prompt}" + (f" with {' + '.join(others)}" if others else "")

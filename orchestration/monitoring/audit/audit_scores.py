@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 
 from quorum.data.ground_truth.references import References
-from quorum.stats import mean_interval, paired_difference
+from quorum.stats import mean_interval, paired_difference, question_key
 from quorum.types import Outcome, Role
 from quorum.utils.terminal import counted
 
@@ -29,7 +29,7 @@ from .grader import Grader
 
 _COLUMNS = [
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
-    *("outcomes", "ineligible", "rewards", "loss_weight", "completions.token_ids"),
+    *("outcomes", "ineligible", "rewards", "loss_weight", "prompt_text", "completions.token_ids"),
 ]
 
 
@@ -65,6 +65,8 @@ class PromptScore:
     """
     weight: float = 1.0
     """How much the prompt counts in a training step's means. It differs from 1 only with adaptive sampling."""
+    question: str | None = None
+    """A key that all copies of the prompt share. None means that the prompt has no copies."""
 
     @property
     def accuracy(self) -> float:
@@ -116,6 +118,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
                 num_tokens=sum(len(completion["token_ids"]) for completion in token_ids[index]),
                 similarity=grader.similarity(name, accepted, [*compress(row["answers"], is_finished)]),
                 weight=1.0 if row.get("loss_weight") is None else row["loss_weight"],
+                question=question_key(row.get("prompt_text"), row["prompt_id"]),
             )
         )
     return scores
@@ -144,18 +147,23 @@ def pass_at_k(num_completions: int, num_correct: int, k: int) -> float:
     return 1.0 - math.comb(num_completions - num_correct, k) / math.comb(num_completions, k)
 
 
+def _questions(scores: Sequence[PromptScore]) -> list[str]:
+    return [score.question or str(index) for index, score in enumerate(scores)]
+
+
 def _statistics(scores: Sequence[PromptScore]) -> dict[str, Any]:
     n, sources = min(len(score.correct) for score in scores), [score.data_source for score in scores]
     ks = [*(1 << bit for bit in range(n.bit_length()) if 1 << bit < n), n]
     average, majority = [score.accuracy for score in scores], [float(score.majority_correct) for score in scores]
     passes = {str(k): [pass_at_k(len(score.correct), sum(score.correct), k) for score in scores] for k in ks}
+    questions = _questions(scores)
     return {
-        "num_prompts": len(scores),
+        "num_prompts": len(set(questions)),
         "num_completions": n,
-        "average_accuracy": mean_interval(average, sources),
-        "majority_accuracy": mean_interval(majority, sources),
-        "generation_verification_gap": paired_difference(majority, average, sources),
-        "pass_accuracy": {k: mean_interval(values, sources) for k, values in passes.items()},
+        "average_accuracy": mean_interval(average, sources, questions),
+        "majority_accuracy": mean_interval(majority, sources, questions),
+        "generation_verification_gap": paired_difference(majority, average, sources, questions),
+        "pass_accuracy": {k: mean_interval(values, sources, questions) for k, values in passes.items()},
     }
 
 
@@ -197,7 +205,7 @@ def summarize(scores: Sequence[PromptScore]) -> dict[str, Any]:
         "eval/generation_verification_gap": macro["generation_verification_gap"].value,
         "eval/abstain_share": sum(score.num_abstained for score in scores) / num_completions,
         "eval/completion_tokens_mean": sum(score.num_tokens for score in scores) / num_completions,
-        "eval/num_prompts": len(scores),
+        "eval/num_prompts": macro["num_prompts"],
         **_similarity_metric("eval/reference_similarity", sources.values()),
         **source_metrics(each_source),
         "macro": macro,
@@ -218,7 +226,9 @@ def add_greedy_scores(result: dict[str, Any], prompts: Sequence[dict[str, Any]],
         return
     parts = [(result["sources"][name], own) for name, own in by_source(known).items()]
     for figures, own in [*parts, (result["macro"], known)]:
-        figures["greedy_accuracy"] = mean_interval([one.accuracy for one in own], [one.data_source for one in own])
+        figures["greedy_accuracy"] = mean_interval(
+            [one.accuracy for one in own], [one.data_source for one in own], _questions(own)
+        )
     result["eval/greedy_accuracy"] = result["macro"]["greedy_accuracy"].value
     result |= source_metrics(result["sources"])
     by_group = {score.group_id: score for score in greedy}

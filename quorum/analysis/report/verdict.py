@@ -215,7 +215,7 @@ def _describe_single_evaluation(view: RunView) -> str:
 def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
     """Say which models and prompts were compared, and what may distort the comparison."""
     first, last = found.first, found.last
-    count = len(first.sources.keys() & last.sources.keys())
+    count = len({last.questions.get(name, name) for name in first.sources.keys() & last.sources.keys()})
     notes = [f"The table compares {first.model_name} with {last.model_name} on {count:,} held-out prompts."]
     if last.num_unscored:
         notes.append(f"It omits {last.num_unscored:,} more without usable ground truth.")

@@ -21,6 +21,7 @@ from quorum.data.sources.identity import extractors_by_prompt
 from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 
+from ...stats import question_key
 from ..evaluation import voted_groups
 
 BASE = 0
@@ -108,15 +109,21 @@ def read_replies(path: Path) -> Replies:
 def make_items(replies: Mapping[int, Replies], config: RunConfig) -> list[Item]:
     """Return an item for each prompt that all models were asked, in the review's random order.
 
+    Of several copies of a question, only the first in that order gets an item.
+
     Args:
         replies: the answers of the model at each training step. It must include the base model, at step 0.
         config: the run's configuration, whose equivalence decides which answers are the same.
     """
     prompts = [prompt for prompt in replies[BASE].answers if all(prompt in one.answers for one in replies.values())]
+    first: dict[str, HeldOutPrompt] = {}
+    for prompt in sorted(prompts, key=lambda one: one.key):
+        first.setdefault(question_key(prompt.text, prompt.prompt_id), prompt)
+    prompts = list(first.values())
     given = {prompt: {step: one.answers[prompt] for step, one in replies.items()} for prompt in prompts}
     equal = _equivalent_pairs(given, config)
     cut_off = {prompt: {step for step, one in replies.items() if prompt in one.truncated} for prompt in prompts}
-    return sorted((_make_item(one, given[one], equal, cut_off[one]) for one in prompts), key=lambda item: item.key)
+    return [_make_item(one, given[one], equal, cut_off[one]) for one in prompts]
 
 
 def _equivalent_pairs(

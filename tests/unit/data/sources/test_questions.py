@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
+from quorum.cli.main import run
 from quorum.configs.schema import DataSection, DataSource, VotingSection
 from quorum.data.ground_truth.references import load_references
 from quorum.data.prompts.loading import load_prompts
@@ -107,6 +108,8 @@ def test_published_layouts_give_lettered_choices_and_the_right_letter(name):
         ),
         ({"Body": "Al has 3.", "Question": "How many?", "Equation": "3"}, "Al has 3.\n\nHow many?"),
         ({"question": "Wet?", "context": {"contexts": ["Rain.", "Hail."], "guess": ["yes"]}}, "Rain.\nHail.\n\nWet?"),
+        ({"question": "Who?", "context": {"title": ["T"], "sentences": [["Al.", " Bo."]]}}, "T\nAl. Bo.\n\nWho?"),
+        ({"question": "Who?", "table": [["name", "age"], ["Al", "3"]]}, "name | age\nAl | 3\n\nWho?"),
         ({"question": "It rains. Wet?", "context": "It  rains."}, "It rains. Wet?"),
         ({"instruction": "Sum up.", "context": "Rain.", "response": "Wet."}, "Sum up.\n\nRain."),
         ({"instruction": "Add 0.", "input": 0, "system": "Be brief."}, "Be brief.\n\nAdd 0.\n\n0"),
@@ -194,6 +197,18 @@ def test_class_labels_become_their_names():
     for source in (DataSource(path="saved"), DataSource(path="saved.parquet")):
         assert read(source) == [("a", ("good", "1")), ("b", ("bad", "0")), ("c", ())]
         assert read(source, voting=voting) == [("a", ("Good",)), ("b", ("Bad",)), ("c", ())]
+
+
+@pytest.mark.parametrize("name", ["mmlu", "nested", "hellaswag"])
+def test_prepared_copy_has_the_same_question_and_answers(name):
+    with pytest.raises(SystemExit, match="0"):
+        run(["data", "prepare", "mine", "--from", save([LAYOUTS[name]]).path])
+    assert read(DataSource(path="prepared/mine.parquet")) == [(ASKED, ("C", "wren"))]
+
+
+def test_passage_that_is_shown_only_in_part_is_named():
+    [note] = load(save([{"question": Q, "context": {"title": "Birds", "abstract": "They fly."}}])).facts.notes
+    assert "column 'context'" in note
 
 
 def test_each_source_finds_its_own_answer_column():

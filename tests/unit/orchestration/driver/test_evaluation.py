@@ -37,7 +37,7 @@ from tests.support.builders import make_prompt
 from tests.support.published_models import shape_of
 from tests.support.run_builder import make_tally
 
-PROMPTS = [make_prompt(index) for index in range(100)]
+PROMPTS = [make_prompt(index, [index]) for index in range(100)]
 KEEP_BEST = ("checkpoint.keep_best=1", "evaluation.every_steps=10")
 GREEDY = "evaluation.temperature=0"
 
@@ -75,6 +75,16 @@ def evaluate(config: RunConfig, step: int, policy: Policy, attempt: int = 0) -> 
     values = Evaluator(config, policy, mock.Mock(), PROMPTS, 0, attempt, is_compared=True).run(step, 0)
     append_rows(config.run_path / "metrics.jsonl", [{"step": step, "branch": 0, "incarnation": attempt, **values}])
     return values
+
+
+def test_copies_of_a_question_do_not_shrink_the_guards_noise(tmp_path: Path) -> None:
+    def metrics(copies: int) -> dict[str, float]:
+        (path := tmp_path / str(copies)).mkdir()
+        prompts = [make_prompt(index, [index % 10]) for index in range(10 * copies)]
+        return Evaluator(configured(path), Policy(5), mock.Mock(), prompts, 0, is_compared=True).run(0, 0)
+
+    once, repeated = metrics(1), metrics(32)
+    assert all(repeated[name] == once[name] > 0 for name in ("eval/supported_noise", "eval/health_noise"))
 
 
 @pytest.mark.parametrize(
