@@ -23,7 +23,7 @@ from ..sources.rows import columns_of, first_rows_of, read_rows, source_format
 from .answer_forms import accepted_answers
 
 _LOG = logging.getLogger(__name__)
-_WHOLE_NUMBER = re.compile(r"(-?[0-9]{1,9})(?:\.0+)?")
+_WHOLE_NUMBER = re.compile(r"(-?\d{1,9})(?:\.0+)?(?:[eE]\+?0+)?")
 
 
 class ChoiceRow(NamedTuple):

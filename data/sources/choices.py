@@ -74,9 +74,9 @@ def find_choices(cells: Mapping[str, Any]) -> Choices | None:
     if CHOICE_COLUMNS.isdisjoint(cells):
         return None
     for name in LIST_COLUMNS:
-        if found := parse_choices(cells.get(name)):
+        if name in cells and (found := parse_choices(cells[name])):
             return found._replace(columns=(name,))
-    for series in _SERIES:
+    for series in (one for one in _SERIES if one[0] in cells):
         # Only two such columns usually hold operands, or two replies to compare.
         fewest = 3 if series[0] in ("a", "answer_a") else 2
         if all(name in cells for name in series[:fewest]) and (found := _from_list(map(cells.get, series))):
@@ -185,6 +185,8 @@ def labels_in(prompt: str, choices: Choices) -> tuple[str, ...]:
         matches = (_LABEL_BEFORE.search(text, max(0, start - 12), start) for start in starts)
         if free := [match[1].upper() for match in matches if match and match[1].upper() not in found.values()]:
             found[index] = choices.letters[index] if choices.letters[index] in free else free[0]
+    if not found:
+        return ()
     labels = tuple(found.get(index, "") for index in range(len(choices.texts)))
     if _are_labels(labels) or labels == choices.keys:
         return labels

@@ -35,7 +35,7 @@ ANSWER_COLUMNS = (
 PROMPT_COLUMNS = ("prompt", "problem", "question", *RECORDS, "query", "instruction", "text")
 """Prompt columns, tried in this order when `columns.prompt` is unset."""
 RARE_PROMPT_COLUMNS = ("question_stem", "ctx", "goal", "sentence", "input", "inputs")
-"""Prompt columns that are tried after `PROMPT_COLUMNS`. They are too ambiguous to identify a file's header."""
+"""Prompt columns that are tried after `PROMPT_COLUMNS`."""
 PASSAGE_COLUMNS = ("context", "passage", "body", "article", "story", "paragraph", "premise", "table")
 PICTURE_COLUMNS = frozenset(("images", "image", "videos", "video", "audio", "audios"))
 _SYSTEM_COLUMNS = ("system_prompt", "system")

@@ -201,6 +201,9 @@ def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | N
         num_above, cells = next(chain(named, full), (0, []))
         if len(cells) >= fewest:
             found.append((not known.isdisjoint(map(fold, cells)), len(cells), separator, num_above))
+    # A rare name such as "Input" may also be a heading above the header, so it is tried last.
+    if not any(is_known for is_known, *_ in found) and not known.issuperset(RARE_PROMPT_COLUMNS):
+        return _layout(sample, known.union(RARE_PROMPT_COLUMNS))
     return max(found, key=lambda one: one[:2])[2:] if found else None
 
 

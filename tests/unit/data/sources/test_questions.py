@@ -211,6 +211,11 @@ def test_passage_that_is_shown_only_in_part_is_named():
     assert "column 'context'" in note
 
 
+def test_commas_in_a_list_are_not_taken_for_the_separator():
+    Path("sheet.csv").write_text(f"ctx;endings;label\n{Q};{[*BIRDS, 'eel']};0E+00")
+    assert read(DataSource(path="sheet.csv")) == [(f"{ASKED}\nD. eel", ("A", "trout"))]
+
+
 def test_each_source_finds_its_own_answer_column():
     assert read(save([LAYOUTS["mmlu"]]), save([LAYOUTS["arc"]], "parquet")) == [(ASKED, ("C", "wren"))] * 2
 
