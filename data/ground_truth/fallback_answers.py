@@ -23,18 +23,25 @@ from .class_names import class_names
 def with_fallback_answers(sources: Sequence[DataSource], voting_columns: Collection[str] = ()) -> list[DataSource]:
     """Set `columns.answer` of each source whose ground truth is in a less usual column that no other setting uses.
 
-    If any source has usual ground truth, only sources with choices are changed. For the others, a name such as `label`
-    is too weak a reason to change the run's results.
+    If another source has usual ground truth, a name such as `label` alone is too weak a reason to change the results.
     """
     with suppress(DataError):  # The prompt loader reports unreadable data.
         usual = [_has_usual_answers(resolved(one)) for one in sources]
         return [
             one
-            if is_usual or (any(usual) and not has_choices(one))
+            if is_usual or (any(usual) and not _seems_labeled(one))
             else changed(one, {"columns.answer": _find_column(resolved(one), voting_columns)})
             for one, is_usual in zip(sources, usual, strict=True)
         ]
     return list(sources)
+
+
+def _seems_labeled(source: DataSource) -> bool:
+    """Return whether a source without usual ground truth has choices, class names or an empty answer column."""
+    if source.is_legacy:
+        return False
+    has_empty_column = first_column(columns_of(source), ANSWER_COLUMNS) is not None
+    return has_empty_column or has_choices(source) or bool(class_names(source, FALLBACK_COLUMNS))
 
 
 def _has_usual_answers(source: DataSource) -> bool:

@@ -217,6 +217,8 @@ def test_commas_in_a_list_are_not_taken_for_the_separator():
 
 
 def test_each_source_finds_its_own_answer_column():
+    empty = save([{"question": Q, "answer": None, "label": "C"}], "json.csv")
+    assert read(save([LAYOUTS["mmlu"]]), empty)[1] == (Q, ("C",))
     assert read(save([LAYOUTS["mmlu"]]), save([LAYOUTS["arc"]], "parquet")) == [(ASKED, ("C", "wren"))] * 2
 
 
