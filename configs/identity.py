@@ -10,6 +10,7 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping
+from functools import cache
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -224,6 +225,7 @@ def _is_under(name: str, roots: tuple[str, ...]) -> bool:
     return any(name == root or name.startswith(root + ".") for root in roots)
 
 
+@cache
 def is_path_setting(name: str) -> bool:
     return any(PurePosixPath(name.replace(".", "/")).match(path.replace(".", "/")) for path in _PATHS)
 

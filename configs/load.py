@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import importlib
 import json
 import re
@@ -9,7 +10,7 @@ import sys
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -89,6 +90,12 @@ class YamlError(ValueError):
 
 def read_yaml(text: str) -> Any:
     """Parse one YAML document. Raises YamlError for a syntax error, an unsafe tag or duplicate keys."""
+    return deepcopy(_parse_yaml(text))
+
+
+@lru_cache(maxsize=256)
+def _parse_yaml(text: str) -> Any:
+    """Parse and cache a document, because experiments and reports read the same configurations many times."""
     loader = _Loader(_with_spaces(text))
     try:
         value = loader.get_single_data()
@@ -343,7 +350,7 @@ def _check_plugins(config: RunConfig, registries: Mapping[str, Registry]) -> lis
 
 def preset_names(folder: Path = PRESET_DIR) -> list[str]:
     """Return the sorted names of the built-in presets. A preset in a subfolder is named `FOLDER/NAME`."""
-    return sorted(path.relative_to(folder).with_suffix("").as_posix() for path in folder.rglob("*.yaml"))
+    return sorted(name.removesuffix(".yaml") for name in glob.glob("**/*.yaml", root_dir=folder, recursive=True))
 
 
 def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset") -> Path:
