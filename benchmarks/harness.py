@@ -10,7 +10,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -163,6 +163,8 @@ class BenchProcess:
         return self.wait_for_reply()
 
     def _ended(self) -> StageError:
+        with suppress(subprocess.TimeoutExpired):  # The pipe may close before the process prints its error.
+            self._process.wait(timeout=10)
         lines = [line for line in self.output().splitlines() if line.strip()]
         return StageError(f"The process of {self.name} exited. Its last output was: {lines[-1] if lines else '(none)'}")
 
