@@ -2,17 +2,20 @@
 SHELL := /bin/bash
 BIN := .venv/bin
 ARGS ?=
+# The tests start hundreds of Python processes, which are slow without cached bytecode.
+unexport PYTHONDONTWRITEBYTECODE
 PYTEST := $(BIN)/python -m pytest
-FAST := -m "not stack and not all and not gpu"
-PARALLEL := -n logical --maxprocesses 8
-# Tests that start Ray mostly wait, so two files run at once. Files in the same group run one after the other.
-PAIRS := -m "stack and not all and not gpu" -n 2 --dist loadgroup --no-loadscope-reorder
+IN_CI := not all and not release and not gpu
+FAST := -m "not stack and not ci and $(IN_CI)"
+PARALLEL := -n logical --maxprocesses 8 --dist worksteal
+# Tests that start Ray need much memory, so two files run at once. Files in the same group run one after the other.
+PAIRS := -n 2 --dist loadgroup --no-loadscope-reorder --durations=25
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo train test test-fast test-all test-312 chaos check lint fmt lock lock-check bundle gpu-check rehearse-gpu clean distclean
+.PHONY: help setup demo train test test-fast test-ci test-all test-release test-312 chaos check lint fmt lock lock-check bundle gpu-check rehearse-gpu clean distclean
 
 help: ## Show this list
-	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-11s %s\n", $$1, $$2}' Makefile
+	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
 
 setup: ## Install the pinned CPU stack into .venv (Python 3.11 or 3.12, no compiler)
 	@scripts/setup.sh
@@ -25,23 +28,30 @@ train: setup ## Train with CONFIG=file.yaml or a preset name, and ARGS="section.
 
 test: setup ## Run the test suite, including real Ray, vLLM and DeepSpeed on the CPU
 ifeq ($(strip $(ARGS)),)
-	@$(PYTEST) $(FAST) $(PARALLEL)
-	@$(PYTEST) $(PAIRS) --durations=25
+	@$(PYTEST) $(FAST) $(PARALLEL) --durations=10
+	@$(PYTEST) -m "stack and not ci and $(IN_CI)" $(PAIRS)
 else
-	@$(PYTEST) -m "not all and not gpu" --durations=25 $(ARGS)
+	@$(PYTEST) -m "$(IN_CI)" --durations=25 $(ARGS)
 endif
 
 test-fast: setup ## Run only the unit and contract tests (about four minutes)
 	@$(PYTEST) tests/unit tests/contracts $(FAST) $(PARALLEL) -q $(ARGS)
 
-test-all: setup ## Run the slow tests that `make test` leaves out, in resumable parts (ARGS="--list" or part names)
+test-ci: setup ## Run the slower tests that CI adds to `make test`
+	@$(PYTEST) -m "ci and not stack and $(IN_CI)" $(PARALLEL) --durations=10
+	@$(PYTEST) -m "ci and stack and $(IN_CI)" $(PAIRS)
+
+test-all: setup ## Run the slow tests that CI leaves out, in one resumable session (ARGS="--list" or part names)
 	@$(BIN)/python scripts/test_all.py $(ARGS)
+
+test-release: setup ## Run the tutorial, the long runs of pretrained models and the planted faults
+	@$(PYTEST) -m "release and not gpu" $(PAIRS) -v -rfEs $(ARGS)
 
 test-312: setup ## Test the base package and the lock files on Python 3.12
 	@scripts/test_312.sh
 
-chaos: setup ## Kill processes for 40 minutes (or MINUTES=N) and compare the results with a fault-free run
-	@$(BIN)/python -m tests.integration.long_chaos $${MINUTES:-40} $(ARGS)
+chaos: setup ## Repeat the fault tests with a new seed, then kill a run's processes for 40 minutes (or MINUTES=N)
+	@scripts/chaos.sh $${MINUTES:-40} $(ARGS)
 
 check: setup ## Run `make lint` and the fast tests
 	@scripts/check.sh
@@ -71,4 +81,4 @@ clean: ## Remove caches and build output
 	@rm -rf build dist bundle *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis && find . -name __pycache__ -not -path './.venv*' -prune -exec rm -rf {} +
 
 distclean: clean ## Remove the virtual environments too
-	@rm -rf .venv .venv-312 .venv-rehearsal
+	@rm -rf .venv .venv-312 .venv-312-stack .venv-rehearsal

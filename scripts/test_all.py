@@ -1,8 +1,9 @@
-"""`make test-all`: run the tests that `make test` leaves out, in resumable parts.
+"""`make test-all`: run the tests that CI leaves out, in one pytest session with two workers.
 
     python scripts/test_all.py [PART ...] [--list]
 
-A part that has passed is skipped until the source changes. PART is a part's name, or a word in the name.
+Without arguments, a file that has passed is skipped until the source changes, so an interrupted call continues where it
+stopped. PART is a part's name, or a word in the name. Named parts always run, including their release checks.
 """
 
 from __future__ import annotations
@@ -12,48 +13,89 @@ import hashlib
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
-import time
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-FOLDER = ROOT / ".test-all"
-"""The folder for the test results. It also caches a reference training run that several tests share."""
 TWO_AT_ONCE = ("-n", "2", "--dist", "loadgroup", "--no-loadscope-reorder")
-MOST_SECONDS = 7200.0
-"""The time limit of one pytest invocation. Each test also has its own limit."""
-NOT_COUNTED = 5
-"""pytest's exit code when no test was selected."""
+SLOW = "(all or release or hypothesis) and not gpu"
+OUTCOMES = ("FAILED", "not run", "older", "passed")
+"""A part has the first of these outcomes that any of its files has. "older" means that the source has changed since."""
 
 
 @dataclass(frozen=True)
 class Part:
-    """One invocation of pytest."""
+    """Test files that can be selected by one name."""
 
     name: str
-    arguments: tuple[str, ...]
+    files: tuple[str, ...]
 
 
-def parts() -> list[Part]:
-    """Return the pytest invocations that make up `make test-all`.
+class Results:
+    """A pytest plug-in that stores each file's outcome and duration as soon as its last test ends."""
 
-    The first runs the property-based tests with more examples than usual. The second runs the individual test cases
-    that `make test` skips. Each remaining invocation runs one file of slow tests.
-    """
-    found = [Part("properties", ("-m", "hypothesis and not stack and not all", "-n", "logical", "--maxprocesses", "8"))]
-    cases, files = [], []
+    def __init__(self, path: Path, source: str) -> None:
+        """Read earlier results from `path`. `source` is the hash of the current checkout."""
+        self._path = path
+        self._source = source
+        self._stored: dict[str, dict[str, Any]] = json.loads(path.read_text()) if path.exists() else {}
+        self._num_left: Counter[str] = Counter()
+        self._reports: dict[str, list[pytest.TestReport]] = {}
+
+    def outcome(self, file: str) -> str:
+        """Return the file's latest outcome, which is one of `OUTCOMES`."""
+        if file not in self._stored:
+            return "not run"
+        return str(self._stored[file]["outcome"]) if self._stored[file]["source"] == self._source else "older"
+
+    def describe(self, part: Part) -> str:
+        """Format a part's latest outcome and duration as one line."""
+        outcome = min(map(self.outcome, part.files), key=OUTCOMES.index)
+        seconds = sum(self._stored[file]["seconds"] for file in part.files if file in self._stored)
+        return f"{outcome:>8} {seconds:7.0f} s  {part.name}"
+
+    def pytest_xdist_node_collection_finished(self, ids: Sequence[str]) -> None:
+        # A worker that replaces a crashed one reports the whole collection again.
+        self._num_left = self._num_left or Counter(name.partition("::")[0] for name in ids)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        file = report.fspath
+        reports = self._reports.setdefault(file, [])
+        reports.append(report)
+        if report.when == "teardown":
+            self._num_left[file] -= 1
+        if report.failed or not self._num_left[file]:
+            self._stored[file] = {
+                "outcome": "FAILED" if any(one.failed for one in reports) else "passed",
+                "seconds": round(sum(one.duration for one in reports), 1),
+                "source": self._source,
+            }
+            self._path.parent.mkdir(exist_ok=True)
+            self._path.write_text(json.dumps(self._stored, indent=1) + "\n")
+
+
+def parts(*, with_release: bool) -> list[Part]:
+    """Return the parts: the property-based tests, the extra cases of parametrized tests and each file of slow tests."""
+    mark = r"mark\.(all|release)\b" if with_release else r"mark\.all\b"
+    properties, cases, whole = [], [], []
     for path in sorted((ROOT / "tests").rglob("test_*.py")):
-        text, name = path.read_text(encoding="utf-8"), str(path.relative_to(ROOT))
-        if re.search(r"^@pytest\.mark\.all$|^pytestmark = [^=]*mark\.all\b", text, re.MULTILINE):
-            files.append(name)
-        elif "mark.all" in text or "others(" in text:
-            cases.append(name)
-    found.append(Part("other cases", ("-m", "all and not gpu", *TWO_AT_ONCE, *cases)))
-    return found + [Part(Path(name).stem.removeprefix("test_"), ("-m", "all and not gpu", name)) for name in files]
+        text = path.read_text(encoding="utf-8")
+        file = str(path.relative_to(ROOT))
+        if re.search(r"^ *@given\(|\.TestCase$", text, re.MULTILINE):
+            properties.append(file)
+        if re.search(rf"^@pytest\.{mark}|^pytestmark = [^=]*{mark}", text, re.MULTILINE):
+            whole.append(Part(path.stem.removeprefix("test_"), (file,)))
+        elif re.search(rf"{mark}|^from tests.support.kinds ", text, re.MULTILINE):
+            cases.append(file)
+    found = [Part("properties", tuple(properties)), Part("other cases", tuple(cases)), *whole]
+    return [part for part in found if part.files]
 
 
 def stamp() -> str:
@@ -67,61 +109,34 @@ def stamp() -> str:
     return digest.hexdigest()
 
 
-def run(part: Part) -> tuple[bool, float]:
-    """Run one pytest invocation, and return (whether it passed, seconds taken)."""
-    began = time.monotonic()
-    command = [sys.executable, "-m", "pytest", "--durations=10", *part.arguments]
-    env = os.environ | {"HYPOTHESIS_PROFILE": "thorough", "QUORUM_TEST_KEPT": str(FOLDER / "kept")}
-    code = subprocess.run(command, cwd=ROOT, env=env, check=False, timeout=MOST_SECONDS).returncode
-    return code in (0, NOT_COUNTED), time.monotonic() - began
-
-
-def table(chosen: Sequence[Part], results: dict[str, dict[str, object]]) -> str:
-    """Format the latest outcome and duration of each pytest invocation in `chosen`, one per line."""
-    lines = []
-    for part in chosen:
-        result = results.get(part.name, {"outcome": "not run", "seconds": 0.0})
-        lines.append(f"{result['outcome']:>8} {result['seconds']:7.0f} s  {part.name}")
-    return "\n".join(lines)
-
-
 def choose(found: Sequence[Part], words: Sequence[str]) -> list[Part]:
-    """Return the pytest invocations in `found` that the command-line arguments `words` select.
+    """Return the parts in `found` that the command-line arguments `words` select.
 
-    A word selects the invocation with exactly that name, or else all whose names contain it. No words select all.
+    A word selects the part with exactly that name, or else all whose names contain it. No words select all.
     """
     named = {part.name for part in found}
     return [p for p in found if not words or any(w == p.name or (w not in named and w in p.name) for w in words)]
 
 
 def main() -> int:
-    """Run the pytest invocations that have not passed yet. Return 1 if any of them failed, otherwise 0."""
+    """Run or list the selected parts, and return pytest's exit code."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else "")
     parser.add_argument("words", nargs="*", metavar="PART", help="run only these parts: names, or words in them")
     parser.add_argument("--list", action="store_true", help="list the parts with their last outcome and duration")
     given = parser.parse_args()
-    chosen = choose(parts(), given.words)
-    file = FOLDER / "results.json"
-    results = json.loads(file.read_text()) if file.exists() else {}
-    if given.list:
-        sys.stdout.write(table(chosen, results) + "\n")
-        return 0
-    source = stamp()
-    if results.get("source") != source:
-        shutil.rmtree(FOLDER / "kept", ignore_errors=True)
-        results = {name: {**old, "outcome": "older"} for name, old in results.items() if name != "source"}
-        results["source"] = source
-    FOLDER.mkdir(exist_ok=True)
-    for part in chosen:
-        if results.get(part.name, {}).get("outcome") == "passed":
-            continue
-        sys.stdout.write(f"=== {part.name}\n")
-        sys.stdout.flush()
-        has_passed, seconds = run(part)
-        results[part.name] = {"outcome": "passed" if has_passed else "FAILED", "seconds": round(seconds, 1)}
-        file.write_text(json.dumps(results, indent=1) + "\n")
-    sys.stdout.write(table(chosen, results) + "\n")
-    return int(any(results[part.name]["outcome"] != "passed" for part in chosen))
+    chosen = choose(parts(with_release=bool(given.words)), given.words)
+    if not chosen:
+        parser.error(f"No part is named {' or '.join(given.words)}. Use --list to see the names.")
+    results = Results(ROOT / ".test-all/files.json", stamp())
+    files = sorted({file for part in chosen for file in part.files if given.words or results.outcome(file) != "passed"})
+    code = 0
+    if files and not given.list:
+        os.chdir(ROOT)
+        os.environ["HYPOTHESIS_PROFILE"] = "thorough"
+        marks = SLOW if given.words else f"{SLOW} and not release"
+        code = pytest.main(["-m", marks, *TWO_AT_ONCE, "-v", "-rfEs", "--durations=25", *files], plugins=[results])
+    print("\n".join(map(results.describe, chosen)))
+    return code
 
 
 if __name__ == "__main__":

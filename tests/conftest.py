@@ -1,6 +1,7 @@
 """Setup for all tests: run offline, run unit tests first, skip GPU tests without a GPU, and detect leaked processes."""
 
 import atexit
+import gc
 import importlib.util
 import os
 import re
@@ -9,7 +10,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -34,20 +35,25 @@ os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 MARK = watchdog.new_mark("tests")
 """An environment marker that every process started by a test inherits."""
-# These seeds appear in test names, so all xdist workers must agree on them.
-for _seed in ("RESUME_SEED", "CHAOS_SEED"):
-    os.environ.setdefault(_seed, str(int(time.time())))
 os.environ.update([MARK.split("=", 1), (watchdog.KEEP_ENVIRONMENT, "1")])
 
 # Restore signals that may be ignored: SIGINT in a shell's background job, and SIGHUP under nohup.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-hypothesis.settings.register_profile("quick", max_examples=25, deadline=None)
-hypothesis.settings.register_profile("thorough", max_examples=200, deadline=None)
+# A busy machine must not fail a property, and the same source always gets the same examples.
+_STEADY = hypothesis.settings(deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow], derandomize=True)
+hypothesis.settings.register_profile("quick", _STEADY, max_examples=25)
+hypothesis.settings.register_profile("thorough", _STEADY, max_examples=200)
+hypothesis.settings.register_profile("random", _STEADY, max_examples=200, derandomize=False)
 hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 
+# Python's default of 700 objects makes the collector scan torch's modules and thousands of test cases too often.
+gc.set_threshold(20_000, 3, 3)
+
 _ORDER = ("unit", "contracts", "integration", "gpu")
+_LONG_GROUPS = ("main", "engine", "jobs", "ray")
+"""The `xdist_group` names that span several files, longest first."""
 _GRACE_SECONDS = 15.0
 """The time that child processes get to exit after the last test."""
 
@@ -70,23 +76,69 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if collection_path.suffix != ".py" or not collection_path.name.startswith("test_"):
         return None
     wanted, text = str(config.option.markexpr), collection_path.read_text(encoding="utf-8")
-    marks, kinds = " ".join(_MODULE_MARKS.findall(text)), ("stack", "all", "gpu")
+    if " or " in wanted or "(" in wanted:  # Only in a plain conjunction does one term decide.
+        return None
+    marks, kinds = " ".join(_MODULE_MARKS.findall(text)), ("stack", "ci", "all", "release", "gpu")
     is_excluded = any(f"not {kind}" in wanted and f"mark.{kind}" in marks for kind in kinds)
     first = wanted.partition(" ")[0]
-    return True if is_excluded or (first in kinds and f"mark.{first}" not in text) else None
+    has_mark = f"mark.{first}" in text or (first == "all" and "others(" in text)
+    return True if is_excluded or (first in kinds and not has_mark) else None
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    _sort(items)
     for item in items:  # With --dist loadgroup, one worker gets a whole file, and all files that share an engine.
         if item.get_closest_marker("xdist_group") is None:
-            item.add_marker(pytest.mark.xdist_group(item.path.stem))
+            item.add_marker(pytest.mark.xdist_group("main" if "main_run" in item.fixturenames else item.path.stem))
+    _sort(items)
     if any(item.get_closest_marker("gpu") for item in items) and detect_device() == "cpu":
         skip = pytest.mark.skip(reason="no CUDA device on this machine")
         for item in items:
             if item.get_closest_marker("gpu"):
                 item.add_marker(skip)
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and the test cases from garbage collection, because they last the whole session."""
+    gc.freeze()
+
+
+class _FailurePrinter:
+    """Prints each failure immediately, because pytest's own summary may be an hour away."""
+
+    def __init__(self, terminal: pytest.TerminalReporter) -> None:
+        self._terminal = terminal
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:
+            self._terminal.write(f"\nFailure in {report.nodeid}:\n{report.longreprtext}\n", flush=True)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    plugins = session.config.pluginmanager
+    if plugins.has_plugin("dsession"):  # This process directs parallel workers.
+        plugins.register(_FailurePrinter(plugins.get_plugin("terminalreporter")))
+
+
+_ENVIRONMENT = pytest.StashKey[dict[str, str]]()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
+    """Restore the environment after each file, so that runs do not inherit the variables of an earlier engine.
+
+    Ray's variables are kept, because the shared cluster outlives a file.
+    """
+    if _ENVIRONMENT not in item.session.stash:
+        item.session.stash[_ENVIRONMENT] = dict(os.environ)
+    result = yield
+    if nextitem is not None and nextitem.path != item.path:
+        original = item.session.stash[_ENVIRONMENT]
+        for name in os.environ.keys() - original.keys():
+            if not name.startswith("RAY_"):
+                del os.environ[name]
+        os.environ.update(original)
+    return result
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -108,13 +160,23 @@ def _end_ray() -> None:
 
 
 def _sort(items: list[pytest.Item]) -> None:
-    """Sort tests by kind, with the slowest files of each kind first, so that parallel workers finish together."""
+    """Sort tests so that parallel workers finish together.
+
+    Tests without the stack come first, while their process is still clean. The long groups follow, then the other
+    files. Files are ordered by kind, and within a kind by their longest time limit.
+    """
     seconds: dict[Path, float] = {}
     for item in items:
         limit = item.get_closest_marker("timeout")
         seconds[item.path] = max(seconds.get(item.path, 0.0), 0.0 if limit is None else limit.args[0])
     kinds = {path: next((i for i, kind in enumerate(_ORDER) if f"tests/{kind}/" in str(path)), 0) for path in seconds}
-    items.sort(key=lambda item: (kinds[item.path], -seconds[item.path]))
+
+    def position(item: pytest.Item) -> tuple[bool, int, int, float]:
+        group = item.get_closest_marker("xdist_group").args[0]
+        rank = _LONG_GROUPS.index(group) if group in _LONG_GROUPS else len(_LONG_GROUPS)
+        return item.get_closest_marker("stack") is not None, rank, kinds[item.path], -seconds[item.path]
+
+    items.sort(key=position)
 
 
 @pytest.fixture(scope="session", autouse=True)

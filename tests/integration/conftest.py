@@ -2,9 +2,8 @@
 
 import json
 import os
-import shutil
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -28,19 +27,13 @@ class MainRun:
 
 @pytest.fixture(scope="session")
 def main_run(tmp_path_factory: pytest.TempPathFactory) -> MainRun:
-    """Train the main run. If QUORUM_TEST_KEPT names a folder, cache the run there for later pytest sessions."""
-    kept = os.environ.get("QUORUM_TEST_KEPT")
-    root = Path(kept) if kept else tmp_path_factory.mktemp("main")
-    told = root / "finished.json"
-    if told.exists():
-        return MainRun(root / "run", root / "events", Finished(**json.loads(told.read_text())))
-    shutil.rmtree(root, ignore_errors=True)  # Remove the remains of an interrupted run.
+    """Train the main run. All tests that use it run in the same worker."""
+    root = tmp_path_factory.mktemp("main")
     watchers = [f"report.sinks=[{{name: tensorboard, options: {{log_dir: {root / 'events'}}}}}]", "report.trace=3"]
     online = {name: value for name, value in os.environ.items() if name != "HF_HUB_OFFLINE"}
     env = guarded(root / "network", online)
     done = quorum(*plain_arguments(root / "run", *watchers, f"checkpoint.keep={STEPS}"), env=env)
     assert done.code == 0, done.output[-3000:]
-    told.write_text(json.dumps(asdict(done)))
     return MainRun(root / "run", root / "events", done)
 
 

@@ -8,16 +8,15 @@ from pathlib import Path
 import pytest
 
 from quorum.errors import WeightSyncError
-from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm import VllmEngine
-from quorum.rollout.engines.vllm_options import VllmOptions
 from quorum.sync.messages import WeightReceipt
 from quorum.sync.wire import checksum, raw_bytes
 from tests.support.integration.engine_weights import EngineSender
+from tests.support.integration.forked_engines import start_engine
 from tests.support.integration.tiny_models import load_weights, save_models
 from tests.support.integration.warm_engine import PROBE, request
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1200), pytest.mark.xdist_group("engine")]
 
 
 async def answers(engine: VllmEngine) -> tuple[bytes, list[str]]:
@@ -37,11 +36,7 @@ def test_transfer_equals_a_load_from_disk_even_after_an_interrupted_transfer(tmp
         return await sender.push(weights, 1, keeps_requests=False, num_buckets=num_buckets, verify=True)
 
     async def run() -> None:
-        engines = []
-        for path in models:
-            settings = SamplerSettings(sampler_id="s", model=str(path), max_model_len=320, kv_cache_gib=0.25)
-            engines.append(VllmEngine(settings, VllmOptions()))
-            await engines[-1].start()
+        engines = [await start_engine(path) for path in models]
         taught, fresh = engines
         before, wanted = await answers(taught), await answers(fresh)
         assert before[0] != wanted[0] and not set(before[1]) & set(wanted[1])

@@ -13,7 +13,7 @@ from tests.support.integration.learner_probes import AveragingRank  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize("zero_stage", [2, 3, *others(0)])

@@ -14,7 +14,7 @@ from quorum.data.model_files import require_hub
 from quorum.errors import DataError
 from tests.support.integration.run_helpers import ROOT
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.stack, pytest.mark.release, pytest.mark.timeout(900)]
 
 SCRIPT = """
 import dataclasses, json, pathlib, sys

@@ -12,7 +12,7 @@ from quorum.orchestration.records.jsonl import read_rows
 from tests.support.integration.job_cluster import job_cluster
 from tests.support.integration.run_helpers import ROOT, quorum
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600), pytest.mark.xdist_group("jobs")]
 
 
 def arguments(folder: Path) -> list[str]:

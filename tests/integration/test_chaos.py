@@ -1,7 +1,7 @@
 """Tests that killing samplers, engines and voting workers leaves a run bitwise identical to a fault-free one.
 
-An asynchronous run must instead finish every group exactly once and respect the staleness limit. The faults are random.
-Their seed is in the test's name, and CHAOS_SEED=N repeats them.
+An asynchronous run must instead finish every group exactly once and respect the staleness limit. The faults come from
+a fixed seed, and CHAOS_SEED=N selects others.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from quorum.orchestration.records.jsonl import read_ledger, read_rows
+from quorum.rollout.watchdog import shared_names
 from quorum.types import EndState
 from tests.support.integration.chaos import Chaos, ownerless_memory, processes
 from tests.support.integration.exact_runs import FAST, PROMPTS, STEPS, arguments, assert_same, environment
@@ -24,16 +25,18 @@ from tests.support.integration.run_helpers import Finished, descendants, finish,
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]
 
-WHO, PHASES = ("sampler", "rank0", "rank1"), ("init", "start", "update", "finish")
+WHO = ("sampler", "rank0", "rank1")
 """These mirror tests.support.integration.transfer_saboteur, which must not be imported here."""
-SEED = int(os.environ["CHAOS_SEED"])
+PHASES = os.environ.get("TRANSFER_PHASES", "update").split()
+"""The phases of a weight transfer in which processes are killed. `make chaos` asks for all four."""
+SEED = int(os.environ.get("CHAOS_SEED", "0"))
 GONE_SECONDS = 15.0
 MOST_SECONDS = 600.0
 
 
 def disturbed(run: Path, words: list[str], chaos: dict[str, object], folder: Path) -> tuple[Finished, Chaos]:
     """Run to the end with faults, starting after the first groups arrive. Check that no process is left."""
-    shared = ownerless_memory()
+    shared: set[str] = set()  # Only this run's shared memory counts, because another test may be killing its own run.
     process, began = start(*words, env=environment(folder)), time.monotonic()
     blows = Chaos(process.pid, run, **chaos)  # type: ignore[arg-type]
     seen: set[int] = set()
@@ -45,12 +48,13 @@ def disturbed(run: Path, words: list[str], chaos: dict[str, object], folder: Pat
         blows.start()
         while process.poll() is None and time.monotonic() - began < MOST_SECONDS:
             seen |= set(descendants(process.pid))
-            time.sleep(0.2)
+            shared |= shared_names(seen)
+            time.sleep(0.5)
     finally:
         blows.stop()
         done = finish(process, began, 30)
     seconds_until_gone([pid for pid in seen if psutil.pid_exists(pid)], GONE_SECONDS)
-    assert not ownerless_memory() - shared, f"left behind: {ownerless_memory() - shared}"
+    assert not ownerless_memory() & shared, f"left behind: {ownerless_memory() & shared}"
     assert done.code == 0, f"{blows.done}\n{done.output[-4000:]}"
     return done, blows
 

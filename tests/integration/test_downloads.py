@@ -14,7 +14,7 @@ from quorum.orchestration.cluster import downloads
 from tests.support.integration.local_ray import local_ray
 from tests.support.own_hub import NAME, own_hub
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 
 
 def follow(task: Any) -> None:

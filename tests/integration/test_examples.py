@@ -16,6 +16,7 @@ def run_example(name, folder):
     )
 
 
+@pytest.mark.ci
 def test_reward_function_gets_the_majority_answer(tmp_path):
     assert re.findall(r"^\d\.\d", run_example("try_a_reward.py", tmp_path), re.MULTILINE) == ["1.5", "1.0", "0.0"]
 
@@ -29,7 +30,7 @@ def test_callback_stops_the_demo_early(tmp_path):
     assert 1 < steps < 16 and after > before and (tmp_path / "runs/stop-early/model/config.json").is_file()
 
 
-@pytest.mark.all
+@pytest.mark.release
 @pytest.mark.stack
 @pytest.mark.timeout(3 * RUN_SECONDS)
 def test_killed_script_resumes_to_the_same_weights(tmp_path):
@@ -44,7 +45,7 @@ def test_killed_script_resumes_to_the_same_weights(tmp_path):
     assert history(tmp_path / "runs/sums") == history(tmp_path / "whole/runs/sums")
 
 
-@pytest.mark.all
+@pytest.mark.release
 @pytest.mark.stack
 @pytest.mark.timeout(RUN_SECONDS)
 def test_model_learns_to_call_a_tool_from_the_script(tmp_path):

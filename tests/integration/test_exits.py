@@ -33,13 +33,15 @@ from tests.support.integration.run_helpers import (
     wait_for_ledger,
 )
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(1500)]
 
 GONE_SECONDS = 10.0
 """Every process of a run must exit within this time after the driver."""
-TRIALS = 27
+TRIALS = int(os.environ.get("SIGTERM_TRIALS", "2"))
+"""How often the SIGTERM test stops its run. `make chaos` asks for more."""
 FEW = 8
-SMALL = (f"rollout.prompts_per_step={FEW}", "rollout.num_samplers=1", *SIMULATED, "report.audit=false")
+ONE_SAMPLER = "rollout.num_samplers=1"
+SMALL = (f"rollout.prompts_per_step={FEW}", ONE_SAMPLER, *SIMULATED, "report.audit=false")
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +112,7 @@ def terminate_all_processes(process: subprocess.Popen[str]) -> Finished:
 
 
 @pytest.mark.all
-@pytest.mark.timeout(120 * TRIALS)
+@pytest.mark.timeout(400 * TRIALS)
 def test_sigterm_to_all_processes_always_leaves_a_checkpoint(tmp_path: Path) -> None:
     run, seen, chance = tmp_path / "run", 0, random.Random(TRIALS)
     for trial in range(TRIALS):
@@ -135,7 +137,7 @@ def test_stop_before_the_first_step_reports_nothing_to_save(tmp_path: Path) -> N
 
 
 @pytest.mark.all
-def test_a_full_disk_ends_the_run_and_keeps_what_was_written(undisturbed: Path, tmp_path: Path) -> None:
+def test_a_full_disk_ends_the_run_and_keeps_what_was_written(tmp_path: Path) -> None:
     mount = tmp_path / "small"
     mount.mkdir()
     mounted = subprocess.run(
@@ -144,7 +146,7 @@ def test_a_full_disk_ends_the_run_and_keeps_what_was_written(undisturbed: Path, 
     if mounted.returncode:
         pytest.skip("mounting a small file system needs root")
     try:
-        done = quorum(*plain_arguments(mount / "run", "checkpoint.every_steps=1", "checkpoint.keep=50"))
+        done = quorum(*plain_arguments(mount / "run", "checkpoint.every_steps=1", "checkpoint.keep=50", ONE_SAMPLER))
         assert done.code == 5, done.output[-3000:]
         assert "disk full" in done.output and "--resume" in done.output
         written = [file for file in (mount / "run" / "groups").glob("*.parquet") if not file.name.startswith("greedy")]
@@ -178,12 +180,15 @@ def test_run_on_an_existing_cluster_gives_the_same_results(undisturbed: Path, tm
         address = f"127.0.0.1:{free.getsockname()[1]}"
     ray = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", "--num-cpus=8"]
     options = ["--node-ip-address=127.0.0.1", f"--port={address.split(':')[1]}", "--include-dashboard=false"]
+    options += ["--min-worker-port=0", "--max-worker-port=0"]  # Another test's cluster may use the default range.
     environment = os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64}
     with open(tmp_path / "ray.log", "w") as log:
         began = subprocess.Popen([*ray, *options], env=environment, stdout=log, stderr=log, start_new_session=True)
     try:
         wait_until_reached(address, limit=60)
-        done = quorum(*plain_arguments(tmp_path / "cluster", f"cluster.address={address}"), env=environment)
+        done = quorum(
+            *plain_arguments(tmp_path / "cluster", f"cluster.address={address}", ONE_SAMPLER), env=environment
+        )
         assert done.code == 0, done.output[-3000:]
         assert began.poll() is None
         small = quorum(

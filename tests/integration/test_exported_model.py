@@ -12,24 +12,18 @@ pytest.importorskip("vllm")
 
 from quorum.configs.schema import ModelSection  # noqa: E402
 from quorum.learner.sync.export import write_model  # noqa: E402
-from quorum.rollout.engine import SamplerSettings  # noqa: E402
-from quorum.rollout.engines.vllm import VllmEngine  # noqa: E402
-from quorum.rollout.engines.vllm_options import VllmOptions  # noqa: E402
+from tests.support.integration.forked_engines import start_engine
 from tests.support.integration.tiny_models import VOCABULARY, make_tokenizer  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
 TEXT = [3 + (i * i) % 50 for i in range(300)]
 """The text is long enough to reveal a wrong RoPE base."""
 
 
 async def scores_of(directory: Path) -> np.ndarray:
-    settings = SamplerSettings(
-        sampler_id="s", model=str(directory), max_model_len=320, dtype="float32", kv_cache_gib=0.25
-    )
-    engine = VllmEngine(settings, VllmOptions())
+    engine = await start_engine(directory, dtype="float32")
     try:
-        await engine.start()
         return np.asarray(await engine.score(TEXT))
     finally:
         await engine.stop()

@@ -16,7 +16,7 @@ from quorum.rollout.engines.vllm_options import VllmOptions
 from tests.support.integration.run_helpers import ROOT, SIMULATED, quorum
 from tests.support.kinds import others
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300)]
 ODD_HEADS = {"hidden_size": 96, "num_attention_heads": 4, "num_key_value_heads": 4, "head_dim": 24}
 IN_ACTORS_ALONE = """
 import sys

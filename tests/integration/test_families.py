@@ -16,7 +16,7 @@ from tests.support.integration.forked_engines import start_engine
 from tests.support.integration.warm_engine import PROBE
 from tests.support.kinds import others
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
 FIRST = "deepseek_v3"
 """This family has every special feature: experts, a router bias, and weights with other names in checkpoints."""

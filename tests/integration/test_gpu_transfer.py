@@ -20,7 +20,7 @@ from quorum.learner.sync.transfer import PolicyWeights
 from tests.support.integration import fake_cuda
 from tests.support.integration.fake_cuda import PROCESS
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
 MakeRig = Callable[..., Any]
 SHORT_SECONDS = 1.0

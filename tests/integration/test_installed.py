@@ -18,7 +18,7 @@ from tests.support.integration.run_helpers import ROOT, SIMULATED
 from tests.support.own_hub import NAME, own_hub
 from tests.support.source_rules import PACKAGES
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(400)]
 SMALL = (
     "run.num_steps=1",
     "rollout.num_samplers=1",

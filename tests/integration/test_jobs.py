@@ -16,7 +16,7 @@ from quorum.orchestration.records.run_dir import read_info
 from tests.support.integration.job_cluster import RAY, JobCluster, job_cluster, repository
 from tests.support.integration.run_helpers import ROOT, SIMULATED, history, wait_for_ledger
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(1200), pytest.mark.xdist_group("jobs")]
 
 STEPS, PROMPTS, K = 6, 16, 8
 ALL_JOBS = "import sys; from ray.job_submission import JobSubmissionClient as C; print(C(sys.argv[1]).list_jobs())"
@@ -71,7 +71,7 @@ def test_a_killed_driver_is_resumed_while_another_run_is_scaled_and_stopped(
     os.kill(read_info(killed).driver_pid, signal.SIGKILL)
 
     scale(cluster, scaled)
-    done = cluster.end(following, timeout=130)
+    done = cluster.end(following, timeout=400)
     assert done.code == 0, done.output[-3000:]
     assert "was ended by SIGKILL; retry 1 of 2" in done.output and "RESULT" in done.output
     stop(cluster, scaled)

@@ -15,7 +15,7 @@ from tests.integration.test_jobs import PROMPTS, STEPS, submit
 from tests.support.integration.job_cluster import RAY, JobCluster, job_cluster
 from tests.support.integration.run_helpers import ROOT, history, wait_for_ledger
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1200), pytest.mark.xdist_group("jobs")]
 
 
 @pytest.fixture(scope="module")

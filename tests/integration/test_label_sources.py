@@ -108,7 +108,7 @@ def test_label_table_is_used_regardless_of_the_ground_truth(root: Path) -> None:
         run = root / f"table-{name}"
         table = f"voting.labels={{name: table, options: {{path: {root / 'labels' / 'labels.parquet'}, missing: drop}}}}"
         source = f"data.train=[{{path: {root / name / 'train.jsonl'}, size: {2 * PROMPTS}}}]"
-        done = quorum(*arguments(run, root / name, 2, table, source))
+        done = quorum(*arguments(run, root / name, 2, table, source, "learner.num_ranks=1"))
         assert done.code == 0, done.output[-3000:]
         assert {row["provenance"] for row in rows_of(run) if row["pseudo_label"] is not None} == {"table"}
         histories.append(history(run))

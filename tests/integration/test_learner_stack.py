@@ -37,6 +37,7 @@ def test_every_layout_takes_the_same_three_steps(model, trained, zero_stage, num
     assert distance(weights, trained(STEPS, **ALONE)[0], read_weights(model)) <= 1e-4
 
 
+@pytest.mark.ci
 def test_sharded_experts_train_identically_and_are_sent_in_checkpoint_format(tmp_path):
     save_family("glm4_moe", tmp_path / "start")
     exported, published = [], []
@@ -70,6 +71,7 @@ def test_a_fresh_learner_continues_a_saved_one_bit_for_bit(model, tmp_path, zero
     assert torch.equal(unbroken, resumed)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("precision", ["float32", "bfloat16"])
 def test_with_learning_rate_zero_nothing_drifts(model, tmp_path, precision):
     with Ranks(make_config(model, num_ranks=1, learning_rate=0.0, precision=precision)) as ranks:
@@ -101,6 +103,7 @@ class HoardingRank(Rank):
         return held - process.memory_info().rss
 
 
+@pytest.mark.ci
 def test_temporary_memory_of_model_loading_is_released(tmp_path):
     # 100 MB of experts, which are stacked during loading.
     sizes = {"hidden_size": 256, "moe_intermediate_size": 512, "num_experts": 32}
@@ -118,6 +121,7 @@ class ThreadedRank(Rank):
         return len({torch.autograd.grad(hidden[positions], hidden, outer)[0].numpy().tobytes() for _ in range(30)})
 
 
+@pytest.mark.ci
 def test_gradients_on_several_cpu_threads_are_bitwise_reproducible(model):
     with Ranks(make_config(model, num_ranks=1), ThreadedRank) as ranks:
         assert ranks.call(0, "count_distinct_gradients") == 1
@@ -188,6 +192,7 @@ class RoomyRank(Rank):
         return self._recomputation.num_kept
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("zero_stage", [3, *others(2)])
 def test_keeping_activations_does_not_change_the_results(tmp_path, zero_stage):
     deep = make_model(tmp_path / "deep", num_hidden_layers=4)
@@ -215,6 +220,7 @@ def test_packing_and_dummies_do_not_change_the_step(model, tmp_path):
         assert np.asarray(other) == pytest.approx(np.asarray(results[0]), rel=1e-5)
 
 
+@pytest.mark.ci
 def test_measuring_kl_without_a_penalty_gives_the_same_value_and_leaves_training_unchanged(model, tmp_path):
     """This uses stage 3, where the reference model's forward pass is also a collective."""
     batch, results = make_batch(make_groups()), []

@@ -22,7 +22,7 @@ from tests.support.integration.learner_batches import batches, distance  # noqa:
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
 
 AVERAGE = {"kl": {"coefficient": 0.1, "reference": "average"}}
 REFERENCE = {"kl": {"coefficient": 0.1}}

@@ -14,7 +14,7 @@ from tests.support.integration.learner_probes import FrozenBaseRank  # noqa: E40
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
 
 LORA = {"rank": 4, "alpha": 8}
 TOKENS = torch.tensor([[5, 9, 13, 22, 40]])

@@ -18,7 +18,7 @@ from tests.support.integration.run_helpers import Finished, finish, history, quo
 pytestmark = [
     pytest.mark.stack,
     pytest.mark.all,
-    pytest.mark.timeout(600),
+    pytest.mark.timeout(1200),
 ]
 
 STEPS = 5

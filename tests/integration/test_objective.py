@@ -161,6 +161,7 @@ def test_a_skipped_update_leaves_weights_and_optimizer_as_they_were_on_all_ranks
     assert torch.equal(wanted, found)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("offload", ["none", "optimizer"])
 def test_non_finite_policy_gradient_also_skips_the_critic_step(model, tmp_path, offload):
     settings = {"algorithm": "ppo", "critic": {"learning_rate": 1e-3}, "offload": offload}
@@ -214,6 +215,7 @@ def test_nan_sampler_logprobs_end_the_run_even_if_bad_updates_are_skipped(model)
             ranks.answer(1, "step")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("zero_stage", [2, *others(3)])
 def test_a_critic_and_an_adaptive_coefficient_continue_from_a_checkpoint_bit_for_bit(model, tmp_path, zero_stage):
     """Compare the weights and all statistics, including the critic's loss, the KL and the KL coefficient."""

@@ -8,7 +8,7 @@ from quorum.benchmarks.memory import CASES, Case, compare
 from quorum.orchestration.planning.shape import make_shape
 from tests.support.kinds import others
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300)]
 
 LARGEST_ERROR = 0.15
 

@@ -13,7 +13,7 @@ import pytest
 from tests.planted_faults import FAULTS, Fault
 from tests.support.integration.run_helpers import ROOT
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.stack, pytest.mark.release, pytest.mark.timeout(600)]
 
 _LEFT_OUT = shutil.ignore_patterns(".*", "runs", "results", "__pycache__", "*.egg-info")
 
@@ -29,7 +29,8 @@ def test_planted_fault_is_detected(copy: Path, fault: Fault) -> None:
     source = copy / fault.path
     text = source.read_text(encoding="utf-8")
     source.write_text(text.replace(fault.right, fault.wrong), encoding="utf-8")
-    command = [sys.executable, "-m", "pytest", fault.noticed_by, "-x", "-q", "-m", "not all", "-p", "no:cacheprovider"]
+    command = [sys.executable, "-m", "pytest", fault.noticed_by, "-x", "-q", "-p", "no:cacheprovider"]
+    command += ["-m", "not ci and not all and not release"]
     try:
         done = subprocess.run(
             command,

@@ -29,7 +29,7 @@ from tests.support.integration.local_ray import local_ray
 from tests.support.integration.plain_receiver import start_receivers
 from tests.support.kinds import others
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 
 DEADLINE = 4.0
 """The transfer's timeout for one bucket, in seconds."""

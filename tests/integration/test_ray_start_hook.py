@@ -9,7 +9,7 @@ from tests.support.integration.job_cluster import job_cluster
 from tests.support.integration.run_helpers import ROOT
 from tests.support.network_guard import RAY_IS_MOCKED, guarded, recorded
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300), pytest.mark.xdist_group("jobs")]
 
 
 def test_head_contacts_no_other_machine_and_its_job_server_works(tmp_path, monkeypatch):

@@ -48,6 +48,7 @@ def saved(model, tmp_path_factory):
     return save
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("old", "new"),
     [

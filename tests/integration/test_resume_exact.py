@@ -1,8 +1,7 @@
 """Tests that a resumed run is bitwise identical to a fault-free one, however it was interrupted.
 
 The run's ground-truth answers are all wrong. It loses a sampler or engine and a voting worker, is killed completely
-with SIGKILL, and then loses a learner rank. The moments are random. Their seed is in the test's name, and RESUME_SEED=N
-repeats them.
+with SIGKILL, and then loses a learner rank. The moments come from a fixed seed, and RESUME_SEED=N selects others.
 """
 
 from __future__ import annotations
@@ -41,9 +40,9 @@ from tests.support.integration.run_helpers import (
     start,
 )
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("main")]
+pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
 
-SEED = int(os.environ["RESUME_SEED"])
+SEED = int(os.environ.get("RESUME_SEED", "0"))
 LEG_SECONDS = 500.0
 GONE_SECONDS = 10.0
 """The documented time within which all processes of a run exit after its driver."""
@@ -127,6 +126,7 @@ def check_recovered(run: Path, incarnation: int, owed: Counter[int]) -> None:
     assert steps == {step: owed[step] for step in steps}
 
 
+@pytest.mark.ci
 def test_a_replay_of_several_steps_equals_the_next_checkpoint_bit_for_bit(
     undisturbed: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -30,6 +30,7 @@ def tick_the_right_answer(tab: Tab) -> list[str]:
     return [text for text in shown if text != RIGHT]
 
 
+@pytest.mark.ci
 @pytest.mark.timeout(180)
 def test_judging_with_the_keyboard_leads_to_the_verdict(tmp_path: Path) -> None:
     total = len(HOSTILE)

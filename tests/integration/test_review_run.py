@@ -13,7 +13,7 @@ from quorum.offline import review as reviews
 from tests.support.integration import run_helpers
 from tests.support.integration.exact_runs import SAVED_EVERY, STEPS, data_folder
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.xdist_group("main"), pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1200)]
 
 
 def logprob_sums(folder: Path, pattern: str) -> dict[str, float]:

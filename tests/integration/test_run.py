@@ -15,12 +15,14 @@ from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.start_times import read_start
+from quorum.types import Role
 from tests.integration.conftest import MainRun
 from tests.support.integration.exact_runs import PROMPTS, STEPS, data_folder
-from tests.support.integration.run_helpers import quorum
+from tests.support.integration.reference_gap import FLOAT32_BOUND, sampler_gap
+from tests.support.integration.run_helpers import ROOT, quorum
 from tests.support.network_guard import RAY_IS_MOCKED, recorded
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("main")]
+pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
 
 
 def test_a_run_improves_the_tiny_model_without_labels(main_run: MainRun) -> None:
@@ -75,12 +77,17 @@ def test_tracker_gets_every_step_and_top_shows_how_the_run_ended(main_run: MainR
     assert shown.code == 0 and f"done  step {STEPS}/{STEPS}" in shown.output and "agreement" in shown.output
 
 
-def test_the_time_split_sums_to_the_step(main_run: MainRun) -> None:
+def test_every_phase_of_a_step_is_timed_once(main_run: MainRun) -> None:
     rows = [row for row in read_metrics(main_run.path).to_pylist() if row.get("time/step_seconds") is not None]
     assert len(rows) == STEPS
     for row in rows:
-        parts = sum(row[f"time/{name}_seconds"] for name in ("rollout", "vote", "learn", "sync", "wait"))
-        assert parts == pytest.approx(row["time/step_seconds"], abs=1e-6)
+        phases = [row[f"time/{name}_seconds"] for name in ("rollout", "vote", "learn", "sync")]
+        assert min(phases) > 0
+        assert sum(phases) <= row["time/step_seconds"], "overlapping phases would be counted twice"
+        assert row["time/wait_seconds"] == pytest.approx(row["time/step_seconds"] - sum(phases), abs=1e-6)
+    total = sum(row["time/step_seconds"] for row in rows)
+    assert total < main_run.done.seconds - read_start(main_run.path)["ready_seconds"]
+    assert sum(row["time/wait_seconds"] for row in rows) < total / 2, "the phases cover most of the time"
 
 
 def test_the_start_is_split_into_phases_that_lead_to_the_first_update(main_run: MainRun) -> None:
@@ -100,14 +107,16 @@ def test_the_start_is_split_into_phases_that_lead_to_the_first_update(main_run: 
     assert f"ready after {start['ready_seconds']:.1f} s" in main_run.done.output
 
 
-def test_the_final_model_loads_in_transformers(main_run: MainRun) -> None:
+def test_the_final_model_loads_in_transformers_with_the_samplers_last_weights(main_run: MainRun) -> None:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     model = AutoModelForCausalLM.from_pretrained(main_run.path / "model")
     tokenizer = AutoTokenizer.from_pretrained(main_run.path / "model")
     row = read_groups(main_run.path, step=STEPS - 1).to_pylist()[0]
     assert tokenizer(row["prompt_text"])["input_ids"] == row["prompt_token_ids"]
-    assert model.num_parameters() > 0
+    evaluated = read_groups(main_run.path, step=STEPS, role=Role.EVAL).to_pylist()[:16]
+    base = AutoModelForCausalLM.from_pretrained(ROOT / "data/demo/base", dtype=model.dtype)
+    assert sampler_gap(model, evaluated) < FLOAT32_BOUND < sampler_gap(base, evaluated)
 
 
 def test_the_report_says_that_the_run_is_finished(main_run: MainRun) -> None:

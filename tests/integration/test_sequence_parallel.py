@@ -10,7 +10,7 @@ pytest.importorskip("transformers")
 from tests.support.integration.learner_batches import distance, read_weights  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
 
 
 SEQUENCE_LEVEL = {"loss": {"name": "gspo"}, "updates_per_step": 2, "old_logprobs": "recompute"}

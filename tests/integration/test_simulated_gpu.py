@@ -58,6 +58,7 @@ def test_default_layout_fits_in_every_phase(tmp_path, monkeypatch, model, device
     assert node.plan.colocate and node.plan.offloads_learner == offloads
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "overrides",
     [

@@ -16,7 +16,7 @@ from tests.support.builders import make_group, make_scored  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
 
 
 class RecordingRank(Rank):

@@ -15,7 +15,7 @@ from tests.integration.test_skipping import make_batches  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config, make_model  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
 
 RECIPE = {"learning_rate": 4e-6, "max_update_kl": 0.01, "dither": True, "skip": {"zero_gradient": True}}
 LINEAR = "model.model.layers.1.mlp.down_proj.weight"

@@ -19,7 +19,7 @@ from tests.support.integration.exact_runs import assert_same, plain_arguments
 from tests.support.integration.run_helpers import RUN_SECONDS, Finished, finish, quorum, start, wait_for_ledger
 from tests.support.stored_run import unpack
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,7 @@ def test_sigterm_to_all_processes_leaves_a_checkpoint(resumed: tuple[Path, dict[
 @pytest.mark.all
 def test_resume_from_a_remote_copy_gives_the_weights_of_a_fault_free_run(undisturbed: Path, tmp_path: Path) -> None:
     run, back, url = tmp_path / "run", tmp_path / "back", f"file://{tmp_path / 'store'}"
-    process, began = start(*plain_arguments(run, f"run.copy_to={url}")), time.monotonic()
+    process, began = start(*plain_arguments(run, f"run.copy_to={url}", "rollout.num_samplers=1")), time.monotonic()
     while not (tmp_path / "store" / "checkpoints" / "latest").exists():
         assert process.poll() is None and time.monotonic() - began < RUN_SECONDS
         time.sleep(0.2)

@@ -28,6 +28,7 @@ from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [
     pytest.mark.stack,
+    pytest.mark.ci,
     pytest.mark.timeout(240),
     pytest.mark.filterwarnings("ignore:TRL currently supports vLLM versions"),
 ]

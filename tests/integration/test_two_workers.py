@@ -13,7 +13,7 @@ from quorum.rollout.engines import ENGINES
 from quorum.sync.messages import TensorMeta, WeightManifest, WeightUpdate
 from tests.support.integration.tiny_models import save_models
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400), pytest.mark.xdist_group("engine")]
 
 
 def test_engine_with_two_workers_stays_usable_after_a_refused_update(tmp_path: Path) -> None:

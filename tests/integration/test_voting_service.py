@@ -20,7 +20,7 @@ from tests.support.integration.local_ray import local_ray
 from tests.support.votes import CATASTROPHE
 from tests.support.worker_processes import left_after
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
 
 ROOT = Path(__file__).resolve().parents[2]
 DEADLINES = DeadlineSection(start_seconds=120, vote_seconds=60, stop_seconds=20)

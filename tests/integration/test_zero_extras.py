@@ -13,7 +13,7 @@ from tests.support.integration.learner_probes import ChunkingRank, MeasuringRank
 from tests.support.integration.learner_processes import Ranks, make_config, make_model  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize(

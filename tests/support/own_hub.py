@@ -56,7 +56,7 @@ def own_hub(directory: Path, *, seconds: float = 0.0, stalls: bool = False) -> I
     hub = OwnHub(directory, seconds, stalls)
     server = ThreadingHTTPServer(("127.0.0.1", 0), type("Answers", (_Answers,), {"hub": hub}))
     server.daemon_threads = True
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     hub.url = f"http://127.0.0.1:{server.server_port}"
     try:
         yield hub

@@ -205,6 +205,7 @@ def source_of(module: str) -> Path | None:
     return next((path.resolve() for path in candidates if path.is_file()), None)
 
 
+@cache
 def imported(path: Path, *, at_import_time: bool = False) -> list[tuple[int, str]]:
     """List the line and absolute module name of every import in a file.
 

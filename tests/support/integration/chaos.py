@@ -81,7 +81,8 @@ class Chaos:
 
     def stop(self) -> None:
         self._ended.set()
-        self._thread.join(timeout=60)
+        if self._thread.is_alive():  # A run may fail before the faults start.
+            self._thread.join(timeout=60)
 
     @property
     def counts(self) -> Counter[str]:

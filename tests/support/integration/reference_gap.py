@@ -42,12 +42,17 @@ def assert_gap_is_only_rounding(run: Path, base: str | Path) -> None:
     assert max(gaps) < bound, "the samplers differ from the learner"
 
     first = [group for group in groups if group["step"] == 0]
-    sampled = np.concatenate([one["rollout_logprobs"] for group in first for one in group["completions"]])
-    assert np.abs(sampled - _logprobs(model, first)).mean() < bound, "the samplers differ from the reference"
+    assert sampler_gap(model, first) < bound, "the samplers differ from the reference"
 
     layers = model.model.layers
     layers[-1].mlp.down_proj.weight = layers[0].mlp.down_proj.weight
-    assert np.abs(sampled - _logprobs(model, first)).mean() > bound, "the bound would accept wrong weights"
+    assert sampler_gap(model, first) > bound, "the bound would accept wrong weights"
+
+
+def sampler_gap(model: Any, groups: list[dict[str, Any]]) -> float:
+    """Return the mean absolute difference between the model's log-probabilities and those stored in `groups`."""
+    sampled = np.concatenate([one["rollout_logprobs"] for group in groups for one in group["completions"]])
+    return float(np.abs(sampled - _logprobs(model, groups)).mean())
 
 
 def _logprobs(model: Any, groups: list[dict[str, Any]]) -> np.ndarray:

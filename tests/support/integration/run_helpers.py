@@ -42,9 +42,11 @@ class Finished:
         return json.loads(line.removeprefix("RESULT "))
 
 
-def start(*arguments: str, env: Mapping[str, str] | None = None, cwd: Path = ROOT) -> subprocess.Popen[str]:
+def start(
+    *arguments: str, env: Mapping[str, str] | None = None, cwd: Path = ROOT, python: str = sys.executable
+) -> subprocess.Popen[str]:
     """Start `quorum ARGUMENTS` in a new session, so that signals cannot reach other processes."""
-    command = [sys.executable, "-m", "quorum", *arguments]
+    command = [python, "-m", "quorum", *arguments]
     return subprocess.Popen(
         command, cwd=cwd, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
     )

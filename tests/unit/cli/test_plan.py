@@ -39,6 +39,7 @@ def test_plan_reports_size_cost_and_the_fastest_gpu_split(model: str) -> None:
     assert "estimated" in made["rates"]["source"]
 
 
+@pytest.mark.ci
 def test_host_memory_is_checked_only_if_it_is_given(model: str) -> None:
     def problems(*words: str) -> list[str]:
         return json.loads(plan("srt", model, "learner.zero_stage=2", "--json", *words))["problems"]
@@ -112,6 +113,7 @@ def test_invalid_rates_are_refused_by_field_name(tmp_path: Path, text: str, want
         read_rates(str(path))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("gpus", [8, 64])
 def test_tensor_parallelism_and_spreading_are_recommended_at_every_size(tmp_path: Path, gpus: int) -> None:
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))

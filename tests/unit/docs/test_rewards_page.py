@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from quorum.configs.voting_sections import VotingServiceSection
 from tests.unit.docs.pages import blocks, read_page
 from tests.unit.docs.test_plugins_page import printed
@@ -18,6 +20,7 @@ print(voted.rewards.tolist())
 """
 
 
+@pytest.mark.ci
 def test_examples_run(tmp_path: Path) -> None:
     (module, notebook), [configuration] = blocks(PAGE, "python"), blocks(PAGE, "yaml")
     (tmp_path / "my_rewards.py").write_text(module)

@@ -86,14 +86,14 @@ def test_shown_verdict_is_what_a_run_with_such_results_prints(tmp_path: Path) ->
 
 
 @pytest.mark.stack
-@pytest.mark.all
+@pytest.mark.release
 @pytest.mark.timeout(1300)
 def test_demo_commands_print_the_documented_summary(folder: Path) -> None:
     assert_output_is_current(DEMO, run(folder, commands(DEMO), seconds=1200))
 
 
 @pytest.mark.stack
-@pytest.mark.all
+@pytest.mark.release
 @pytest.mark.timeout(1900)
 def test_own_prompt_commands_train_a_model_and_a_control(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = load_config(str(folder / "my.yaml"))

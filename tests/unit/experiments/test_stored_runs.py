@@ -68,6 +68,7 @@ def figures():
     return json.loads((RESULTS / "summary.json").read_text())["experiments"]["mine"]["figures"]
 
 
+@pytest.mark.ci
 def test_experiment_resumes_from_published_curves_with_identical_results(trainer):
     experiment("mine.yaml", publish=True)
     whole = {path.name: path.read_bytes() for path in RESULTS.iterdir()}
@@ -88,6 +89,7 @@ def test_experiment_resumes_from_published_curves_with_identical_results(trainer
     assert REPORT.read_text() == report
 
 
+@pytest.mark.ci
 def test_published_runs_are_reused_only_with_publish_and_the_same_settings(trainer):
     experiment("mine.yaml", publish=True)
     experiment("mine.yaml", out=Path("again"))

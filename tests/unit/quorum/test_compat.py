@@ -47,6 +47,7 @@ print(quorum.voting.__file__.startswith({root!r}))
 """
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("first", ["", "import quorum\n"], ids=["old name first", "quorum first"])
 def test_old_path_gives_the_current_objects(tmp_path, first):
     assert run(tmp_path, "-c", first + SAME.format(root=str(ROOT))) == "True"
@@ -91,6 +92,7 @@ def test_command_that_is_not_installed_names_its_replacement(monkeypatch):
         importlib.util.find_spec("benchmarks.log_records").loader.get_code("benchmarks.log_records")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("first", ["", "import quorum\n"], ids=["old name first", "quorum first"])
 def test_upload_with_copied_links_loads_each_module_once(tmp_path, first):
     copy = tmp_path / "upload"

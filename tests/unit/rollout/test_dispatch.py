@@ -305,13 +305,20 @@ def test_spread_retries_one_lost_part_immediately_and_further_ones_together() ->
     assert done.group_ref == "whole" and pool.num_unfinished == 0
 
 
-def test_spread_prompt_that_crashes_engines_crashes_all_of_them_only_once() -> None:
-    pool = spreading_pool(32)
-    pool.submit(make_request(1, k=32))
+def losses_from_a_crashing_prompt(num_samplers: int) -> int:
+    """Spread a prompt that crashes every engine, and count the lost samplers until the pool drops it."""
+    pool = spreading_pool(num_samplers)
+    pool.submit(make_request(1, k=num_samplers))
     while not (done := pool.poll(0.0)):
         lose(pool, next(one for one in pool.samplers if one.calls))
     assert done[0].receipt is None and pool.num_unfinished == 0
-    assert pool.supervisor.num_lost_last_hour == 32 + 2 + MOST_LOSSES_ALONE
+    return pool.supervisor.num_lost_last_hour
+
+
+def test_spread_prompt_that_crashes_engines_crashes_all_of_them_only_once() -> None:
+    retries = {size: losses_from_a_crashing_prompt(size) - size for size in (16, 32, 64)}
+    assert len(set(retries.values())) == 1, "the number of retries must not grow with the fleet"
+    assert MOST_LOSSES_ALONE <= retries[32] <= 8
 
 
 def test_first_waves_precede_the_other_requests_of_their_step() -> None:

@@ -1,23 +1,38 @@
-"""Tests that `make test-all` covers every slow test and remembers which parts have passed."""
+"""Tests that `make test-all` covers every slow test and remembers which files have passed."""
 
 from __future__ import annotations
 
-import json
+import os
+import re
+import shutil
+import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from scripts import test_all as runner
+from tests.conftest import pytest_ignore_collect
 from tests.support.source_rules import ROOT
 
 
-def test_every_file_with_slow_tests_is_in_one_part() -> None:
-    named = [word for part in runner.parts() for word in part.arguments if word.startswith("tests/")]
-    texts = {path: path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py")}
-    marked = [path for path, text in texts.items() if "mark.all" in text or "*others(" in text]
-    assert len(named) == len(set(named)) and len(marked) > 20
-    assert {str(path.relative_to(ROOT)) for path in marked} <= set(named)
+def test_every_file_with_slow_tests_is_in_a_part() -> None:
+    named = {ROOT / file for part in runner.parts(with_release=True) for file in part.files}
+    slow = re.compile(r"mark\.(all|release)|\*others\(|@(hypothesis\.)?given")
+    marked = {path for path in (ROOT / "tests").rglob("test_*.py") if slow.search(path.read_text(encoding="utf-8"))}
+    assert len(marked) > 20 and marked <= named
+
+
+def test_files_of_stack_tests_are_imported_only_when_they_can_be_selected() -> None:
+    def is_ignored(name: str, marks: str) -> bool:
+        config = SimpleNamespace(option=SimpleNamespace(markexpr=marks))
+        return bool(pytest_ignore_collect(ROOT / f"tests/integration/test_{name}.py", config))
+
+    assert is_ignored("chaos", "stack and not all")
+    assert not is_ignored("chaos", runner.SLOW)
+    assert not is_ignored("chaos", "all or not stack")
+    assert not is_ignored("recommended_run", "all and not gpu")
 
 
 def test_a_part_is_chosen_by_its_name_or_else_by_a_word() -> None:
@@ -27,17 +42,30 @@ def test_a_part_is_chosen_by_its_name_or_else_by_a_word() -> None:
     assert runner.choose(parts, []) == parts
 
 
-def test_only_failed_parts_are_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    ran, broken = [], {"b"}
-    monkeypatch.setattr(runner, "FOLDER", tmp_path / "kept")
-    monkeypatch.setattr(runner, "parts", lambda: [runner.Part(name, ()) for name in "abc"])
-    monkeypatch.setattr(runner, "run", lambda part: ran.append(part.name) or (part.name not in broken, 1.0))
-    monkeypatch.setattr(runner, "stamp", lambda: "one")
-    monkeypatch.setattr(sys, "argv", ["test_all.py"])
-    assert runner.main() == 1 and ran == ["a", "b", "c"]
-    broken.clear()
-    assert runner.main() == 0 and ran[3:] == ["b"]
-    monkeypatch.setattr(runner, "stamp", lambda: "another")
-    assert runner.main() == 0 and ran[4:] == ["a", "b", "c"]
-    results = json.loads((runner.FOLDER / "results.json").read_text())
-    assert results["source"] == "another" and results["a"] == {"outcome": "passed", "seconds": 1.0}
+@pytest.mark.ci
+def test_only_failed_files_are_repeated_and_release_checks_run_by_name(tmp_path: Path) -> None:
+    for folder in ("scripts", "tests"):
+        (tmp_path / folder).mkdir()
+    script = shutil.copy(runner.__file__, tmp_path / "scripts")
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / ".gitignore").write_text(".*\n__pycache__\n")
+    for name, mark, check in (("a", "all", "True"), ("b", "all", "os.path.exists('.fixed')"), ("c", "release", "True")):
+        header = f"import os, pytest\npytestmark = pytest.mark.{mark}\n"
+        (tmp_path / f"tests/test_{name}.py").write_text(f"{header}def test_1(): assert {check}\ndef test_2(): pass\n")
+    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True, timeout=60)
+
+    def call(*words: str) -> tuple[int, set[str]]:
+        """Return the script's exit code and the parts that it ran."""
+        env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}
+        done = subprocess.run([sys.executable, script, *words], env=env, capture_output=True, text=True, timeout=120)
+        return done.returncode, set(re.findall(r"PASSED tests/test_(\w)", done.stdout))
+
+    assert call("--list") == (0, set())
+    assert call("misspelt") == (2, set())
+    assert call() == (1, {"a", "b"})
+    (tmp_path / ".fixed").touch()
+    assert call() == (0, {"b"})
+    assert call() == (0, set())
+    assert call("a", "c") == (0, {"a", "c"})
+    (tmp_path / "source.py").touch()
+    assert call() == (0, {"a", "b"})

@@ -47,6 +47,7 @@ def test_these_extractors_are_linear_by_default() -> None:
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", _LINEAR)
 @pytest.mark.parametrize(
     "piece",
@@ -66,6 +67,7 @@ def test_linear_extractors_scale_linearly_up_to_a_megabyte(name: str, piece: str
     assert seconds[1] < min(2.0, 3 * seconds[0] + 0.2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("opening", ["The answer is ", "The answer is $", "\\boxed{", "**", "<answer>"])
 @pytest.mark.parametrize("piece", ["(", "* ", "*.", "$", "} ", "\n", "C and ", "x. "])
 @pytest.mark.parametrize("name", ["auto", "boxed", "boxed_raw", "choice", "final_answer"])

@@ -27,7 +27,7 @@ def server(tmp_path: Path) -> Iterator[InspectServer]:
     steps = {0: {0: ["7", "7", "3", None], 1: ["1", "8", "1", "1"]}, 1: {0: ["3", "3", "7", EVIL], 1: ["1"] * 4}}
     audited_run(run, steps, Role.TRAIN)
     made = InspectServer(run, run)
-    thread = threading.Thread(target=made.serve_forever, daemon=True)
+    thread = threading.Thread(target=made.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     yield made
     made.shutdown()
@@ -159,6 +159,7 @@ def test_group_page_links_to_adjacent_prompts_and_is_available_as_json(tmp_path:
     assert found["answers"][0]["completions"][0]["completions"] == [0, 1]
 
 
+@pytest.mark.ci
 def test_thousands_of_long_completions_are_paginated(tmp_path: Path) -> None:
     answers: dict[int, list[str | None]] = {0: [f"{'x' * 8000} {number}" for number in range(4096)]}
     began = time.monotonic()

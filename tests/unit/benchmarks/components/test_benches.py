@@ -53,6 +53,7 @@ PUBLISHED = {
 """The parameter count of each model, from the index of its published weights."""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_shape_has_the_parameter_count_of_the_published_model(name: str) -> None:
     pytest.importorskip("transformers")
@@ -239,6 +240,7 @@ def test_snippets_of_the_growth_benchmark_can_read_a_run(
     exec(code, {})
 
 
+@pytest.mark.ci
 def test_every_record_and_query_of_the_vote_benchmark_votes(tmp_path: Path, monkeypatch) -> None:
     """`structured_rates` raises an error if any completion abstains."""
     monkeypatch.setattr("quorum.benchmarks.components.vote.STRUCTURED_PROMPTS", 4)

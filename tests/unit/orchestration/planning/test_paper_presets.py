@@ -22,6 +22,7 @@ def _skip_asynchronous_layouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.orchestration.planning.estimate.STALENESSES", ())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", PRESETS)
 def test_a_paper_preset_fits_one_node_of_eight_gpus(name: str) -> None:
     pytest.importorskip("transformers")

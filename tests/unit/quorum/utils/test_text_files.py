@@ -25,6 +25,7 @@ def test_text_is_read_whatever_it_was_saved_as(tmp_path, encoding, text):
     assert read_text(written(tmp_path, text.encode(encoding))) == text
 
 
+@pytest.mark.ci
 def test_non_utf8_bytes_late_in_a_file_set_its_encoding(tmp_path):
     text = "a line of text\n" * 200_000 + "Größe\n"
     assert read_text(written(tmp_path, text.encode("cp1252"))) == text

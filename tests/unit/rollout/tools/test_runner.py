@@ -86,6 +86,7 @@ def test_failures_become_results_and_no_call_is_repeated(running, tmp_path):
     assert len(pids(tmp_path, "crash")) == 1
 
 
+@pytest.mark.ci
 def test_blocked_calls_delay_no_other_and_die_when_cancelled(running, tmp_path):
     async def scenario():
         async with running(max_concurrent=17, timeout_seconds=1000) as call:

@@ -48,6 +48,7 @@ def verdicts() -> list[bool]:
     return _verdicts(list(_READER))
 
 
+@pytest.mark.ci
 def test_only_known_pairs_are_misjudged(verdicts: list[bool]) -> None:
     wrong = {pair for pair, verdict in zip(_READER, verdicts, strict=True) if verdict != _READER[pair]}
     assert wrong == _KNOWN | _NUMERALS

@@ -64,6 +64,7 @@ def test_long_texts_are_processed_quickly(piece: str) -> None:
     assert time.process_time() - start < 0.5
 
 
+@pytest.mark.ci
 @given(texts)
 def test_parsing_never_raises_and_equality_is_reflexive(text: str) -> None:
     for percent in ("share", "number"):

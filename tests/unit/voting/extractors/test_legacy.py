@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from quorum.configs.legacy import with_legacy_names, without_legacy_names
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
@@ -43,6 +45,7 @@ def test_compat_presets_use_no_extractor_or_equivalence_that_has_changed() -> No
         assert f"{voting.extractor.name}_1" not in EXTRACTORS and f"{voting.equivalence.name}_1" not in EQUIVALENCES
 
 
+@pytest.mark.ci
 def test_legacy_equivalence_merges_different_units_via_a_bare_number() -> None:
     for name, parts in (("math_verify_1", 1), ("math_verify", 2)):
         from quorum.voting import vote

@@ -54,6 +54,7 @@ def changes(run: Path, file: Path, *overrides: str) -> list[str]:
     return [note.removeprefix("This resume changes ") for note in notes if note.startswith("This resume changes")]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("readers", [1, 2, 3])
 def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, readers: int) -> None:
     first = ["checkpoint.keep_best=2", "guard.on_alarm=[rollback]", "report.sinks=[wandb]", "voting.extractor=boxed"]
@@ -84,6 +85,7 @@ def test_only_runs_of_earlier_releases_keep_rewarding_an_outnumbered_answer(tmp_
     assert [vote(groups, one.section)[0].rewards.tolist() for one in choices] == [expected[0], [0, 0, 0]]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("readers", [1, 4, 5])
 def test_only_runs_of_earlier_releases_replay_and_resume_without_skipping(tmp_path: Path, readers: int) -> None:
     file, run = start(tmp_path, readers)

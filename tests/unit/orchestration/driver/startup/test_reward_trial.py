@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from quorum.configs import trust
 from quorum.orchestration.driver.startup.reward_trial import trial_notes
 from quorum.voting import VotingSection
@@ -14,6 +16,7 @@ def section(*names, **settings):
     return VotingSection(rewards=[f"tests.support.reward_examples:{name}" for name in names], **settings)
 
 
+@pytest.mark.ci
 def test_each_failure_becomes_a_note():
     settings = section("length", "compute_score", "crash", "spin", service={"reward_seconds": 2})
     missing, crashed, late = trial_notes(settings, [make_prompt()])

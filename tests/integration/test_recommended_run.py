@@ -1,0 +1,107 @@
+"""The README's command with the preset `stable`, as close to a GPU run as a CPU allows.
+
+Training is asynchronous and in bfloat16. vLLM runs in the sampler's actor and spawns its core, as it does on GPUs.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import pytest
+
+from quorum.orchestration.monitoring.metrics import read_metrics
+from quorum.orchestration.records.jsonl import read_ledger
+from quorum.types import EndState
+from tests.support.integration.chaos import TITLES, processes
+from tests.support.integration.exact_runs import data_folder
+from tests.support.integration.reference_gap import assert_gap_is_only_rounding
+from tests.support.integration.run_helpers import ROOT, RUN_SECONDS, finish, start
+from tests.support.kinds import others
+
+pytestmark = [pytest.mark.stack, pytest.mark.timeout(1800)]
+
+BASE = ROOT / "data/demo/base"
+STEPS = 4
+PROMPTS = 16
+NO_INTERPRETER = 4
+"""The exit code of scripts/setup_312.sh on a machine without Python 3.12."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """A finished run."""
+
+    path: Path
+    engine_parents: list[str]
+    """The title of the process that started each vLLM core."""
+
+
+@pytest.fixture(scope="module", params=["this Python", *others("Python 3.12")])
+def python(request: pytest.FixtureRequest) -> str:
+    """Return the interpreter of an environment with the whole stack."""
+    if request.param == "this Python" or sys.version_info[:2] == (3, 12):
+        return sys.executable
+    done = subprocess.run([ROOT / "scripts/setup_312.sh"], capture_output=True, text=True, timeout=1200)
+    if done.returncode == NO_INTERPRETER:
+        pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return str(ROOT / ".venv-312-stack/bin/python")
+
+
+@pytest.fixture(scope="module")
+def run(python: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
+    path = tmp_path_factory.mktemp("stable") / "run"
+    began = time.monotonic()
+    process = start(
+        *("train", "stable", "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
+        *(f"run.dir={path}", f"run.num_steps={STEPS}", f"rollout.prompts_per_step={PROMPTS}"),
+        *("data.max_prompt_tokens=24", "rollout.max_completion_tokens=24", "rollout.completions_per_prompt=8"),
+        *("rollout.num_samplers=1", "learner.num_ranks=1", "cluster.cpus_per_sampler=1", "cluster.cpus_per_rank=1"),
+        *("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"),
+        *("rollout.dtype=bfloat16", "learner.precision=bfloat16", "cluster.device=cpu"),
+        env=os.environ | {"VLLM_WORKER_MULTIPROC_METHOD": "spawn"},
+        python=python,
+    )
+    parents: list[str] = []
+    while not parents and process.poll() is None and time.monotonic() - began < RUN_SECONDS:
+        with suppress(psutil.Error):
+            parents = [" ".join(core.parent().cmdline()) for core in processes(process.pid, "engine")]
+        time.sleep(0.5)
+    done = finish(process, began)
+    assert done.code == 0, done.output[-3000:]
+    return Run(path, parents)
+
+
+def test_the_sampler_starts_vllm_without_a_host_process(run: Run) -> None:
+    [parent] = run.engine_parents
+    assert parent.startswith(TITLES["sampler"])
+
+
+def test_every_group_is_used_once_and_is_at_most_one_version_old(run: Run) -> None:
+    rows = read_ledger(run.path)
+    assert sorted(row.group_id for row in rows) == list(range(STEPS * PROMPTS))
+    assert Counter(row.step for row in rows) == dict.fromkeys(range(STEPS), PROMPTS)
+    assert {row.end_state for row in rows} <= {EndState.TRAINED, EndState.NO_LABEL}
+    assert {row.step - min(row.versions) for row in rows} == {0, 1}
+
+
+def test_sampler_and_learner_agree(run: Run) -> None:
+    assert_gap_is_only_rounding(run.path, BASE)
+
+
+def test_updates_stay_below_the_kl_limit_and_reach_the_exported_model(run: Run) -> None:
+    from safetensors.torch import load_file
+
+    assert 0 < max(read_metrics(run.path)["learn/update_kl"].drop_null().to_pylist()) < 0.01
+    base = load_file(BASE / "model.safetensors")
+    trained = load_file(run.path / "model/model.safetensors")
+    matrices = {name: weight for name, weight in trained.items() if weight.ndim == 2}
+    assert matrices and [name for name, weight in matrices.items() if weight.equal(base[name].to(weight))] == []
