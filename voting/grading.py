@@ -25,7 +25,7 @@ _CHOICE = re.compile(r"(?i)(?:(?:option|choice) )?\(?([A-Z])[.):]*")
 _CHOICE_WITH_TEXT = re.compile(r"\(?([A-Z])[.):] (?!.*(?<!\w)[A-Z][.)](?: |\Z))(?!or |and )\S.*")
 _PADDING = re.compile(r"\A([-+]?)0+(?=[0-9]+(?:\.[0-9]+)?\Z)")
 _MEASURE = re.compile(r"(-?[1-9][0-9]*(?:\.[0-9]+)?) ?(?:\^ ?(?:\\circ|\{\\circ\})|°|\\?%)")
-_WORD = re.compile(r"[^\W\d_]{3}")
+_PROSE = re.compile(r"(?:[^\W\d_]{1,2} )*+[^\W\d_]{3}")
 _WORDING = re.compile(
     r"(?<![\w\\])[a-zA-Z] ?=|\A[^=]*=(?!.*=)|(?<![\w\\])[^\W\d_]{2,}+(?:/\w+)?(?![({\w])|(?<=[0-9] )[^\W\d_]\Z"
     r"""|[\u0900-\u0eff\u3040-\u9fff]|°[CF]|\\?[$€£¥₹¢]|(?<![0-9])\*\*|\*\*\Z|[\s,.()"`]"""
@@ -109,7 +109,7 @@ def _standard_form(text: str) -> str:
         return choice[1].upper()
     if text.lower() in _TRUTH_VALUES:
         return _TRUTH_VALUES[text.lower()]
-    if _WORD.match(text):  # A capital may only mark the start of a sentence.
+    if _PROSE.match(text):  # A capital may only mark the start of a sentence.
         return text[0].lower() + text[1:]
     return _PADDING.sub(r"\1", text)
 

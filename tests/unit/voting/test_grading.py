@@ -113,6 +113,7 @@ SAME = [
     ("40^\\circ", "\\boxed{40}"),
     ("60", "So 60% of them are red."),
     ("positive", "Positive."),
+    ("a compound.", "A compound."),
 ]
 
 
