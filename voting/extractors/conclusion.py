@@ -122,7 +122,7 @@ def _derived_result(text: str) -> str | None:
     last = sentences[-1]
     if _ASIDE.match(last) or UNANSWERED.search(last) or _DIGRESSION.search(text):
         return None
-    if "=" in last and not _CONCLUDES.match(last):  # The sentence is only a further calculation.
+    if _lone_value(sentences[0]) or _FIRST.match(lines[0]):  # The reply opens with its answer.
         return None
     stated = stated_quantity(last, text)
     if WHICH.search(last) and (clause := read_clause(last)).results and clause.values.count(stated) > 1:

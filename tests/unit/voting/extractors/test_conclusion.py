@@ -25,6 +25,7 @@ AUTO = make_extractor(Plugin(name="auto"))
         "C = 4 * 6\nC = 24\n\nAnn pays 24 dollars.",
         "\\[ 4 \\times 6 = 24.00 \\]\nTherefore, Ann pays $24 for the 4 boxes.",
         "Therefore, Ann pays 4 * 6 = 24 dollars at the till.",
+        "In all, she would pay 4 x 6 = $24.",
     ],
 )
 def test_phrase_inside_a_solution_does_not_end_it(step, ending):
@@ -37,6 +38,7 @@ def test_phrase_inside_a_solution_does_not_end_it(step, ending):
     ("text", "answer"),
     [
         ("The bill is 4 * 6 = 24. Therefore, Ann pays a third of $24, which is $24 / 3 = $8.", "8"),
+        ("7 apples. She started with 7 + 5 = 12.", "7"),
         ("So x is 4. Let's check: 2 * 4 + 3 = 11. So the left side is 11.", "4"),
         ("Ann has 7 left. This is because 7 + 5 = 12.", "7"),
         ("Ann has 7 left. This makes sense, because 7 + 5 = 12. She started with 12 apples.", "7"),
