@@ -183,7 +183,7 @@ eval/tool_malformed_share | share | Fraction of evaluation tool calls that were 
 eval/tool_error_share | share | Fraction of evaluation tool calls that raised an exception or crashed
 eval/tool_timeout_share | share | Fraction of evaluation tool calls that exceeded their time limit
 eval/reference_similarity | share | Mean similarity of held-out records, tool calls or texts to the ground truth
-eval/num_prompts | count | Number of evaluation prompts that have a ground-truth answer
+eval/num_prompts | count | Number of distinct evaluation prompts that have a ground-truth answer
 """
 
 

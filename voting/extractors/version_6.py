@@ -45,7 +45,12 @@ def is_active() -> bool:
 
 
 def after_thinking(text: str) -> str:
-    """Return the text after the last reasoning block, as all extractors but `auto` and `text` found it."""
+    """Return the text after the last reasoning block, as all extractors but `auto` and `text` found it.
+
+    Example:
+        >>> after_thinking("<think>5?</think>6"), after_thinking("[THINK]5?[/THINK]6")
+        ('6', '[THINK]5?[/THINK]6')
+    """
     if "<" not in text:
         return text
     for tag in _THINKING:
