@@ -116,6 +116,7 @@ CASES = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("overrides", CASES.values(), ids=CASES)
 def test_finishing_order_and_interruptions_change_no_result(tmp_path, simulation, overrides):
     """The second run has other delays, is stopped between two waves, and later restarts from an older checkpoint."""

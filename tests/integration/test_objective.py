@@ -145,6 +145,7 @@ def bad_batch(rewards):
     return make_batch([bad_group(rewards)])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("zero_stage", "num_ranks"), [(2, 2), (3, 3), *others((0, 2), (1, 2))])
 def test_a_skipped_update_leaves_weights_and_optimizer_as_they_were_on_all_ranks(
     model, tmp_path, zero_stage, num_ranks

@@ -41,6 +41,7 @@ def run_with_faults(node: GpuNode, folder: Path, monkeypatch, preset: str, model
     assert checkpoint_steps(folder / "run")[-1] == NUM_STEPS and events["export"] == plan.num_ranks
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "device", "num_gpus", "offloads"),
     [

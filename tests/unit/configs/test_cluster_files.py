@@ -304,6 +304,7 @@ def test_the_slurm_script_starts_head_and_workers_submits_and_returns_the_exit_c
     assert (tmp_path / "cpus").read_text().split() == ["8"] * 4, "every srun step gets all CPUs"
 
 
+@pytest.mark.ci
 def test_the_slurm_script_submits_nothing_while_nodes_are_missing(stand_ins, tmp_path):
     (tmp_path / "nodes").write_text("2\n")
     done = slurm(stand_ins | {"QUORUM_JOIN_SECONDS": "3"}, "my.yaml", "run.dir=/shared/a")

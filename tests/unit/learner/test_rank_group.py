@@ -16,6 +16,7 @@ from quorum.learner.rank_group import LearnerRanks  # noqa: E402
 from tests.support.integration.learner_processes import make_config  # noqa: E402
 
 
+@pytest.mark.ci
 def test_a_stopped_process_is_killed_too(tmp_path: Path) -> None:
     rank = subprocess.Popen(["sleep", "60"])
     try:

@@ -90,7 +90,7 @@ def combinations():
 def test_only_the_completion_that_states_the_ground_truth_is_correct(extractor, equivalence, tmp_path):
     with closing(sqlite3.connect(tmp_path / "a.db")) as database:
         database.executescript("CREATE TABLE t (a); INSERT INTO t VALUES (3);")
-    settings = {"sql": {"databases": str(tmp_path / "a.db")}, "reasoning_gym": {"task": "bitwise_arithmetic"}}
+    settings = {"sql": {"databases": str(tmp_path / "a.db")}, "reasoning_gym": {"task": "family_relationships"}}
     generate, styles, options = STYLES[extractor.removesuffix("_1")]
     section = VotingSection(
         extractor=Plugin(name=extractor, options=options),

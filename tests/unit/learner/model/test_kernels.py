@@ -75,6 +75,7 @@ def test_right_kernels_pass_the_check_with_lora_and_checkpointing(monkeypatch):
     assert in_use(select(model)) == set(KERNELS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("kernel", "fault"),  # The gradient of the float32 logits does not come from the kernel.
     [(kernel, fault) for kernel in KERNELS for fault in FAULTS if (kernel, fault) != (FLOAT32_LOGITS, FAULTS[-1])],

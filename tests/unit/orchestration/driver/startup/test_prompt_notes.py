@@ -70,7 +70,7 @@ def test_answer_column_is_found_despite_case_and_spaces(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("kind", ["gemma3", "llama4"])
+@pytest.mark.parametrize("kind", ["gemma3", "got_ocr2"])
 @pytest.mark.parametrize("is_installed", [False, True])
 def test_vision_model_runs_on_text_or_is_refused_without_torchvision(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, is_installed: bool
@@ -86,5 +86,5 @@ def test_vision_model_runs_on_text_or_is_refused_without_torchvision(
     if skips_tower or is_installed:
         assert preflight(run, new_run=True).model.has_vision_tower
     else:
-        with pytest.raises(ResourceError, match=r"vLLM needs torchvision .*\(llama4\)"):
+        with pytest.raises(ResourceError, match=r"vLLM needs torchvision .*\(got_ocr2\)"):
             preflight(run, new_run=True)
