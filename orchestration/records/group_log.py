@@ -37,7 +37,6 @@ from .group_table import (
     to_batch,
     with_columns,
 )
-from .observation_column import EARLIER_OBSERVATIONS
 
 MAX_GROUPS_PER_RECORD = 16
 """The maximum number of rollout groups (one prompt's completions each) that are written to the log together.
@@ -80,8 +79,7 @@ def read_log_stream(path: Path) -> list[pa.RecordBatch]:
     batches: list[pa.RecordBatch] = []
     try:
         reader = pa.ipc.open_stream(pa.memory_map(str(path)))
-        known = [*GROUP_SCHEMA, EARLIER_OBSERVATIONS]
-        unlike = {field.name for field in reader.schema if field not in known} & set(GROUP_SCHEMA.names)
+        unlike = {field.name for field in reader.schema if field not in GROUP_SCHEMA} & set(GROUP_SCHEMA.names)
         if unlike:
             held = ", ".join(sorted(unlike))
             raise DataError(

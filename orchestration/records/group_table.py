@@ -36,7 +36,7 @@ from quorum.types import (
 )
 
 from .jsonl import as_fields
-from .observation_column import OBSERVATIONS, read_observation, stored_observations, with_current_observations
+from .observation_column import OBSERVATION, read_observation, stored_observations, stored_values
 from .rollbacks import Rollbacks
 
 ARROW_BYTES = (1 << 31) - 1
@@ -118,7 +118,8 @@ GROUP_SCHEMA = pa.schema(
         ("completions", _list_of(COMPLETION)),
         *VOTE_FIELDS,
         ("loss_weight", pa.float64()),
-        OBSERVATIONS,
+        ("observations", _list_of(_list_of(OBSERVATION))),
+        ("tool_values", _list_of(pa.string())),
     ],
     metadata={"quorum.groups": "2"},
 )
@@ -269,7 +270,7 @@ def with_columns(rows: Any, names: Sequence[str]) -> Any:
     for name in names:
         if name not in rows.schema.names:
             rows = rows.append_column(name, pa.nulls(len(rows), GROUP_SCHEMA.field(name).type))
-    return with_current_observations(rows.select(names))
+    return rows.select(names)
 
 
 def read_file(path: Path, columns: Sequence[str] = (), row: int | None = None) -> pa.Table:
@@ -405,7 +406,8 @@ def to_batch(
                 f"The record of group {tuple(record.key)} was paired with group {tuple(group.key)}. "
                 "Pass the records in the same order as the groups."
             )
-        own = {name: getattr(group, name) for name in _GROUP_FIELDS} | {"observations": stored_observations(group)}
+        own = {name: getattr(group, name) for name in _GROUP_FIELDS}
+        own |= {"observations": stored_observations(group), "tool_values": stored_values(group)}
         rows.append(_row(step, incarnation, record) | own)
     large = {
         "prompt_token_ids": _lists([group.prompt_token_ids for group in groups], np.int32),
@@ -499,11 +501,13 @@ def groups_of(rows: pa.Table | pa.RecordBatch) -> list[RolloutGroup]:
 def _observations(rows: pa.Table | pa.RecordBatch, starts: Sequence[int]) -> dict[int, tuple[Observation, ...]]:
     """Return the observations by completion. The completions of row i are numbered from `starts[i]`."""
     stored = rows.column("observations").to_pylist() if "observations" in rows.schema.names else []
-    return {
-        place: tuple(map(read_observation, own))
-        for row, group in enumerate(stored)
-        for place, own in enumerate(group or (), starts[row])
-    }
+    tool_values = with_columns(rows, ["tool_values"]).column(0)
+    found = {}
+    for row, group in enumerate(stored):
+        values = iter(tool_values[row].as_py() or ())
+        for place, own in enumerate(group or (), starts[row]):
+            found[place] = tuple(read_observation(one, values) for one in own)
+    return found
 
 
 def _contiguous_column(rows: pa.Table | pa.RecordBatch, name: str) -> pa.Array:

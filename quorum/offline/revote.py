@@ -62,7 +62,7 @@ ID_COLUMN, TEXTS_COLUMN = "prompt_id", "completions"
 # Only these stored columns, and `_TOKENS` for some rules, can affect a vote.
 _COLUMNS = (
     *("step", "branch", "role", "group_id", "prompt_id", "data_source", "prompt_text"),
-    *("completions.index", "completions.text", "completions.finish_reason", "observations"),
+    *("completions.index", "completions.text", "completions.finish_reason", "observations", "tool_values"),
 )
 _TOKENS = ("completions.token_ids", "completions.rollout_logprobs")
 PART_CHARACTERS, COMPLETION_CHARACTERS = 1 << 26, 1 << 11

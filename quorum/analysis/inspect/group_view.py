@@ -221,7 +221,8 @@ class _Group:
         self.row: dict[str, Any] = index.table.slice(place, 1).to_pylist()[0]
         """The summary values, such as agreement and label, that the list page shows for this prompt."""
         stored = read_file(index.files[step].path, row=self.row["row"])
-        self.columns: dict[str, Any] = stored.drop_columns(["completions", "observations"]).to_pylist()[0]
+        summary = stored.drop_columns(["completions", "observations", "tool_values"])
+        self.columns: dict[str, Any] = summary.to_pylist()[0]
         self._completions = groups_of(stored)[0].completions
         self.clusters = by_cluster(self.columns["cluster"] or [-1] * len(self._completions))
         self._has_formulas = index.has_short_answers

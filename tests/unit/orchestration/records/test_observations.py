@@ -7,7 +7,6 @@ from dataclasses import asdict, replace
 from datetime import date
 
 import numpy as np
-import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
@@ -26,7 +25,6 @@ from quorum.orchestration.records.group_table import (
     read_groups,
     to_batch,
 )
-from quorum.orchestration.records.observation_column import EARLIER_OBSERVATIONS
 from quorum.rollout.tools.execution import execute
 from quorum.types import CallStatus, Role, RolloutMetadata, ToolResult
 from quorum.voting.rewards.reward_functions import RewardFunctions
@@ -68,23 +66,15 @@ def test_a_file_from_a_release_without_tools_keeps_its_hash(tmp_path):
     assert [group.content_hash() for group in groups_of(read_groups(tmp_path))] == ["d14a2a5e3439d44e"]
 
 
-def test_log_and_group_file_without_the_field_value_open(tmp_path):
-    def earlier(table):
-        column = pa.array(table["observations"].to_pylist(), EARLIER_OBSERVATIONS.type)
-        return table.set_column(table.schema.get_field_index("observations"), EARLIER_OBSERVATIONS, column)
-
-    GroupLogWriter(str(tmp_path), 0).append_all(0, GROUP)
-    [log] = tmp_path.rglob("*.arrow")
-    table = earlier(pa.ipc.open_stream(log.read_bytes()).read_all())
-    with pa.ipc.new_stream(log, table.schema) as writer:
-        writer.write_table(table)
-    resumed = GroupLogWriter(str(tmp_path), 1)
-    resumed.recover(0, Role.TRAIN, 0)
-    np.testing.assert_equal(asdict(resumed.fetch(GROUP.key)[1]), asdict(GROUP))
-    store(tmp_path, GROUP)
+def test_each_call_keeps_its_own_value_and_a_file_without_values_opens(tmp_path):
+    first, second = GROUP.completions[1].observations
+    second = replace(second, results=(replace(second.results[0], value="[7]"),))
+    group = make_group([make_episode(0, "5"), replace(GROUP.completions[1], observations=(first, second))])
+    store(tmp_path, group)
+    np.testing.assert_equal(asdict(group_at(read_groups(tmp_path), 0)), asdict(group))
     path = closed_files(tmp_path)[0].path
-    pq.write_table(earlier(pq.read_table(path)), path)
-    np.testing.assert_equal(asdict(group_at(read_groups(tmp_path), 0)), asdict(GROUP))
+    pq.write_table(pq.read_table(path).drop_columns("tool_values"), path)
+    np.testing.assert_equal(asdict(group_at(read_groups(tmp_path), 0).completions[1]), asdict(GROUP.completions[1]))
 
 
 def test_completions_are_identical_only_if_their_observations_are():
