@@ -23,7 +23,8 @@ class Inbox:
     """
 
     def __init__(self) -> None:
-        self._answers: queue.SimpleQueue[tuple[Then, Any]] = queue.SimpleQueue()
+        # A `SimpleQueue` would wait forever if its timeout expired while a signal handler runs.
+        self._answers: queue.Queue[tuple[Then, Any]] = queue.Queue()
         self._num_pending = 0
 
     def expect(self, ref: Any, then: Then) -> None:
