@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from quorum.configs.schema import RunConfig
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import StepTable
-from quorum.types import GroupRequest, ScoreReceipt
+from quorum.types import GroupRequest, ScoreReceipt, Tally
 from quorum.voting.adaptive import (
     GroupVote,
     SamplingPlan,
@@ -27,7 +27,7 @@ from quorum.voting.adaptive import (
     unanimous_vote,
     updated_streaks,
 )
-from quorum.voting.resolve import answer_key, uses_past_votes
+from quorum.voting.resolve import Streak, answer_key
 from quorum.voting.rules import make_rule
 from quorum.voting.service import VoteFuture, VotingService
 from quorum.voting.sources import make_source
@@ -199,24 +199,18 @@ class AdaptiveSampling:
         for group in vote.groups:
             group.set_loss_weight(scale * (group.loss_weight or 0.0))
 
-    def update_history(self, vote: StepVote) -> list[Visit]:
-        """Add a step's votes to the history, and return how each of `vote.groups` compares with its earlier votes.
+    def new_streaks(self, group: Group) -> tuple[Streak, ...] | None:
+        """Return the prompt's streaks of unanimous votes after this group's vote, or None if the feature is off."""
+        if self._section is None:
+            return None
+        assert group.resolution is not None
+        streaks, lag = self._history.past(group.prompt.prompt_id).streaks, history_lag(self._config)
+        return updated_streaks(streaks, group.collected_tally, group.resolution, _mean_tokens(group), lag)
 
-        With `voting.labels=remembered`, each completion that adaptive sampling did not generate counts as a vote for
-        the expected answer. Otherwise a prompt's contested steps would outweigh its unanimous ones.
-        """
-        full_size = self._k if vote.left_out else 0
-        visits = self._history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions, full_size)
-        for group in vote.groups if self._section is not None else ():
-            assert group.resolution is not None
-            name, new = group.prompt.prompt_id, (group.collected_tally, group.resolution, _mean_tokens(group))
-            streaks = updated_streaks(self._history.past(name).streaks, *new, history_lag(self._config))
-            self._history.set_streaks(name, streaks)
-        for group in vote.left_out if uses_past_votes(self._config.voting) else ():
-            expected, size = self._expected[group][0].tally, _size(group)
-            rest = replace(expected, answers=expected.answers[size:], cluster=expected.cluster[size:])
-            self._history.add_votes(group.prompt.prompt_id, rest)
-        return visits
+    def missing_votes(self, group: Group) -> Tally:
+        """Return a vote for the expected answer from each completion of the group that was not generated."""
+        expected, size = self._expected[group][0].tally, _size(group)
+        return replace(expected, answers=expected.answers[size:], cluster=expected.cluster[size:])
 
     def with_estimates(
         self, measured: Mapping[str, float], vote: StepVote, visits: Sequence[Visit]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from quorum.configs.schema import RunConfig
 from quorum.types import EndState, GroupKey, Resolution, Role, ScoreReceipt, Tally
 from quorum.voting.decide import decide_step
 from quorum.voting.resolve import StepContext, add_past_votes, uses_past_votes
@@ -147,7 +148,24 @@ class Batches:
 
     def update_history(self, vote: StepVote) -> list[Visit]:
         """Add a finished step's votes to the history, and return how each compares with its prompt's earlier votes."""
-        return self._adaptive.update_history(vote)
+        return record_votes(self._config, self._history, vote, self._adaptive)
+
+
+def record_votes(config: RunConfig, history: LabelHistory, vote: StepVote, adaptive: AdaptiveSampling) -> list[Visit]:
+    """Add a step's votes to `history`, and return how each of `vote.groups` compares with its earlier votes.
+
+    With `voting.labels=remembered`, each completion that adaptive sampling did not generate counts as a vote for the
+    expected answer. Otherwise a prompt's contested steps would outweigh its unanimous ones.
+    """
+    full_size = config.rollout.completions_per_prompt if vote.left_out else 0
+    visits = history.visit_groups(vote.prompt_ids, vote.tallies, vote.resolutions, full_size)
+    for group in vote.groups:
+        if (streaks := adaptive.new_streaks(group)) is not None:
+            history.set_streaks(group.prompt.prompt_id, streaks)
+    if uses_past_votes(config.voting):
+        for group in vote.left_out:
+            history.add_votes(group.prompt.prompt_id, adaptive.missing_votes(group))
+    return visits
 
 
 def _ledger_row(step: int, group: Group) -> LedgerRow:

@@ -17,6 +17,7 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
 from quorum.learner.batching import plan_step, token_weights
 from quorum.orchestration.driver.groups.adaptive import AdaptiveSampling, adaptive_problems
+from quorum.orchestration.driver.groups.batches import record_votes
 from quorum.orchestration.driver.groups.group_state import Group, GroupState
 from quorum.orchestration.driver.groups.votes import StepVote
 from quorum.orchestration.guard.guard import Guard
@@ -149,8 +150,9 @@ def test_gradient_has_the_expectation_of_full_sampling(overrides, streak, jury):
 
 def metrics_of(config, groups, history=None) -> dict[str, float]:
     """Return a step's vote metrics as the driver computes them, and add the step to `history`."""
+    history = history or LabelHistory()
     vote, adaptive = weighed(config, groups, history)
-    visits = adaptive.update_history(vote)
+    visits = record_votes(config, history, vote, adaptive)
     flips, supported = [one.has_flipped for one in visits], [one.is_supported for one in visits]
     values = vote_metrics(
         vote.tallies,
