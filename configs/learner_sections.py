@@ -11,6 +11,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator
 
+from quorum.registry import built_in_name
+
 from .sections import NonNegativeFloat, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, UserPath
 
 
@@ -393,10 +395,15 @@ class LearnerSection(Section):
                 f"learner.kl.reference={self.kl.reference} is not used: set learner.kl.coefficient above 0, or "
                 "learner.kl.measure=true to log the KL to it"
             )
-        if self.algorithm.name == "grpo" and self.kl.coefficient and self.kl.place == "reward":
+        if (
+            built_in_name("algorithm", self.algorithm.name) == "grpo"
+            and self.kl.coefficient
+            and self.kl.place == "reward"
+        ):
             yield (
-                "learner.algorithm=grpo divides by the standard deviation of a group's rewards, which amplifies a KL "
-                "penalty in the reward when all answers agree; set learner.kl.place=loss, or use rloo or dr_grpo"
+                f"learner.algorithm={self.algorithm.name} divides by the standard deviation of a group's rewards, "
+                "which amplifies a KL penalty in the reward when all answers agree; set learner.kl.place=loss, or use "
+                "rloo or dr_grpo"
             )
         if self.kl.coefficient and self.kl.place == "loss" and self.kl.estimator == "k1":
             yield (

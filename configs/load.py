@@ -324,6 +324,8 @@ def _check_plugins(config: RunConfig, registries: Mapping[str, Registry]) -> lis
         import_plugins(config.run.plugins)
     except ConfigError as error:
         problems += error.problems
+    if config.run.plugins:  # Some conflicts depend on what the modules have just registered.
+        problems += config.problems()
     for location, plugin in plugin_fields(config):
         field = re.sub(r"\.\d+$", "", location)
         if field in registries:

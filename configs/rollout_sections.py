@@ -7,6 +7,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from quorum.registry import built_in_name
+
 from .sections import (
     MinP,
     NonNegativeFloat,
@@ -182,6 +184,11 @@ class RolloutSection(Section):
     """How failed samplers are replaced."""
     autoscale: AutoscaleSection | None = None
     """Autoscaling of the samplers. None keeps their number fixed unless `quorum scale` changes it."""
+
+    @property
+    def uses_vllm(self) -> bool:
+        """Whether the engine is vLLM, under any registered name."""
+        return built_in_name("engine", self.engine.name) == "vllm"
 
     def off_policy_reasons(self) -> Iterator[str]:
         """Yield a phrase for each setting that makes training off-policy, for use in error messages."""

@@ -27,6 +27,6 @@ def with_safe_mode(config: RunConfig) -> RunConfig:
         "learner.gradient_checkpointing": "full",
         "learner.deepspeed": merged(config.learner.deepspeed, {"zero_optimization": {"overlap_comm": False}}),
     }
-    if config.rollout.engine.name == "vllm":
+    if config.rollout.uses_vllm:
         values["rollout.engine.options"] = {**config.rollout.engine.options, "enforce_eager": True}
     return changed(config, values)

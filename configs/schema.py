@@ -13,6 +13,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, PrivateAttr, ValidationInfo, field_validator, model_validator
 
+from quorum.registry import built_in_name
+
 from . import learner_sections, rollout_sections, sections, voting_sections
 from .learner_sections import LearnerSection
 from .node_labels import LabelSelector
@@ -675,7 +677,8 @@ class RunConfig(Section):
 
     def _overlap_problems(self) -> Iterator[str]:
         rollout, learner = self.rollout, self.learner
-        has_ratio = learner.loss.name != "policy_gradient"  # a ratio to the sampling policy is itself a correction
+        # A ratio to the sampling policy is itself a correction.
+        has_ratio = built_in_name("loss", learner.loss.name) != "policy_gradient"
         is_corrected = learner.importance.mode != "off" or (has_ratio and learner.old_source == "rollout")
         for why in rollout.off_policy_reasons() if self.run.mode == "train" and not is_corrected else ():
             yield (
@@ -687,9 +690,9 @@ class RunConfig(Section):
                 f"run.mode={self.run.mode} does not support asynchronous training; set rollout.max_off_policy_steps "
                 "to 0"
             )
-        if rollout.carried_groups and self.voting.labels.name == "cross_view":
+        if rollout.carried_groups and built_in_name("labels", self.voting.labels.name) == "cross_view":
             yield (
-                "voting.labels=cross_view needs a prompt and its paraphrase in the same step, but "
+                f"voting.labels={self.voting.labels.name} needs a prompt and its paraphrase in the same step, but "
                 "rollout.carried_groups can defer one of them; set rollout.carried_groups to 0"
             )
         if rollout.max_off_policy_steps and self.cluster.colocate:

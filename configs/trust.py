@@ -93,7 +93,8 @@ def needs(config: RunConfig, home: Path | None = None) -> list[ApprovalRequest]:
 
 def _needs(config: RunConfig) -> Iterator[ApprovalRequest]:
     plugins = [config.voting.labels, config.guard.safe_labels]  # These can name a teacher model.
-    if config.voting.rule.name == "consensus":  # This rule can name an embedding model.
+    # This rule can name an embedding model. Plug-ins are not imported yet, so only its options reveal a renamed one.
+    if config.voting.rule.name == "consensus" or config.voting.rule.options.get("similarity") == "embedding":
         plugins.append(config.voting.rule)
     models = [plugin.options.get("model") for plugin in plugins]
     for path in dict.fromkeys([config.model.path, *(name for name in models if isinstance(name, str))]):

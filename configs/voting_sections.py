@@ -7,6 +7,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, PrivateAttr, field_validator
 
+from quorum.registry import built_in_name
+
 from .reward_sections import SELF_CERTAINTY, TOTAL, VERIFIER, VOTE, RewardFunction, RewardTerm
 from .sections import (
     NonNegativeFloat,
@@ -373,9 +375,19 @@ class VotingSection(Section):
 
     @property
     def similarity_function(self) -> str | None:
-        """The user's function, as "module:function", with which the rule `consensus` compares answers, if any."""
-        name = str(self.rule.options.get("similarity")) if self.rule.name == "consensus" else ""
+        """The user's function, as "module:function", with which a rule like `consensus` compares answers, if any."""
+        name = str(self.rule.options.get("similarity"))
         return name if ":" in name else None
+
+    @property
+    def uses_own_vote(self) -> bool:
+        """Whether the label source is `vote`, under any registered name."""
+        return built_in_name("labels", self.labels.name) == "vote"
+
+    @property
+    def runs_queries(self) -> bool:
+        """Whether the equivalence is `sql`, under any registered name."""
+        return built_in_name("equivalence", self.equivalence.name) == "sql"
 
     @property
     def uses_self_certainty(self) -> bool:

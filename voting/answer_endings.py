@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any
 
+from quorum.registry import built_in_name
 from quorum.utils.response_templates import CALL_TOKENS
 
 from .extract import BoundExtractor, ChainOptions
@@ -35,7 +36,7 @@ def reads_closing_marks(extractor: BoundExtractor) -> bool:
     """
     if isinstance(extractor.options, ChainOptions):
         return any(map(reads_closing_marks, extractor.options.members))
-    return extractor.name not in ("text", "regex")
+    return built_in_name("extractor", extractor.name) not in ("text", "regex")
 
 
 def answer_endings(extractor: BoundExtractor) -> tuple[str, ...]:

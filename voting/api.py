@@ -210,7 +210,7 @@ class Voting:
         """
         made = as_groups(groups)
         source = self.section.labels.name
-        if source != "vote" and juries is None:
+        if not self.section.uses_own_vote and juries is None:
             raise ValueError(
                 f"The setting labels={source!r} needs answers from outside voters, such as a teacher model, but none "
                 "were passed. Pass them as juries=[Jury(...), ...], with one Jury or None for each group. To let each "

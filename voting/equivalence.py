@@ -23,7 +23,7 @@ from pydantic import Field, field_validator, model_validator
 from quorum.configs.schema import Plugin
 from quorum.configs.validation import choose
 from quorum.errors import DataError
-from quorum.registry import Entry, Options, Registry
+from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Outcome
 
 from .answers.comparison import has_unit
@@ -444,6 +444,7 @@ EQUIVALENCES: Registry = {
 
 Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
 """
+declare_built_ins("equivalence", EQUIVALENCES)
 
 
 def make_equivalence(plugin: Plugin) -> Equivalence:

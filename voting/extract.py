@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field, PrivateAttr
@@ -20,7 +20,7 @@ from pydantic import AfterValidator, Field, PrivateAttr
 from quorum.configs.legacy import without_solution_tags
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import check_plugin, choose, unknown_name
-from quorum.registry import Entry, Options, Registry
+from quorum.registry import Entry, Options, Registry, built_in_name, declare_built_ins
 
 from .answers.comparison import is_no_answer
 from .extractors import legacy, version_6
@@ -76,6 +76,12 @@ class ExtractorEntry(Entry[ExtractorFunction]):
     """A function that takes the options and returns the modules or "module:function" setup that workers need."""
     advice: Callable[[Sequence[str], Any], str | None] = lambda texts, options: None
     """A function that takes a group's texts and the options, and returns a warning if the options do not suit them."""
+    is_canonical: bool = False
+    """Whether the extractor writes equal answers as identical strings. If so, `voting.equivalence` is not used."""
+    is_verbatim: bool = False
+    """Whether the extractor returns part of the text unchanged, without checking that it looks like an answer."""
+    allows_repetition: bool = False
+    """Whether an answer counts even if it comes from endless repetition. A name that ends in `_1` implies this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,12 +98,19 @@ class BoundExtractor:
     """The stop strings to hide from a plug-in extractor (see `_hiding_stop`)."""
     predates_version_7: bool = False
     """Whether the extractor follows the rules of an older stored run (see `extractors/version_6.py`)."""
+    # `ExtractorEntry` describes the following fields.
+    is_canonical: bool = False
+    is_verbatim: bool = False
+    allows_repetition: bool = False
 
     def before_version_7(self) -> BoundExtractor:
         """Return this extractor as a stored run up to version 6 used it."""
         with_old_rules = version_6.activated()
         ineligible = None if self.ineligible is None else with_old_rules(self.ineligible)
-        return replace(self, function=with_old_rules(self.function), ineligible=ineligible, predates_version_7=True)
+        old = replace(self, function=with_old_rules(self.function), ineligible=ineligible, predates_version_7=True)
+        if built_in_name("extractor", self.name) != self.name:  # Such a run treats it like any other plug-in.
+            return replace(old, is_canonical=False, is_verbatim=False, allows_repetition=False)
+        return old
 
     @property
     def preload(self) -> tuple[str, ...]:
@@ -114,11 +127,6 @@ class BoundExtractor:
         """Return the extractor for the completions of one prompt, given that prompt's data columns by name."""
         options = self.options
         return replace(self, options=options.for_prompt(columns)) if isinstance(options, ToolCallOptions) else self
-
-    @property
-    def is_canonical(self) -> bool:
-        """Whether this extractor writes equal answers as identical strings. If so, `voting.equivalence` is not used."""
-        return self.name in CANONICAL
 
     def __call__(self, text: str) -> str | None:
         """Return the answer in a completion's text, or None if it has none.
@@ -145,7 +153,7 @@ class BoundExtractor:
     def _read_answer(self, text: str) -> tuple[str | None, str | None]:
         """Return (answer, None), or (None, answer) if the answer is given only inside a loop."""
         answer = self.function(text, self.options)
-        if not isinstance(answer, str) or self.name in ("json", "boxed_raw") or self.name.endswith("_1"):
+        if not isinstance(answer, str) or self.allows_repetition or self.name.endswith("_1"):
             return answer, None
         if len(answer) >= MIN_LOOP_CHARACTERS and without_loop(answer) is not None:
             return None, None
@@ -177,7 +185,7 @@ def _hiding_stop(function: ExtractorFunction, stop: Sequence[str]) -> ExtractorF
 def _check_member(plugin: Plugin) -> Plugin:
     if plugin.name not in EXTRACTORS:
         raise ValueError(unknown_name(plugin.name, EXTRACTORS))
-    if plugin.name in CANONICAL:
+    if entry_of(plugin.name).is_canonical:
         raise ValueError(
             f"The extractor {plugin.name} cannot be part of a chain, because it compares answers in its own way. Set "
             f"voting.extractor={plugin.name} instead."
@@ -230,7 +238,7 @@ def first_answer(text: str, options: ChainOptions) -> tuple[str, str] | None:
     """Return the name and the answer of the first extractor in the chain that finds a usable answer, or None."""
     for member in options.members:
         answer = member(text)
-        is_taken = isinstance(options, LegacyChainOptions) or member.name in VERBATIM
+        is_taken = isinstance(options, LegacyChainOptions) or member.is_verbatim
         if answer and (is_taken or not is_no_answer(answer)):
             return member.name, answer
     return None
@@ -246,18 +254,20 @@ def _is_linear_chain(options: ChainOptions) -> bool:
     return all(member.is_linear for member in options.members)
 
 
+_legacy_entry = partial(ExtractorEntry, allows_repetition=True)
+
 EXTRACTORS: Registry = {
     "auto": ExtractorEntry(extract_auto, AutoOptions, is_linear=True, ineligible=read_unmarked_record),
     "boxed": ExtractorEntry(extract_boxed, is_linear=True),
-    "boxed_raw": ExtractorEntry(extract_boxed_raw, is_linear=True),
+    "boxed_raw": ExtractorEntry(extract_boxed_raw, is_linear=True, is_verbatim=True, allows_repetition=True),
     "answer_tags": ExtractorEntry(extract_answer_tags, TagOptions, is_linear=True),
     "final_answer": ExtractorEntry(extract_final_answer, is_linear=True),
     "last_number": ExtractorEntry(extract_last_number, is_linear=True),
     "choice": ExtractorEntry(extract_choice, ChoiceOptions, is_linear=True),
     "reasoning_gym": ExtractorEntry(extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
-    "text": ExtractorEntry(extract_text, TextOptions, is_linear=True, advice=text_advice),
-    "sql": ExtractorEntry(extract_sql, is_linear=True),
-    "regex": ExtractorEntry(extract_regex, RegexOptions),
+    "text": ExtractorEntry(extract_text, TextOptions, is_linear=True, advice=text_advice, is_verbatim=True),
+    "sql": ExtractorEntry(extract_sql, is_linear=True, is_verbatim=True),
+    "regex": ExtractorEntry(extract_regex, RegexOptions, is_verbatim=True),
     "json_field": ExtractorEntry(extract_json_field, JsonFieldOptions),
     "json": ExtractorEntry(
         extract_json,
@@ -266,6 +276,8 @@ EXTRACTORS: Registry = {
         ineligible=read_empty_record,
         preload=lambda options: () if options.json_schema is None else ("jsonschema",),
         advice=json_advice,
+        is_canonical=True,
+        allows_repetition=True,
     ),
     "tool_call": ExtractorEntry(
         extract_tool_call,
@@ -273,30 +285,32 @@ EXTRACTORS: Registry = {
         ineligible=read_declined_call,
         preload=tool_call_preload,
         advice=tool_call_advice,
+        is_canonical=True,
     ),
-    "label": ExtractorEntry(extract_label, LabelOptions, is_linear=True),
+    "label": ExtractorEntry(extract_label, LabelOptions, is_linear=True, is_canonical=True),
     "chain": ExtractorEntry(extract_chain, ChainOptions, is_linear=_is_linear_chain, ineligible=_first_ineligible),
-    "boxed_1": ExtractorEntry(legacy.extract_boxed, is_linear=True),
-    "answer_tags_1": ExtractorEntry(legacy.extract_answer_tags, TagOptions, is_linear=True),
-    "final_answer_1": ExtractorEntry(legacy.extract_final_answer, is_linear=True),
-    "last_number_1": ExtractorEntry(legacy.extract_last_number, is_linear=True),
-    "choice_1": ExtractorEntry(legacy.extract_choice, ChoiceOptions, is_linear=True),
-    "reasoning_gym_1": ExtractorEntry(legacy.extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
-    "json_field_1": ExtractorEntry(legacy.extract_json_field, JsonFieldOptions),
-    "chain_1": ExtractorEntry(extract_chain, LegacyChainOptions, is_linear=_is_linear_chain),
+    "boxed_1": _legacy_entry(legacy.extract_boxed, is_linear=True),
+    "answer_tags_1": _legacy_entry(legacy.extract_answer_tags, TagOptions, is_linear=True),
+    "final_answer_1": _legacy_entry(legacy.extract_final_answer, is_linear=True),
+    "last_number_1": _legacy_entry(legacy.extract_last_number, is_linear=True),
+    "choice_1": _legacy_entry(legacy.extract_choice, ChoiceOptions, is_linear=True),
+    "reasoning_gym_1": _legacy_entry(legacy.extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
+    "json_field_1": _legacy_entry(legacy.extract_json_field, JsonFieldOptions),
+    "chain_1": _legacy_entry(extract_chain, LegacyChainOptions, is_linear=_is_linear_chain),
 }
 """The registry of answer extractors. Calling `target(text, options)` on an entry returns a string or None.
 
 Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
 """
+declare_built_ins("extractor", EXTRACTORS)
 
 _BUILT_IN = tuple(entry.target for entry in EXTRACTORS.values())
 
-CANONICAL = frozenset({"json", "tool_call", "label"})
-"""The extractors that return each answer in one standard spelling, however the completion formats it."""
 
-VERBATIM = frozenset({"boxed_raw", "text", "regex", "sql"})
-"""The extractors that return part of the text unchanged, without checking that it looks like an answer."""
+def entry_of(name: str) -> ExtractorEntry:
+    """Return the entry of a registered extractor. A plain `Entry` gets the defaults of `ExtractorEntry`."""
+    entry = EXTRACTORS[name]
+    return entry if isinstance(entry, ExtractorEntry) else ExtractorEntry(entry.target, entry.options)
 
 
 def extractor_of(section: VotingSection, name: str | None = None) -> BoundExtractor:
@@ -319,15 +333,23 @@ def make_extractor(plugin: Plugin, stop: tuple[str, ...] = ()) -> BoundExtractor
         '7'
     """
     target, options = choose(EXTRACTORS, plugin, "voting.extractor")
-    entry = EXTRACTORS[plugin.name]
+    entry = entry_of(plugin.name)
     if isinstance(options, ChainOptions):
         options._stop = stop
     elif stop and target not in _BUILT_IN:
         target = _hiding_stop(target, stop)
-    if not isinstance(entry, ExtractorEntry):
-        return BoundExtractor(plugin.name, options, False, target, stop=stop)
     is_linear = entry.is_linear(options) if callable(entry.is_linear) else entry.is_linear
-    return BoundExtractor(plugin.name, options, is_linear, target, entry.ineligible, stop)
+    return BoundExtractor(
+        plugin.name,
+        options,
+        is_linear,
+        target,
+        entry.ineligible,
+        stop,
+        is_canonical=entry.is_canonical,
+        is_verbatim=entry.is_verbatim,
+        allows_repetition=entry.allows_repetition,
+    )
 
 
 def extract_with(

@@ -17,7 +17,7 @@ from quorum.types import FinishReason, GroupScores, Resolution, RolloutGroup, Sc
 
 from .answers.comparison import is_doubtful
 from .equivalence import make_equivalence
-from .extract import VERBATIM, BoundExtractor, extractor_of
+from .extract import BoundExtractor, extractor_of
 from .resolve import check
 from .rewards.reward_calls import Function
 from .rewards.reward_functions import RewardFunctions
@@ -127,7 +127,7 @@ class Phases:
             made = await self.run(add_similarities(made, self._rule.measure, self._rule_options))
         return replace(
             made,
-            is_doubtful=reader.name not in VERBATIM and not reader.is_canonical and _is_doubtful(group, made),
+            is_doubtful=not reader.is_verbatim and not reader.is_canonical and _is_doubtful(group, made),
             weights=self._rule.weigh(replace(group, scores=scores), self._rule_options),
             entropies=() if scores is None else scores.entropies,
             self_certainties=() if scores is None else scores.self_certainties,

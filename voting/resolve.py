@@ -337,7 +337,7 @@ def check(section: VotingSection) -> list[str]:
                 f"voting.batch.no_signal=drop cannot be used with rule {name}, which computes rewards only after "
                 "groups have been dropped. Set voting.batch.no_signal=keep."
             )
-        if section.labels.name != "vote":
+        if not section.uses_own_vote:
             problems.append(
                 f"voting.labels={section.labels.name} cannot be used with rule {name}, which supports only the "
                 "group's own vote. Set voting.labels=vote."
@@ -347,7 +347,7 @@ def check(section: VotingSection) -> list[str]:
                 f"voting.verifier cannot be used with rule {name}, which reproduces an official implementation that "
                 "has no vote weights. Set voting.rule=majority."
             )
-    if not problems and section.equivalence.name == "sql":
+    if not problems and section.runs_queries:
         rule = VOTE_RULES[name].target
         if rule.judge is not None or rule.measure is not None:
             problems.append(

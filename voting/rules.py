@@ -20,7 +20,7 @@ from quorum.configs.schema import Plugin
 from quorum.configs.sections import Share
 from quorum.configs.validation import choose
 from quorum.configs.voting_sections import ElectionSection
-from quorum.registry import Entry, Options, Registry
+from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Completion, Float32Array, Outcome, Resolution, RolloutGroup, Tally
 
 from .election import NOBODY, Ballots, elect, elect_shared, lot, majority_decided, resolution
@@ -114,6 +114,8 @@ class VoteRule:
 
     It runs before the pseudo-label is selected. Its results are stored in `Tally.similarities`.
     """
+    is_random: bool = False
+    """Whether completions with the same answer can get different rewards by chance."""
 
 
 def rewards_by_cluster(tally: Tally, worth: Sequence[float], abstained: float = 0.0) -> Float32Array:
@@ -733,7 +735,8 @@ VOTE_RULES: Registry = {
     "fields": Entry(VoteRule(similarity_rewards, elect=elect_most_similar, measure=compare_fields), FieldsOptions),
     "consensus": Entry(VoteRule(similarity_rewards, elect=elect_most_similar, measure=compare_texts), ConsensusOptions),
     "random": Entry(
-        VoteRule(random_rewards, elect=elect_always, is_control=True, decided=_early_stop_always), RandomOptions
+        VoteRule(random_rewards, elect=elect_always, is_control=True, is_random=True, decided=_early_stop_always),
+        RandomOptions,
     ),
     "format_only": Entry(VoteRule(format_rewards, elect=elect_always, is_control=True, decided=_early_stop_always)),
     "inverted": Entry(VoteRule(inverted_rewards, is_control=True, decided=_early_stop_always)),
@@ -746,6 +749,7 @@ VOTE_RULES: Registry = {
     "ttrl_compat": Entry(VoteRule(None, judge=judge_ttrl, preload=_MATHEMATICS, decided=_early_stop_always)),
 }
 """The registry of vote rules, which maps each name allowed in `voting.rule` to a `VoteRule` and its options class."""
+declare_built_ins("rule", VOTE_RULES)
 
 
 def make_rule(plugin: Plugin) -> tuple[VoteRule, Any]:

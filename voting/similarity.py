@@ -24,7 +24,7 @@ from quorum.configs import trust
 from quorum.configs.load import import_plugins
 from quorum.configs.voting_sections import ElectionSection, VotingSection
 from quorum.errors import VotingError
-from quorum.registry import Options
+from quorum.registry import Options, built_in_name
 from quorum.types import Float32Array, Outcome, Resolution, Tally
 from quorum.utils.strict_json import parse_json
 
@@ -343,7 +343,7 @@ def _embedding_model(name: str) -> Any:
 def similarity_problems(section: VotingSection, options: object) -> list[str]:
     """Return an error message for each setting that conflicts with a partial-credit rule and its options."""
     rule, problems = section.rule.name, []
-    if section.extractor.name == "auto":
+    if built_in_name("extractor", section.extractor.name) == "auto":
         problems.append(
             f"voting.rule={rule} compares whole answers, but voting.extractor=auto reads only a short final answer, "
             f"such as a number. Set voting.extractor to {'json or tool_call' if rule == 'fields' else 'text'}."

@@ -15,7 +15,7 @@ from pydantic import Field, model_validator
 from quorum.configs.schema import Plugin
 from quorum.configs.sections import Ramp, Share, Temperature, UserPath
 from quorum.configs.validation import choose
-from quorum.registry import Entry, Options, Registry
+from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Tally
 
 from .election import Ballots, Electorate, count
@@ -171,6 +171,7 @@ LABEL_SOURCES: Registry = {
 
 The experimental controls `random`, `format_only` and `inverted` are not label sources. They are in `VOTE_RULES`.
 """
+declare_built_ins("labels", LABEL_SOURCES)
 
 
 def make_source(plugin: Plugin) -> tuple[LabelSource, Options]:

@@ -15,6 +15,7 @@ from math import prod
 from typing import Any
 
 from quorum.configs.schema import VotingSection
+from quorum.registry import built_in_name
 
 from ..sources.conversation import parsed
 from ..sources.tools import without_nulls
@@ -44,11 +45,14 @@ def answer_kind(section: VotingSection, extractor: str | None = None) -> AnswerK
     If given, `extractor` is the name of an answer extractor to assume instead of `voting.extractor`.
     """
     name = extractor or section.extractor.name
+    if not section.predates_version_7:  # An older run treats a renamed extractor like any other plug-in.
+        name = built_in_name("extractor", name)
     if name in _BY_EXTRACTOR:
         return _BY_EXTRACTOR[name]
-    if section.equivalence.name == "sql":
+    if section.runs_queries:
         return AnswerKind.QUERY
-    return AnswerKind.TEXT if (name, section.rule.name) == ("text", "consensus") else AnswerKind.SHORT
+    is_free_text = name == "text" and built_in_name("rule", section.rule.name) == "consensus"
+    return AnswerKind.TEXT if is_free_text else AnswerKind.SHORT
 
 
 def whole_answers(value: Any, kind: AnswerKind, *, has_fixed_fields: bool) -> tuple[str, ...]:

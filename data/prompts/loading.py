@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
+from quorum.registry import built_in_name
 from quorum.types import Prompt
 
 from ..sources.choices import CHOICE_COLUMNS
@@ -261,6 +262,8 @@ class _Loader:
         """
         settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
         reader = self._extractor and (source.extractor or self._extractor)
+        if reader and not source.is_legacy:
+            reader = built_in_name("extractor", reader)
         rendered, hashes, included = [], [], {}
         for row, setting in product(rows, settings):
             _check_text_only(row)

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from quorum.registry import Entry, Options, Registry
+from quorum.registry import Entry, Options, Registry, declare_built_ins
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,3 +169,4 @@ ALGORITHMS: Registry = {
     "ppo": Entry(Algorithm(gae_advantages, level="token", needs_critic=True, **_GLOBAL), GAEOptions),
 }
 """The advantage estimators by name. Each `Entry` holds an `Algorithm` and, optionally, the class of its options."""
+declare_built_ins("algorithm", ALGORITHMS)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from pydantic import Field
 
-from quorum.registry import Entry, Options, Registry
+from quorum.registry import Entry, Options, Registry, declare_built_ins
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -160,3 +160,4 @@ LOSSES: Registry = {
     "cispo": Entry(cispo, WeightClipOptions),
 }
 """The policy losses by name. Each `Entry` holds a function `loss(LossInputs, options)` that returns `TokenLosses`."""
+declare_built_ins("loss", LOSSES)

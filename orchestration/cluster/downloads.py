@@ -46,7 +46,7 @@ def hub_models(config: RunConfig, teacher: Teacher | None) -> dict[str, list[Mod
     others = [section.kl.reference] if needs_reference(section.kl) else []
     others += [section.critic.model or ""] if ALGORITHMS[section.algorithm.name].target.needs_critic else []
     learner = [own, *((name, None) for name in others if name not in ("base", "average", ""))]
-    sampler = [own] if config.rollout.engine.name == "vllm" else []
+    sampler = [own] if config.rollout.uses_vllm else []
     taught = [] if teacher is None else [own if teacher.model == own[0] else (teacher.model, None)]
     kinds = {"rank": learner, "pair": learner, "sampler": sampler, "teacher": taught if sampler else []}
     return {kind: [model for model in models if not Path(model[0]).is_dir()] for kind, models in kinds.items()}

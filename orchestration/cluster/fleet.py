@@ -253,7 +253,7 @@ class Fleet:
 
 def uses_speculative_decoding(config: RunConfig, plan: ResourcePlan) -> bool:
     """Return whether the policy's samplers use speculative decoding, with earlier answers as drafts."""
-    is_wanted = config.rollout.speculate is True and config.rollout.engine.name == "vllm"
+    is_wanted = config.rollout.speculate is True and config.rollout.uses_vllm
     return is_wanted and plan.device == "cpu" and can_draft()
 
 

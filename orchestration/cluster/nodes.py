@@ -85,7 +85,7 @@ def unneeded_packages(config: RunConfig, *, draws: bool, learns: bool) -> frozen
 
     `draws` says whether the run generates completions, and `learns` says whether it trains a model.
     """
-    draws = draws and config.rollout.engine.name == "vllm"
+    draws = draws and config.rollout.uses_vllm
     needed = {"vLLM": draws, "deepspeed": learns, "torch": draws or learns}
     return frozenset(name for name, is_needed in needed.items() if not is_needed)
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.data.sources.source_names import with_distinct_names
+from quorum.registry import built_in_name
 from quorum.types import Role, SamplingSettings
 
 from ..records.jsonl import needs_reference
@@ -127,11 +128,12 @@ def _why_unsuitable(sampling: SamplingSettings, config: RunConfig) -> str | None
 def _settings_that_need_health(config: RunConfig) -> list[str]:
     """Return the settings in use that depend on the label-free accuracy estimate, such as `guard.on_alarm`."""
     checkpoint, guard = config.checkpoint, config.guard
+    detectors = {built_in_name("detector", detector.name) for detector in guard.detectors}
     is_used = {
         "checkpoint.keep_best": checkpoint.keep_best and not needs_reference(checkpoint.best_metric),
         "guard.on_alarm": guard.on_alarm,
         "guard.on_warning": guard.on_warning,
-        "guard.detectors": any(detector.name in ("health", "support") for detector in guard.detectors),
+        "guard.detectors": detectors & {"health", "support"},
     }
     return [name for name, value in is_used.items() if value and config.run.mode == "train"]
 

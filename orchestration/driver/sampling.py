@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from quorum.configs.schema import EvaluationSection, RunConfig
+from quorum.registry import built_in_name
 from quorum.types import (
     GroupKey,
     Prompt,
@@ -50,7 +51,7 @@ def for_prompt(sampling: SamplingSettings, prompt: Prompt, config: RunConfig) ->
 
     For example, if `</answer>` is a stop string and the answer extractor looks for that tag, the tag is kept.
     """
-    if not sampling.stop and config.voting.extractor.name != "tool_call":
+    if not sampling.stop and built_in_name("extractor", config.voting.extractor.name) != "tool_call":
         return sampling
     extractor = extractor_of(config.voting, prompt.extractor)
     sampling = replace(sampling, kept_tokens=kept_tokens(extractor))

@@ -10,6 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 
+from quorum.registry import built_in_name
 from quorum.types import Prompt
 
 from .probe_set import Answers
@@ -29,7 +30,7 @@ def class_metrics(prompts: Sequence[Prompt], extractor: str, now: Answers, basel
         now: The majority answer of each prompt in this evaluation, by prompt ID.
         baseline: The same for the baseline evaluation, which is normally the run's first.
     """
-    names = [prompt.prompt_id for prompt in prompts if (prompt.extractor or extractor) == "label"]
+    names = [one.prompt_id for one in prompts if built_in_name("extractor", one.extractor or extractor) == "label"]
     pairs = [(min(baseline[name]), min(now[name])) for name in names if name in now and name in baseline]
     if not pairs:
         return {}

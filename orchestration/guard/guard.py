@@ -20,7 +20,7 @@ from pydantic import Field, create_model
 
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError, DataError
-from quorum.registry import Entry, Options, Registry
+from quorum.registry import Entry, Options, Registry, declare_built_ins
 
 from ..monitoring.metrics import METRICS, check_names, format_value
 from ..records.evaluation_identity import incomparable_attempts
@@ -448,6 +448,7 @@ DETECTORS: Registry = {
 
 Each entry holds the class of a detector's options, and a callable that creates the detector from those options.
 """
+declare_built_ins("detector", DETECTORS)
 
 
 def make_detectors(plugins: Sequence[Plugin]) -> Mapping[str, tuple[Detector, float]]:

@@ -19,6 +19,7 @@ import numpy as np
 from quorum.configs.schema import GuardSection, Plugin
 from quorum.data.sources.rows import csv_rows, text_of
 from quorum.errors import ConfigError, DataError, join_names
+from quorum.registry import built_in_name
 from quorum.utils.text_files import read_text
 
 from ..monitoring.metrics import METRICS, check_names
@@ -98,7 +99,7 @@ class Replay:
             lines.append("No detector tripped.")
         if self.abstained:
             lines.append(f"Detectors with too little data: {', '.join(self.abstained)}")
-        if "health" in self.abstained:
+        if any(built_in_name("detector", name) == "health" for name in self.abstained):
             lines.append("eval/health was not checked, because it is missing or comes from greedy evaluations.")
         if self.peak_step is not None:
             lost = (

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from quorum.registry import built_in_name
 from quorum.types import Outcome, Resolution, ScoreReceipt, Tally
 from quorum.voting.ineligible import majority_cluster
 
@@ -128,7 +129,7 @@ def vote_metrics(
         "vote/num_intransitive_merges": float(sum(t.num_intransitive_merges for t in tallies)),
         "vote/num_undecided_pairs": float(sum(t.num_undecided_pairs for t in tallies)),
         "vote/num_revealed_labels": float(
-            sum(t.jury_provenance in REVEALED or r.provenance in REVEALED for t, r in pairs)
+            sum(_is_from(t.jury_provenance, REVEALED) or _is_from(r.provenance, REVEALED) for t, r in pairs)
         ),
     }
     entropies = [entropy(tally.sizes) for tally in tallies if any(tally.sizes)]
@@ -150,7 +151,7 @@ def vote_metrics(
         values["vote/weight_mean"] = sum(receipt.weight for receipt in receipts) / len(receipts)
         values["vote/penalised_share"] = sum(receipt.penalty > 0 for receipt in receipts) / len(receipts)
     for name, provenances in EXTERNAL_VOTE_METRICS.items():
-        judged = [t for t in tallies if t.jury_provenance in provenances and max(t.jury, default=-1) >= 0]
+        judged = [t for t in tallies if _is_from(t.jury_provenance, provenances) and max(t.jury, default=-1) >= 0]
         if judged:
             values[name] = sum(_agrees_with_jury(tally) for tally in judged) / len(judged)
     modal = modal_answers(tallies, range(len(tallies)) if prompt_ids is None else prompt_ids)
@@ -159,6 +160,10 @@ def vote_metrics(
         values["vote/modal_answer_share"] = max(modal.values()) / sum(modal.values())
         values["vote/modal_answer_entropy"] = entropy(modal.values())
     return values
+
+
+def _is_from(provenance: str, sources: Sequence[str]) -> bool:
+    return built_in_name("labels", provenance) in sources
 
 
 def _agrees_with_jury(tally: Tally) -> bool:

@@ -196,7 +196,7 @@ def _cores_per_actor(config: RunConfig) -> dict[str, int]:
     """Return default values for the settings `cluster.cpus_per_sampler` and `cluster.cpus_per_rank`, by name."""
     rollout, teacher = config.rollout, started_teacher(config)
     is_local_synchronous = config.cluster.address == "local" and not rollout.max_off_policy_steps
-    if not is_local_synchronous or rollout.engine.name != "vllm":
+    if not is_local_synchronous or not rollout.uses_vllm:
         return {name: _get(config, name) for name in _CORES}
     num_samplers = rollout.num_started + (teacher.num_samplers if teacher is not None else 0)
     counts = num_samplers * rollout.tensor_parallel_size, config.learner.num_ranks

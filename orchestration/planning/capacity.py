@@ -126,9 +126,9 @@ def check_memory(
     """
     config = with_safe_mode(config)
     is_small = (model.num_parameters or SMALL_MODEL + 1) <= SMALL_MODEL
-    if config.rollout.engine.name == "vllm" and plan.device == "cuda" and not is_small:
+    if config.rollout.uses_vllm and plan.device == "cuda" and not is_small:
         return _check_gpus(config, plan, gpus)
-    if config.rollout.engine.name != "vllm" or plan.device == "cuda" or config.cluster.address != "local":
+    if not config.rollout.uses_vllm or plan.device == "cuda" or config.cluster.address != "local":
         return [], []
     shape = None if is_small else read_shape(config.model)
     found, there = estimate_process_memory(config, plan, shape, longest_prompt), memory_bytes()[0]

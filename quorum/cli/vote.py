@@ -152,7 +152,7 @@ def _vote(
         if not votes.num_groups:
             raise DataError(f"{paths[0]} contains no groups to vote on. Pass a run or file that has completions.")
         print_escaped(_describe_input(paths, votes.num_groups, sorted(votes.sizes), base), flush=True)
-        if stored.config is not None and stored.config.voting.labels.name != base.labels.name:
+        if stored.config is not None and not stored.config.voting.uses_own_vote:
             name = stored.config.voting.labels.name
             print_escaped(
                 f"Note: the run's label source ({name}) is not available offline, so each group uses its own vote."

@@ -34,6 +34,7 @@ from ..analysis.evaluation import (
 )
 from ..analysis.report.verdict import CONTROLS
 from ..errors import ConfigError, DataError
+from ..registry import built_in_name
 from ..stats import format_difference
 from ..utils.terminal import format_table
 from .runner import ArmRun
@@ -93,7 +94,7 @@ def controls_experiment(source: str, overrides: Sequence[str], config: RunConfig
     """
     if config.run.mode != "train":
         raise ConfigError(f"quorum controls needs run.mode=train, got run.mode={config.run.mode}. Set run.mode=train.")
-    if (rule := config.voting.rule.name) in CONTROLS.values():
+    if built_in_name("rule", rule := config.voting.rule.name) in CONTROLS.values():
         raise ConfigError(
             f"quorum controls compares a vote with the controls, but voting.rule={rule} is itself a control. Set "
             "voting.rule to the rule that you want to test, such as majority."

@@ -126,7 +126,7 @@ def vote_on(
         pasts: the voting history of each group's prompt, if the vote needs it.
     """
     groups, tallies = list(stored.groups), list(stored.tallies)
-    if voting.section.labels.name == "vote":
+    if voting.section.uses_own_vote:
         tallies = voting.tally(groups, extractors=[extractors.get(group.prompt_id) for group in groups])
         tallies = [replace(new, terms=old.terms) for new, old in zip(tallies, stored.tallies, strict=True)]
     if scores:
@@ -267,7 +267,8 @@ def replay(
     began = time.monotonic()
     check_model_dir(config.model)
     check_steps(path, span)
-    if (name := config.voting.labels.name) != "vote":
+    if not config.voting.uses_own_vote:
+        name = config.voting.labels.name
         say(
             f"The labels came from external votes (voting.labels={name}). Label selection and rewards are recomputed "
             "from the stored tallies, but answers are not extracted or compared again."
@@ -311,7 +312,7 @@ def _replay_steps(
     steps = range(span.first, span.last)
     ledger = {(row.branch, row.group_id): row for row in read_ledger(path, steps)}
     logged = RunReader(path).rows(METRICS_FILE, steps=steps)
-    extractors = extractors_by_prompt(config) if config.voting.labels.name == "vote" else {}
+    extractors = extractors_by_prompt(config) if config.voting.uses_own_vote else {}
     held_labels = read_labels(checkpoint_of_step(path, span.first)[0]) if span.first else {}
     history = label_history(config.voting, held_labels)
     base, columns = load_base_agreements(config), columns_by_prompt(config)
@@ -397,13 +398,13 @@ def _check_votes(old: VotingSection, new: VotingSection) -> None:
     It therefore rejects a new external source. With the run's own external source, it also rejects changes to how
     answers are extracted or compared.
     """
-    if new.labels.name not in (old.labels.name, "vote"):
+    if new.labels.name != old.labels.name and not new.uses_own_vote:
         raise ConfigError(
             f"A replay cannot switch to voting.labels={new.labels.name}, because the run did not store labels from "
             "that source. Remove the override, or set voting.labels=vote to use each group's own majority."
         )
     read = [name for name in ("extractor", "equivalence", "truncated") if getattr(old, name) != getattr(new, name)]
-    if read and new.labels.name != "vote":
+    if read and not new.uses_own_vote:
         raise ConfigError(
             f"A replay cannot change voting.{read[0]} with voting.labels={new.labels.name}. With that label source, "
             "the replay reuses the stored answers instead of extracting them again. Remove the override, or also "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorum.registry import Entry, Registry
+from quorum.registry import Entry, Registry, declare_built_ins
 
 from .fake import FakeEngine, FakeOptions
 from .vllm import create_engine
@@ -13,3 +13,4 @@ ENGINES: Registry = {
     "fake": Entry(target=FakeEngine, options=FakeOptions),
 }
 """The inference engines by name. Each `Entry` holds a callable `(settings, options)` that creates an `Engine`."""
+declare_built_ins("engine", ENGINES)

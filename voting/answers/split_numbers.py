@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
+from quorum.registry import built_in_name
 from quorum.types import Tally
 
 from .ground_truth import LEADING_ZERO
@@ -30,7 +31,7 @@ class SplitNumberWarning:
         for advice in sorted({tally.advice for tally in tallies if tally.advice} - self._given_advice):
             self._given_advice.add(advice)
             _LOG.warning("%s", advice)
-        if self._has_warned or equivalence not in _COMPARE_TEXT:
+        if self._has_warned or built_in_name("equivalence", equivalence) not in _COMPARE_TEXT:
             return
         if pair := next(filter(None, (_same_number(tally.representatives) for tally in tallies)), None):
             self._has_warned = True

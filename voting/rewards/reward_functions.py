@@ -112,7 +112,7 @@ def load_functions(section: VotingSection, callables: Mapping[str, Function] | N
                 "named parameter receives the pseudo-label automatically. Set the term's `needs_label` to true if the "
                 "function needs the pseudo-label, and to false otherwise."
             )
-        has_old_results = section.equivalence.name == "sql" and uses_past_votes(section)
+        has_old_results = section.runs_queries and uses_past_votes(section)
         if has_old_results and name != VERIFIER and loaded[-1].needs_label:
             problems.append(
                 f"{setting}: the function {settings.function} needs the winning SQL query, but voting.labels="

@@ -72,7 +72,7 @@ def settings_that_need_full_groups(config: RunConfig) -> list[str]:
     conflicts = {
         f"{', '.join(functions)} in voting.rewards can reward {has_signal}. Keep only the vote's reward": functions,
         f"voting.rule={voting.rule.name} rewards {has_signal}. Use another rule": (
-            rule.refine is not None or voting.rule.name == "random"
+            rule.refine is not None or rule.is_random
         ),
         f"voting.labels={voting.labels.name} needs all completions of each prompt's paraphrase. Use another label "
         "source": make_source(voting.labels)[0].supply == "views",

@@ -12,6 +12,7 @@ from quorum.data.ground_truth.references import load_agreements
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import DataError, NothingToLearn, StorageError
 from quorum.learner.batching import StepTable
+from quorum.registry import built_in_name
 from quorum.types import EndState, Outcome, Prompt, PromptData, Resolution, ScoreReceipt, Tally, UpdateStats
 from quorum.utils.terminal import escape_control_characters
 from quorum.voting.extractors.structure import suggest_extractor
@@ -183,7 +184,7 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
     shown = "".join(f"\n  | {_short(text)}" for text in examples)
     suggested = next(filter(None, map(suggest_extractor, examples)), None)
     is_unread = metric in ("vote/unparsed_share", "vote/ineligible_share")
-    if is_unread and suggested and config.voting.extractor.name == "auto":
+    if is_unread and suggested and built_in_name("extractor", config.voting.extractor.name) == "auto":
         advice = (
             "The completions contain records, function calls or SQL queries, which the extractor auto does not read. "
             f"Set voting.extractor={suggested}" + (" and voting.equivalence=sql." if suggested == "sql" else ".")

@@ -130,7 +130,7 @@ def batch_metrics(config: RunConfig, timings: Mapping[SamplerHandle, Sequence[Re
     for sampler, finished in timings.items():
         if not finished and not sampler.is_idle:
             continue
-        defaults = DEVICE_DEFAULTS[sampler.settings.device] if rollout.engine.name == "vllm" else {}
+        defaults = DEVICE_DEFAULTS[sampler.settings.device] if rollout.uses_vllm else {}
         options = {**defaults, **sampler.settings.engine_options}
         capacity = min(dispatched, options.get("max_num_seqs") or options.get("max_running") or dispatched)
         longest = max(finished, default=RequestTiming(1, 0, 0.0))

@@ -9,6 +9,7 @@ from typing import Any
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError
+from quorum.registry import built_in_name
 from quorum.voting.answers.sql_execution import find_database
 from quorum.voting.equivalence import Sql, make_equivalence
 
@@ -20,7 +21,7 @@ def database_paths(section: VotingSection, prompts: Iterable[Mapping[str, Any]])
         ConfigError: The column with the paths is not listed in `voting.columns`.
         DataError: A prompt names no database.
     """
-    equivalence = make_equivalence(section.equivalence) if section.equivalence.name == "sql" else None
+    equivalence = make_equivalence(section.equivalence) if section.runs_queries else None
     if not isinstance(equivalence, Sql):
         return []
     if missing := [name for name in equivalence.columns if name not in section.columns]:
@@ -35,8 +36,8 @@ def database_paths(section: VotingSection, prompts: Iterable[Mapping[str, Any]])
 def sql_notes(config: RunConfig) -> list[str]:
     """Return a warning if the run extracts SQL queries but compares them with an equivalence for short answers."""
     sources, name = (*config.data.train, *config.evaluation.data), config.voting.equivalence.name
-    extractors = {source.extractor or config.voting.extractor.name for source in sources}
-    if "sql" not in extractors or name not in ("exact", "math_verify", "numeric"):
+    extractors = {built_in_name("extractor", source.extractor or config.voting.extractor.name) for source in sources}
+    if "sql" not in extractors or built_in_name("equivalence", name) not in ("exact", "math_verify", "numeric"):
         return []
     return [
         f"The extractor is sql, but voting.equivalence={name} does not run queries. Two queries with the same result "

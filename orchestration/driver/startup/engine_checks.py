@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from quorum.configs.schema import RunConfig
 from quorum.data.ground_truth.answer_forms import requested_formats
 from quorum.errors import ConfigError
+from quorum.registry import built_in_name
 from quorum.utils.reasoning import MARKERS
 
 
@@ -21,7 +22,7 @@ def check_sampling(config: RunConfig, *, syncs_weights: bool) -> None:
 
 def _problems(config: RunConfig, *, syncs_weights: bool) -> Iterator[str]:
     rollout = config.rollout
-    if rollout.engine.name == "fake" and syncs_weights:
+    if built_in_name("engine", rollout.engine.name) == "fake" and syncs_weights:
         yield (
             "rollout.engine=fake cannot be used with run.mode=train, because the fake engine has no model that could "
             "receive the learner's weights. Set run.mode=rollout_only, or rollout.engine=vllm."
@@ -32,7 +33,7 @@ def _problems(config: RunConfig, *, syncs_weights: bool) -> Iterator[str]:
     if rollout.engine.options.get("speculative_config"):
         speculation = "rollout.engine.options.speculative_config"
     for name, min_p in (("rollout.min_p", rollout.min_p), ("evaluation.min_p", config.evaluation.min_p)):
-        if min_p and speculation and rollout.engine.name == "vllm":
+        if min_p and speculation and rollout.uses_vllm:
             yield (
                 f"{name}={min_p:g} cannot be used with {speculation}, because vLLM does not support min-p sampling "
                 "with speculative decoding. Remove one of the two settings."

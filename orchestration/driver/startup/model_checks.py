@@ -55,7 +55,7 @@ _TYPES_WITHOUT_MIXED_WINDOWS = ("qwen2", "qwen2_moe", "qwen3")
 
 def check_sampler_parity(config: RunConfig) -> None:
     """Raise `ConfigError` if vLLM would not compute the model that config.json describes."""
-    if config.rollout.engine.name != "vllm":
+    if not config.rollout.uses_vllm:
         return
     is_native = vllm_context(config) is not None
     for path, architecture in _architectures([config.model]):
@@ -173,7 +173,7 @@ def check_torchvision(config: RunConfig, model: ModelFacts) -> None:
     The nodes of a Ray cluster are not checked. The check is also skipped if the vLLM option `model_impl` is set.
     """
     engine = config.rollout.engine
-    if engine.name != "vllm" or "model_impl" in engine.options or config.cluster.address != "local":
+    if not config.rollout.uses_vllm or "model_impl" in engine.options or config.cluster.address != "local":
         return
     is_needed = model.has_vision_tower or model.model_type in _TEXT_MODELS_THAT_NEED_TORCHVISION
     if not is_needed or model.model_type in vision.RUNS_WITHOUT_TORCHVISION or vision.has_torchvision():

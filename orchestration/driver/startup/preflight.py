@@ -310,7 +310,7 @@ def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan
 
 def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:
     """Validate the user's vLLM options. Without such options, the check is skipped to avoid importing vLLM."""
-    if config.rollout.engine.name != "vllm" or not config.rollout.engine.options:
+    if not config.rollout.uses_vllm or not config.rollout.engine.options:
         return
     from quorum.rollout.engines.vllm_options import validate_engine_options
 

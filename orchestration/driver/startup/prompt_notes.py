@@ -11,7 +11,7 @@ from quorum.data.prompts.loading import PromptSet
 from quorum.data.prompts.render import Remark
 from quorum.types import Prompt
 from quorum.voting.api import Voting
-from quorum.voting.extract import CANONICAL
+from quorum.voting.extract import entry_of
 
 # ---- Notes on the rendered prompts
 
@@ -119,7 +119,7 @@ def check_formats(
             source = sources[index]
             has_tools = bool(source.columns.tools or config.rollout.tools)
             names, is_read = _test_extractor(voting, prompts.prompts[place], source, has_tools=has_tools)
-            if not is_read and (source.extractor or config.voting.extractor.name) in CANONICAL:
+            if not is_read and entry_of(source.extractor or config.voting.extractor.name).is_canonical:
                 is_read = None  # The example answers are not records, tool calls or classes.
             setting = f"{section}.{index}.extractor" if source.extractor else "voting.extractor"
             note = (

@@ -16,6 +16,7 @@ from quorum.configs.sections import Plugin
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
+from quorum.registry import built_in_name
 from quorum.voting.answers.sql_execution import RESULT
 from quorum.voting.api import Voting
 from quorum.voting.extract import extractor_of
@@ -59,13 +60,14 @@ class Grader:
         Raises:
             ConfigError: the extractor or the equivalence is unknown.
         """
-        used = Plugin(name="math_verify") if section.equivalence.name == "raw" else section.equivalence
+        equivalence = built_in_name("equivalence", section.equivalence.name)
+        used = Plugin(name="math_verify") if equivalence == "raw" else section.equivalence
         reading = VotingSection(extractor=section.extractor, equivalence=used, service=section.service)
         self._section, self._run, self._voting = section, run, Voting(reading, plugins=plugins)
         # These equivalences cannot read LaTeX. The workers of math-verify start only when they are first needed.
         self._latex: Voting | None = None
         is_short = answer_kind(section) is AnswerKind.SHORT
-        if used.name in ("exact", "numeric") and is_short and not section.predates_version_7:
+        if equivalence in ("exact", "numeric") and is_short and not section.predates_version_7:
             self._latex = Voting(VotingSection(equivalence=Plugin(name="math_verify"), service=section.service))
         self._given_columns = columns
         self._cache: dict[_Comparison, bool] = {}

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from quorum.configs.schema import Plugin
-from quorum.registry import Entry, Registry
+from quorum.registry import Entry, Registry, built_in_name, declare_built_ins
 
 from .mlflow import URI, MlflowOptions, MlflowSink, relative_store_problem
 from .prometheus import PrometheusOptions, PrometheusSink
@@ -26,6 +26,7 @@ Each entry holds an options class, and a `target` callable that builds a `Metric
 A sink must not connect to its server before `open` is called. If the sink has a `package` attribute, a run requires
 that Python package to be installed.
 """
+declare_built_ins("sink", SINKS)
 _UPLOADS = "working_dir_files"
 """The directory into which Ray unpacks a job's uploaded files. Ray deletes them when the job ends."""
 
@@ -43,12 +44,13 @@ def temporary_store_problems(sinks: Iterable[Plugin], folder: Path) -> list[str]
         return []
     problems = []
     for sink in sinks:
+        tracker = built_in_name("sink", sink.name)
         lost = "so the metrics would be written to Ray's temporary job folder and deleted with it"
-        if sink.name == "mlflow" and (reason := relative_store_problem()):
+        if tracker == "mlflow" and (reason := relative_store_problem()):
             problems.append(
                 f"report.sinks: mlflow: {reason}, {lost}. Set {URI} on the cluster's nodes to a server address or an "
                 "absolute location, such as sqlite:////shared/mlflow.db."
             )
-        if sink.name == "tensorboard" and not Path(str(sink.options.get("log_dir", "/"))).is_absolute():
+        if tracker == "tensorboard" and not Path(str(sink.options.get("log_dir", "/"))).is_absolute():
             problems.append(f"report.sinks: tensorboard: log_dir is a relative path, {lost}. Use an absolute path.")
     return problems

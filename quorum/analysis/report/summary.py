@@ -97,8 +97,7 @@ def _describe_training(view: RunView) -> str:
             f"{config.model.path} ran generation and voting for {steps} of {config.run.num_steps} steps. "
             f"{completions}. Nothing was learned, because run.mode is rollout_only.{status}"
         )
-    labels = config.voting.labels.name
-    on = "without labels" if labels == "vote" else f"with voting.labels={labels}"
+    on = "without labels" if config.voting.uses_own_vote else f"with voting.labels={config.voting.labels.name}"
     size = f"{'up to ' if config.rollout.adaptive else ''}{config.rollout.completions_per_prompt}"
     return (
         f"{config.model.path} was trained for {steps} of {config.run.num_steps} steps {on}, using "

@@ -9,6 +9,7 @@ from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 
+from ...registry import built_in_name
 from ...utils.terminal import counted, shell_quote
 from ..charts import share
 from ..evaluation import (
@@ -86,7 +87,8 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             "Judge the run by the similarity to the ground truth (eval/reference_similarity)."
         )
     notes += left_out_notes(view.evaluations[-1].get("num_unusable_references", 0))
-    if is_trained and view.config.run.mode == "train" and view.config.voting.rule.name not in CONTROLS.values():
+    is_control = built_in_name("rule", view.config.voting.rule.name) in CONTROLS.values()
+    if is_trained and view.config.run.mode == "train" and not is_control:
         notes.append(
             "To see what training achieves without the vote, with format-only or random rewards, run "
             f"`quorum controls {shell_quote(view.path / 'config.yaml')}`."

@@ -134,7 +134,7 @@ def _equivalent_pairs(
     `given` holds, for each prompt, the answer of the model at each training step.
     """
     section = config.voting
-    if section.equivalence.name == "sql":  # Queries are stored as their results, which are compared as text.
+    if section.runs_queries:  # Queries are stored as their results, which are compared as text.
         return set()
     reading = VotingSection(extractor=section.extractor, equivalence=section.equivalence, service=section.service)
     with Voting(reading, plugins=config.run.plugins) as voting:

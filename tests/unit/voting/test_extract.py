@@ -13,7 +13,7 @@ from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError
 from quorum.registry import Entry, Options
 from quorum.voting import extractors
-from quorum.voting.extract import EXTRACTORS, VERBATIM, ExtractorEntry, extract_with, make_extractor
+from quorum.voting.extract import EXTRACTORS, ExtractorEntry, entry_of, extract_with, make_extractor
 from tests.support.votes import default_extractor
 
 _LINEAR = [
@@ -42,7 +42,7 @@ def test_these_extractors_are_linear_by_default() -> None:
             "label",
             "sql",
             "chain",
-            *(f"{name}_1" for name in (*_LINEAR, "chain") if name not in VERBATIM | {"auto"}),
+            *(f"{name}_1" for name in (*_LINEAR, "chain") if name != "auto" and not entry_of(name).is_verbatim),
         ]
     )
 

@@ -13,7 +13,7 @@ import pytest
 
 from quorum.configs.schema import Plugin
 from quorum.voting.api import Voting, default_section
-from quorum.voting.extract import CANONICAL, EXTRACTORS, VERBATIM, make_extractor
+from quorum.voting.extract import EXTRACTORS, entry_of, make_extractor
 from quorum.voting.variants import variant
 
 DATA = Path(__file__).parents[3] / "data"
@@ -43,7 +43,8 @@ WRITTEN = {
 READERS = sorted(
     name
     for name in EXTRACTORS
-    if name not in VERBATIM | CANONICAL | {"choice", "json_field"} and not name.endswith("_1")
+    if not (entry_of(name).is_verbatim or entry_of(name).is_canonical)
+    if name not in {"choice", "json_field"} and not name.endswith("_1")
 )
 
 
