@@ -217,6 +217,12 @@ def overlong_penalty(num_tokens: NDArray[np.int64], section: OverlongSection, li
     return section.penalty * np.clip(over / section.penalty_tokens, 0.0, 1.0)
 
 
+def needs_critic(section: LearnerSection) -> bool:
+    """Return whether the advantage estimator needs a critic."""
+    algorithm: Algorithm = ALGORITHMS[section.algorithm.name].target
+    return algorithm.needs_critic
+
+
 def needs_reference(section: KLSection) -> bool:
     """Return whether the learner must load a reference model, either to penalize the KL or to log it."""
     return section.coefficient > 0 or section.measure

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.learner.batching import MAX_COALESCED_BYTES, bucket_elements, needs_reference
+from quorum.learner.batching import MAX_COALESCED_BYTES, bucket_elements, needs_critic, needs_reference
 from quorum.learner.devices import DEVICES
 from quorum.learner.micro_batches import MIN_REPEATED_SHARE, micro_batch_tokens, reuse_charge
 from quorum.voting.resolve import needs_scores
@@ -380,7 +380,7 @@ def _other_models(config: RunConfig, policy: _Sharded, shape: ModelShape, on_gpu
     if kl and not is_average and not (section.lora.rank and section.kl.reference == "base"):
         yield Part("reference model", policy.weight * held)
         yield Part("gathered reference", policy.weight * live, phase="passes")
-    if section.algorithm.name == "ppo":  # The whole critic is trained. Its activations never coexist with the policy's.
+    if needs_critic(section):  # The whole critic is trained. Its activations never coexist with the policy's.
         critic = _Sharded(section, whole)
         buffers = (part for part in _buckets(critic, shape, on_gpu) if part.phase == "always")
         for part in (*critic.state(), *buffers, *critic.gathered()):
@@ -404,7 +404,7 @@ def checkpoint_bytes(config: RunConfig, num_parameters: int, num_trained: int) -
     section = config.learner
     weight = 0 if section.stage == 3 else _Sharded(section, num_trained).weight  # ZeRO-3 saves only master weights.
     of_each = weight + 2 * FLOAT + (FLOAT if section.stage else 0)
-    of_critic = num_parameters * of_each if section.algorithm.name == "ppo" else 0
+    of_critic = num_parameters * of_each if needs_critic(section) else 0
     return num_trained * (of_each + FLOAT * _keeps_average(config)) + of_critic
 
 

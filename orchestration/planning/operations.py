@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from quorum.configs.schema import RunConfig
-from quorum.learner.batching import needs_reference
+from quorum.learner.batching import needs_critic, needs_reference
 from quorum.learner.devices import DEVICES, USABLE_SPARE_SHARE
 from quorum.learner.micro_batches import MIN_REPEATED_SHARE, REPEATED_WEIGHT, micro_batch_tokens
 
@@ -61,7 +61,7 @@ def learner_flops_per_token(config: RunConfig, shape: ModelShape, mean: float, r
     update = body * (1 + recomputed / shape.layers) + head * (2 - 1 / num_chunks)
     update += backward * (weights + head) + ATTENTION_BACKWARD * attention
     before = (body + head) * (needs_reference(section.kl) + config.has_policy_pass)
-    if section.algorithm.name == "ppo":  # The critic has no logits. It trains all its weights, even with LoRA.
+    if needs_critic(section):  # The critic has no logits. It trains all its weights, even with LoRA.
         update += body * (1 + bool(section.gradient_checkpointing)) + 2 * weights + ATTENTION_BACKWARD * attention
         before += body
     return update * section.epochs_per_step + before

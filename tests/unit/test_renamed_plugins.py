@@ -1,5 +1,6 @@
 """A built-in plug-in behaves the same under another name."""
 
+import re
 import sys
 from pathlib import Path
 
@@ -9,15 +10,19 @@ from quorum import load_config
 from quorum.configs.schema import VotingSection
 from quorum.data.ground_truth.answer_kinds import answer_kind
 from quorum.errors import ConfigError
+from quorum.learner.algorithms import ALGORITHMS, Algorithm
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.groups.adaptive import settings_that_need_full_groups
 from quorum.orchestration.driver.startup.database_checks import sql_notes
 from quorum.orchestration.monitoring.trackers.registry import temporary_store_problems
 from quorum.orchestration.monitoring.vote_metrics import vote_metrics
+from quorum.orchestration.planning.memory import checkpoint_bytes, learner_memory
+from quorum.orchestration.planning.operations import learner_flops_per_token
 from quorum.registry import _REGISTRIES, Entry, built_in_name
 from quorum.voting import EXTRACTORS, Jury, as_groups, vote
 from quorum.voting.answer_endings import reads_closing_marks
 from quorum.voting.extract import extractor_of
+from tests.support.published_models import shape_of
 
 KINDS = {"guard.detectors": "detector", "guard.safe_labels": "labels", "report.sinks": "sink"}
 LOOP = r"\boxed{12}" * 17
@@ -84,3 +89,25 @@ def test_an_older_run_keeps_the_rules_of_its_renamed_extractor(monkeypatch):
     monkeypatch.setitem(EXTRACTORS, "mine", EXTRACTORS["boxed_raw"])
     section = VotingSection(extractor="mine")
     assert [extractor_of(one)(LOOP) for one in (section, section.before_version_7())] == ["12", None]
+
+
+@pytest.mark.all
+def test_the_planner_counts_the_critic_of_any_estimator_that_needs_one(monkeypatch):
+    monkeypatch.setitem(ALGORITHMS, "mine", Entry(Algorithm(print, level="token", needs_critic=True)))
+    shape = shape_of("Qwen/Qwen2.5-Math-1.5B")
+
+    def costs(name):
+        config = load_config("demo", [f"learner.algorithm={name}"])
+        memory, operations = learner_memory(config, shape, on_gpu=True), learner_flops_per_token(config, shape, 9, 0)
+        return memory, operations, checkpoint_bytes(config, 1000, 1000)
+
+    assert all(mine == ppo != rloo for mine, ppo, rloo in zip(costs("mine"), costs("ppo"), costs("rloo"), strict=True))
+
+
+def test_no_code_compares_the_name_of_a_configured_plugin():
+    root = Path(__file__).parents[2]
+    pattern = re.compile(r'\b(algorithm|engine|equivalence|extractor|labels|loss|rule)\.name ([!=]=|in|not in) \(?"')
+    folders = ("configs", "data", "learner", "orchestration", "quorum", "rollout", "voting")
+    files = {file.resolve() for folder in folders for file in (root / folder).rglob("*.py")}
+    found = sorted(file.name for file in files for _ in pattern.finditer(file.read_text()))
+    assert found == ["trust.py", "voting_sections.py"], "only these two checks must run before plug-ins are imported"
