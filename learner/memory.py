@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from quorum.device_failures import as_device_failure, is_device_failure
-from quorum.errors import LearnerError, LearnerOutOfMemory, first_line
+from quorum.device_failures import classify
+from quorum.errors import FailureKind, LearnerError, LearnerOutOfMemory, first_line
 from quorum.utils.machine import memory_bytes
 
 from . import devices
@@ -42,8 +42,8 @@ def translate_out_of_memory(rank: int, doing: str) -> Iterator[None]:
         if not is_out and not any(sign in str(error) for sign in _OUT_OF_MEMORY_TEXTS):
             raise
         found = LearnerOutOfMemory(f"learner rank {rank} ran out of memory in {doing}: {first_line(error)}")
-        is_on_device = isinstance(error, torch.OutOfMemoryError) or is_device_failure(first_line(error))
-        raise as_device_failure(found, is_on_device) from error
+        is_on_device = isinstance(error, torch.OutOfMemoryError) or classify(first_line(error)) is not FailureKind.OTHER
+        raise found.of_kind(FailureKind.DEVICE if is_on_device else FailureKind.OTHER) from error
 
 
 def storage_of(tensor: Tensor) -> int:
@@ -102,7 +102,7 @@ class CpuOffloader:
                 f"GPU. Only {available / 1e9:.1f} GB of CPU memory is free. Free some CPU memory, lower "
                 "rollout.engine.options.gpu_memory_utilization, or set cluster.colocate=false."
             )
-            raise as_device_failure(error)  # Safe mode offloads nothing if a smaller KV cache makes enough room.
+            raise error.of_kind(FailureKind.DEVICE)  # A smaller KV cache may make the offload unnecessary.
         for key, storage in new.items():
             is_pinned = devices.DEVICES[storage.device.type].has_streams
             self._buffers[key] = torch.empty(storage.nbytes(), dtype=torch.uint8, pin_memory=is_pinned)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from quorum.device_failures import as_device_failure, find_crash, is_device_failure
-from quorum.errors import LearnerOutOfMemory, QuorumError, RankFailure, first_line
+from quorum.device_failures import classify, find_crash
+from quorum.errors import FailureKind, LearnerOutOfMemory, QuorumError, RankFailure, first_line
 
 READ_SECONDS = 20.0
 """Timeout for reading a dead rank's output on another node."""
@@ -40,16 +40,16 @@ def explain_failure(
         names = " and ".join(f"rank {rank} (pid {pids[rank] if pids else None})" for rank in dead)
         crashes = [find_crash(_read_output(*output_files[rank])) if output_files else None for rank in dead]
         if all(crashes):  # If one rank was killed, NCCL may have aborted the others.
-            return as_device_failure(RankFailure(f"learner {names} crashed during {phase}: {crashes[0]}"))
+            return RankFailure(f"learner {names} crashed during {phase}: {crashes[0]}").of_kind(FailureKind.DEVICE)
         return RankFailure(f"learner {names} died during {phase}: {first_line(next(iter(dead.values())))}")
     causes = {rank: getattr(error, "cause", error) for rank, error in errors.items()}
     if own := [cause for cause in causes.values() if isinstance(cause, QuorumError)]:
         return own[0]
     messages = {rank: f"{type(cause).__name__}: {cause}" for rank, cause in causes.items()}
-    on_device = [rank for rank, message in messages.items() if is_device_failure(message, str(errors[rank]))]
+    on_device = [rank for rank, text in messages.items() if classify(text, str(errors[rank])) is not FailureKind.OTHER]
     rank = (on_device or list(messages))[0]
     failure = RankFailure(f"learner rank {rank} failed during {phase}: {messages[rank]}")
-    return as_device_failure(failure, bool(on_device))
+    return failure.of_kind(FailureKind.DEVICE if on_device else FailureKind.OTHER)
 
 
 def _read_output(node_id: str, path: str) -> str:

@@ -16,8 +16,7 @@ from typing import Any, NamedTuple
 
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
-from quorum.device_failures import as_device_failure
-from quorum.errors import QuorumError, RankFailure, ResourceError, StorageError
+from quorum.errors import FailureKind, QuorumError, RankFailure, ResourceError, StorageError
 from quorum.sync.messages import WeightManifest
 from quorum.types import GroupScores, TrainingBatch, UpdateStats
 from quorum.utils.worker_log import relay
@@ -463,7 +462,7 @@ class LearnerRanks:
                 )
                 # Ranks that respond but make no progress on GPUs are usually stuck in a kernel or a collective.
                 is_stuck = self.device == "cuda" and all(answers) and limit.error is RankFailure
-                raise as_device_failure(error, is_stuck)
+                raise error.of_kind(FailureKind.DEVICE if is_stuck else FailureKind.OTHER)
         return [ray.get(ref, timeout=PROBE_SECONDS) for ref in refs]
 
     def _failure(self, refs: Sequence[Any], phase: str) -> QuorumError:

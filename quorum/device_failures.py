@@ -2,20 +2,19 @@
 
 A device failure is an error that names CUDA or a kernel library, an error raised inside such a library, or a crash in
 native code. Errors of configuration or data, killed processes and lost nodes are not device failures.
+
+torch and vLLM report most of these failures only as text. That text is classified once, where Quorum catches the
+library's error. All later code reads `QuorumError.kind`.
 """
 
 from __future__ import annotations
 
 import re
-from typing import TypeVar
 
-from .errors import QuorumError
-
-DEVICE_FAILURE = "device failure"
-"""Text that Quorum puts into a message if only a traceback, a log or a timeout shows that the device failed."""
+from .errors import FailureKind
 
 _DEVICE_WORDS = re.compile(
-    rf"{DEVICE_FAILURE}|\bcuda\b|\bcu(blas|dnn|mem)|\bnccl|triton|inductor|dynamo|flash[_ ]?(attention|attn|infer)"
+    r"\bcuda\b|\bcu(blas|dnn|mem)|\bnccl|triton|inductor|dynamo|flash[_ ]?(attention|attn|infer)"
     r"|\b(torch\.OutOfMemory|Accelerator)Error|No available memory for the cache",
     re.IGNORECASE,
 )
@@ -35,23 +34,17 @@ _CRASH = re.compile(
     r"|SIG(SEGV|ABRT|BUS|ILL|FPE) received"
 )
 
-AnyError = TypeVar("AnyError", bound=QuorumError)
 
-
-def is_device_failure(message: str, traceback: str = "") -> bool:
-    """Return whether an error's `message`, or the innermost frame of its `traceback`, shows a device failure."""
+def classify(message: str, traceback: str = "") -> FailureKind:
+    """Classify a library's error by its `message` and by the innermost frame of its `traceback`."""
     if _OTHER_CAUSES.search(message):
-        return False
+        return FailureKind.OTHER
     frames = _FRAME.findall(traceback)
-    return bool(_DEVICE_WORDS.search(_PATH.sub("", message)) or (frames and _DEVICE_FRAME.search(frames[-1])))
+    if _DEVICE_WORDS.search(_PATH.sub("", message)) or (frames and _DEVICE_FRAME.search(frames[-1])):
+        return FailureKind.DEVICE
+    return FailureKind.OTHER
 
 
 def find_crash(output: str) -> str | None:
     """Return the report of a crash in native code from a process's output, or None. A kill leaves no such report."""
     return found[0] if (found := _CRASH.search(output)) else None
-
-
-def as_device_failure(error: AnyError, is_so: bool = True) -> AnyError:
-    """Mark `error` as a device failure if `is_so` is true, and return it."""
-    error.is_device_failure = is_so
-    return error

@@ -31,6 +31,8 @@ import difflib
 import re
 import signal
 from collections.abc import Iterable, Sequence
+from enum import Enum, auto
+from typing import Self
 
 KILLED_FOR_MEMORY = "killed for memory"
 """Text that Quorum puts into an error message if Ray killed a process because its node ran out of memory."""
@@ -89,12 +91,24 @@ def nearest(name: str, candidates: Iterable[str], cutoff: float = 0.6) -> str | 
     return matches[0] if matches else None
 
 
+class FailureKind(Enum):
+    """The cause of a worker's failure, as far as recovery depends on it. The code that raises an error sets it."""
+
+    DEVICE = auto()
+    """GPU code raised an error or hung, or native code crashed."""
+    OTHER = auto()
+
+
 class QuorumError(Exception):
     """Base class of all errors that Quorum raises deliberately."""
 
     exit_code = 1
-    is_device_failure = False
-    """Whether safe mode may avoid this error. See `quorum/device_failures.py`."""
+    kind = FailureKind.OTHER
+
+    def of_kind(self, kind: FailureKind) -> Self:
+        """Classify this error, and return it."""
+        self.kind = kind
+        return self
 
 
 class ConfigError(QuorumError):
@@ -243,7 +257,7 @@ def translate(exc: BaseException, who: str, default: type[QuorumError]) -> Quoru
     if isinstance(cause, StaleSamplerError):
         return cause
     if isinstance(cause, StageError):
-        return type(cause)(f"{who}: {cause}")
+        return type(cause)(f"{who}: {cause}").of_kind(cause.kind)
     if isinstance(cause, QuorumError):
         return cause
     if is_actor_death(exc):
@@ -272,6 +286,12 @@ def is_actor_death(exc: BaseException) -> bool:
         exceptions.OutOfMemoryError,  # killed by Ray's memory monitor
     )
     return isinstance(exc, gone)
+
+
+def kind_of(exc: BaseException) -> FailureKind:
+    """Return the kind of a Quorum error, which may be wrapped in the error of a Ray call."""
+    cause = getattr(exc, "cause", None) or exc
+    return cause.kind if isinstance(cause, QuorumError) else FailureKind.OTHER
 
 
 def is_argument_lost(exc: BaseException) -> bool:

@@ -24,8 +24,17 @@ from typing import Any, Literal
 
 from quorum.configs.rollout_sections import RolloutSection
 from quorum.configs.schema import DeadlineSection
-from quorum.device_failures import is_device_failure
-from quorum.errors import RolloutError, StaleSamplerError, first_line, is_argument_lost, join_names, reason, translate
+from quorum.errors import (
+    FailureKind,
+    RolloutError,
+    StaleSamplerError,
+    first_line,
+    is_argument_lost,
+    join_names,
+    kind_of,
+    reason,
+    translate,
+)
 from quorum.types import GroupRequest, RolloutMetadata
 
 from .cost import spread_parts
@@ -377,7 +386,9 @@ class SamplerPool:
             try:
                 ray.get(ref, timeout=_FETCH_SECONDS)
             except (ray.exceptions.RayError, TimeoutError) as exc:
-                self.supervisor.handle_failure(sampler, f"its colocated engine failed to {method}: {reason(exc)}")
+                self.supervisor.handle_failure(
+                    sampler, f"its colocated engine failed to {method}: {reason(exc)}", kind_of(exc)
+                )
             else:
                 self.mark_stale(sampler)
 
@@ -522,9 +533,9 @@ class SamplerPool:
         """
         who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", is_argument_lost(error)
         found = translate(error, who, RolloutError)
-        is_healthy = type(found) in (StaleSamplerError, RolloutError) and not is_device_failure(first_line(found))
+        is_healthy = type(found) in (StaleSamplerError, RolloutError) and found.kind is FailureKind.OTHER
         if not lacks_past and not is_healthy:
-            self.supervisor.handle_failure(sampler, first_line(found))
+            self.supervisor.handle_failure(sampler, first_line(found), found.kind)
             return
         work = sampler.take(number)
         if lacks_past:  # The draft source was lost with its node. The sampler itself is healthy.

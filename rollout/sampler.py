@@ -13,14 +13,24 @@ import pickle
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from quorum.configs.load import import_plugins
-from quorum.errors import EngineTimeout, ResourceError, RolloutError, StaleSamplerError, WeightSyncError, first_line
+from quorum.device_failures import classify
+from quorum.errors import (
+    EngineTimeout,
+    FailureKind,
+    QuorumError,
+    ResourceError,
+    RolloutError,
+    StaleSamplerError,
+    WeightSyncError,
+    first_line,
+)
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, FinishReason, Float32Array, GroupRequest, RolloutGroup, RolloutMetadata
@@ -100,13 +110,14 @@ class Sampler:
         starting = f"{settings.engine} engine"
         try:
             with watchdog.marking(self._mark, folder), gc_paused():
-                await engine.start()
+                with _classifying_errors():
+                    await engine.start()
                 if settings.tools is not None:  # The engine must set its environment before transformers is imported.
                     starting = "tools"
                     await self._start_tools(settings.tools, engine)
         except ResourceError as exc:
             self._sweep()
-            raise ResourceError(f"{self._name}: its {starting} did not start: {exc}") from exc
+            raise ResourceError(f"{self._name}: its {starting} did not start: {exc}").of_kind(exc.kind) from exc
         self._engine = engine
         seconds = time.perf_counter() - began
         return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
@@ -167,7 +178,8 @@ class Sampler:
                 raise StaleSamplerError(self._settings.sampler_id, self._version, required)
             engine = self._running_engine()
             began, tokens_before = time.perf_counter(), engine.probe().tokens_generated
-            group, num_prefilled = await self._generate(whole)
+            with _classifying_errors():
+                group, num_prefilled = await self._generate(whole)
         finally:
             self._num_groups -= 1
         seconds, name = time.perf_counter() - began, self._settings.sampler_id
@@ -257,7 +269,8 @@ class Sampler:
         The check is skipped during a weight update, which blocks the engine and has its own timeouts.
         """
         if not self._is_updating:
-            await self._running_engine().check(seconds)
+            with _classifying_errors():
+                await self._running_engine().check(seconds)
 
     async def probe(self) -> EngineProbe:
         """Return the numbers of generated tokens, running completions and tool calls, without waiting."""
@@ -272,11 +285,13 @@ class Sampler:
         """
         self._require_idle("it can sleep")
         self._set_version(NO_VERSION)
-        await self._running_engine().sleep()
+        with _classifying_errors():
+            await self._running_engine().sleep()
 
     async def wake(self) -> None:
         """Allocate the engine's GPU memory again. The sampler needs a weight update before it can generate."""
-        await self._running_engine().wake()
+        with _classifying_errors():
+            await self._running_engine().wake()
 
     async def join_transfer(self, init: TransferInit) -> None:
         """Join the process group that `init` describes, over which the learner will send weights.
@@ -395,6 +410,21 @@ class Sampler:
         if self._engine is None:
             raise ResourceError(f"{self._name} has not been started or has already stopped.")
         return self._engine
+
+
+@contextmanager
+def _classifying_errors() -> Iterator[None]:
+    """Classify an error of the engine inside the `with` block, unless the engine has done so."""
+    try:
+        yield
+    except QuorumError as error:
+        if error.kind is FailureKind.OTHER:
+            error.kind = classify(str(error))
+        raise
+    except Exception as error:
+        if (kind := classify(str(error))) is FailureKind.OTHER:
+            raise
+        raise RolloutError(first_line(error)).of_kind(kind) from error
 
 
 def _with_prefix(prefix: str, error: WeightSyncError) -> WeightSyncError:

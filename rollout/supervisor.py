@@ -22,8 +22,17 @@ from typing import Any, Protocol
 
 from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
-from quorum.device_failures import DEVICE_FAILURE, as_device_failure, is_device_failure
-from quorum.errors import KILLED_FOR_MEMORY, QuorumError, ResourceError, RolloutError, is_actor_death, reason, translate
+from quorum.errors import (
+    KILLED_FOR_MEMORY,
+    FailureKind,
+    QuorumError,
+    ResourceError,
+    RolloutError,
+    is_actor_death,
+    kind_of,
+    reason,
+    translate,
+)
 from quorum.utils.worker_log import Message, relay
 
 from . import watchdog
@@ -317,8 +326,9 @@ class SamplerSupervisor:
         deadline = time.monotonic() + self._deadlines.start_seconds
         while starting := self.in_state(SamplerState.STARTING):
             if time.monotonic() >= deadline:
-                late = " ".join(map(self._why_late, starting))
-                raise as_device_failure(ResourceError(late), DEVICE_FAILURE in late)
+                late = [self._timeout_error(sampler) for sampler in starting]
+                kind = next((one.kind for one in late if one.kind is not FailureKind.OTHER), FailureKind.OTHER)
+                raise ResourceError(" ".join(map(str, late))).of_kind(kind)
             self._inbox.process_replies(max(0.0, min(POLL_SECONDS, deadline - time.monotonic())))
             if self.failure is not None:
                 raise self.failure
@@ -401,7 +411,7 @@ class SamplerSupervisor:
             if self._placements.prepare(sampler.slot):
                 self._start_engine(sampler)
         except ResourceError as error:
-            self._start_failed(sampler, f"sampler {sampler.sampler_id} did not start, because {error}")
+            self._start_failed(sampler, ResourceError(f"sampler {sampler.sampler_id} did not start, because {error}"))
 
     def _check_starts(self, now: float) -> None:
         """Check each starting sampler, and handle those that have exceeded `deadlines.start_seconds`.
@@ -417,9 +427,9 @@ class SamplerSupervisor:
             if now - sampler.since <= self._deadlines.start_seconds:
                 continue
             if sampler.placed_ref is None or not self.in_state(*ALIVE):
-                self._start_failed(sampler, self._why_late(sampler))
+                self._start_failed(sampler, self._timeout_error(sampler))
             else:  # A node may still join, and the other samplers work meanwhile.
-                self.log_event(f"{self._why_late(sampler)} It keeps waiting for a node.")
+                self.log_event(f"{self._timeout_error(sampler)} It keeps waiting for a node.")
                 sampler.is_unschedulable, sampler.since = True, now
 
     def _check_sampler(self, sampler: SamplerHandle, now: float) -> None:
@@ -446,12 +456,12 @@ class SamplerSupervisor:
         elif is_busy and silent > limit:
             is_unresponsive = sampler.is_probed and now - sampler.probed_at > every
             why = "the actor does not respond" if is_unresponsive else "the actor responds, so the engine hangs"
-            if not is_unresponsive and sampler.settings.device == "cuda":
-                why += f" (probably a {DEVICE_FAILURE})"
+            hangs_on_gpu = not is_unresponsive and sampler.settings.device == "cuda"
             self.handle_failure(
                 sampler,
                 f"it has produced no token for {silent:.0f} s (deadlines.rollout_seconds {limit:g}) with groups "
                 f"{sampler.group_ids()} running, and {why}",
+                FailureKind.DEVICE if hangs_on_gpu else FailureKind.OTHER,
             )
         elif silent > (limit / 2 if is_busy else patience) and sampler.state is SamplerState.READY:
             sampler.enter(SamplerState.SUSPECT)
@@ -466,7 +476,7 @@ class SamplerSupervisor:
                 return  # The health timers were reset after this probe was sent.
             sampler.is_probed = False
             if error is not None:
-                self.handle_failure(sampler, reason(error))
+                self.handle_failure(sampler, reason(error), kind_of(error))
             elif (
                 value is None
                 or sampler.is_idle
@@ -489,11 +499,10 @@ class SamplerSupervisor:
             sampler.is_probed, sampler.asked_since = False, None
             sampler.probed_at = sampler.last_sign = time.monotonic()
 
-    def handle_failure(self, sampler: SamplerHandle, reason: str, *, may_blame_device: bool = True) -> None:
+    def handle_failure(self, sampler: SamplerHandle, reason: str, kind: FailureKind = FailureKind.OTHER) -> None:
         """Kill a failed sampler, requeue its requests and schedule a replacement. `reason` is logged.
 
-        No replacement is scheduled for a sampler that was already being removed. With `may_blame_device=False`, the
-        failure does not count as a device failure, whatever `reason` says.
+        No replacement is scheduled for a sampler that was already being removed.
         """
         if sampler.state in (SamplerState.DEAD, SamplerState.RETIRED):
             return
@@ -501,7 +510,7 @@ class SamplerSupervisor:
         self._kill_failed(sampler)
         self._count_loss()
         message = f"sampler {sampler.sampler_id} is lost: {reason.rstrip('.')}"
-        if may_blame_device and self._stop_for_device(message):
+        if self._escalate(RolloutError(message).of_kind(kind)):
             self._give_back(sampler, False)
             return
         if groups := self._give_back(sampler, True):
@@ -513,10 +522,10 @@ class SamplerSupervisor:
         self.log_event(message)
         self._check_strength(sampler.slot, reason)
 
-    def _stop_for_device(self, message: str) -> bool:
-        """Set `failure` if `message` describes a device failure that must stop the pool. Return whether it does."""
-        if must_stop := self.stops_on_device_failure and is_device_failure(message):
-            self.failure = self.failure or as_device_failure(RolloutError(message))
+    def _escalate(self, error: QuorumError) -> bool:
+        """Stop the pool with a sampler's `error` if a replacement is not enough. Return whether the pool stops."""
+        if must_stop := self.stops_on_device_failure and error.kind is FailureKind.DEVICE:
+            self.failure = self.failure or error
         return must_stop
 
     def remove(self, count: int) -> list[SamplerHandle]:
@@ -608,7 +617,7 @@ class SamplerSupervisor:
             return  # The sampler was removed while it was starting.
         if error is not None:
             why = str(translate(error, f"sampler {sampler.sampler_id}, while starting,", ResourceError))
-            self._start_failed(sampler, why, was_killed=is_actor_death(error))
+            self._start_failed(sampler, ResourceError(why).of_kind(kind_of(error)), was_killed=is_actor_death(error))
             return
         self._relay_messages(sampler)
         sampler.info, sampler.version = info, sampler.settings.initial_version
@@ -628,12 +637,13 @@ class SamplerSupervisor:
 
         self._inbox.expect(sampler.actor.next_messages.remote(), arrived)
 
-    def _start_failed(self, sampler: SamplerHandle, why: str, *, was_killed: bool = False) -> None:
+    def _start_failed(self, sampler: SamplerHandle, error: ResourceError, *, was_killed: bool = False) -> None:
         self._kill_failed(sampler)
         if not self._is_up:
-            self.failure = as_device_failure(ResourceError(why), is_device_failure(why))
+            self.failure = error
             return
-        if self._stop_for_device(why):
+        why = str(error)
+        if self._escalate(RolloutError(why).of_kind(error.kind)):
             return
         if was_killed:
             self._count_loss()  # An external kill does not count against the slot.
@@ -642,16 +652,15 @@ class SamplerSupervisor:
         self.log_event(f"{why.rstrip('.')}; {self._schedule_replacement(sampler.slot, did_work=False)}")
         self._check_strength(sampler.slot, why)
 
-    def _why_late(self, sampler: SamplerHandle) -> str:
-        """Explain why a sampler did not start within the timeout."""
+    def _timeout_error(self, sampler: SamplerHandle) -> ResourceError:
+        """Return the error for a sampler that did not start within the timeout."""
         seconds, name = self._deadlines.start_seconds, sampler.sampler_id
         if sampler.placed_ref is None or _is_resolved(sampler.placed_ref):
-            otherwise = f" Otherwise, this is probably a {DEVICE_FAILURE}." if sampler.settings.device == "cuda" else ""
-            return (
+            return ResourceError(
                 f"sampler {name}: its engine was not ready within {seconds:g} s (deadlines.start_seconds). Raise that "
-                f"timeout if the model needs longer to load.{otherwise}"
-            )
-        return (
+                f"timeout if the model needs longer to load."
+            ).of_kind(FailureKind.DEVICE if sampler.settings.device == "cuda" else FailureKind.OTHER)
+        return ResourceError(
             f"sampler {name} could not be placed within {seconds:g} s: {self._placements.why_unplaced(sampler.slot)}. "
             "Free resources or lower rollout.num_samplers."
         )

@@ -19,8 +19,7 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.device_failures import as_device_failure
-from quorum.errors import QuorumError, ResourceError
+from quorum.errors import FailureKind, QuorumError, ResourceError
 from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
@@ -233,7 +232,7 @@ class RunActors:
                 _LOG.warning(f"{problem} The learner now offloads its optimizer state to the CPU during generation.")
                 return
         if self.stops_on_device_failure:
-            raise as_device_failure(ResourceError(problem))
+            raise ResourceError(problem).of_kind(FailureKind.DEVICE)
         if not self._has_warned_of_memory:  # The need is partly an estimate, so the engines may still fit.
             self._has_warned_of_memory = True
             _LOG.warning(f"{problem} If the engine fails, lower rollout.engine.options.gpu_memory_utilization.")

@@ -9,7 +9,7 @@ from pathlib import Path
 from quorum.configs.safe_mode import EFFECTS
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.errors import DataError, LearnerError, LearnerOutOfMemory, QuorumError, first_line
+from quorum.errors import DataError, FailureKind, LearnerError, LearnerOutOfMemory, QuorumError, first_line
 from quorum.learner.micro_batches import micro_batch_tokens
 from quorum.utils.storage import write_atomic
 
@@ -27,7 +27,7 @@ Every GPU feature has run by then. The learner, for example, starts to fill its 
 def may_enter_safe_mode(config: RunConfig, error: QuorumError) -> bool:
     """Return whether the settings allow a restart in safe mode after `error` at the start of the run."""
     has_restarts = config.learner.max_restarts > 0 or not isinstance(error, LearnerError)
-    return error.is_device_failure and config.run.safe_mode == "auto" and has_restarts
+    return error.kind is FailureKind.DEVICE and config.run.safe_mode == "auto" and has_restarts
 
 
 def enter_safe_mode(run_dir: RunDir, error: QuorumError) -> None:

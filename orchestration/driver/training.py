@@ -23,6 +23,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.prompts.preview import PromptSample
 from quorum.errors import (
+    FailureKind,
     Interrupted,
     LearnerError,
     LearnerOutOfMemory,
@@ -161,7 +162,7 @@ def _train(
         except QuorumError as error:
             is_early = attempts is None or attempts.actors.stops_on_device_failure
             if not (is_early and may_enter_safe_mode(config, error)):
-                if error.is_device_failure and not config.is_safe:
+                if error.kind is FailureKind.DEVICE and not config.is_safe:
                     error.add_note("Resuming with run.safe_mode=always may avoid this failure.")
                 raise
             enter_safe_mode(run_dir, error)
@@ -296,7 +297,11 @@ class Attempts(Run):
         while True:
             if isinstance(error, LearnerOutOfMemory):
                 self.config = reduce_learner_memory(self.run_dir, self.config, self.checked.plan.device, error)
-            elif error.is_device_failure and self.actors.stops_on_device_failure and self.config.learner.max_restarts:
+            elif (
+                error.kind is FailureKind.DEVICE
+                and self.actors.stops_on_device_failure
+                and self.config.learner.max_restarts
+            ):
                 raise error
             newest, limit = max(checkpoint_steps(self.run_dir.path), default=0), self.config.learner.max_restarts
             if newest != self.restarted_from:  # The run has made progress, so this is not a crash loop.

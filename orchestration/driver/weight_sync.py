@@ -18,8 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from quorum.configs.schema import RunConfig
-from quorum.device_failures import as_device_failure
-from quorum.errors import RankFailure, WeightSyncError, reason
+from quorum.errors import FailureKind, RankFailure, WeightSyncError, reason
 from quorum.learner.rank import WeightsOf
 from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.sync.transfer import Member, TransferRequest, TransferResult
@@ -34,7 +33,6 @@ from .run import Run
 MAX_FAILED_TRANSFERS = 3
 """Number of consecutive failed transfers after which a sampler is replaced."""
 _POLL_SECONDS = 0.5
-_OUT_OF_GPU_MEMORY = "CUDA out of memory"
 
 
 def transfer_advice(backend: str) -> str:
@@ -63,6 +61,11 @@ def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mappin
             f"{len(manifest.tensors)} tensors differ from the learner's, starting with {different[0]}. Resume the "
             "run to send the weights again. If the error recurs, choose another sync.backend."
         )
+
+
+def _kind_of_failed_transfer(reported: str) -> FailureKind:
+    """Classify the errors that samplers have `reported`. Safe mode keeps the transport, so only memory matters."""
+    return FailureKind.DEVICE if "CUDA out of memory" in reported else FailureKind.OTHER
 
 
 def _shared_ranks(sampler: SamplerHandle) -> tuple[int, ...]:
@@ -219,7 +222,7 @@ class WeightSync:
         try:
             delivery = wait(seconds)
         except RankFailure as error:
-            if error.is_device_failure:
+            if error.kind is FailureKind.DEVICE:
                 error.add_note(transfer_advice(members[0].settings.weight_backend))
             raise
         if delivery is None:
@@ -259,15 +262,15 @@ class WeightSync:
                 f"failed {MAX_FAILED_TRANSFERS} transfers in a row. Check that the learner and the samplers can reach "
                 f"each other. {transfer_advice(hopeless[0].settings.weight_backend)} The samplers reported: {causes}"
             )
-            raise as_device_failure(error, _OUT_OF_GPU_MEMORY in causes)
+            raise error.of_kind(_kind_of_failed_transfer(causes))
         for member in hopeless:
             why = failed.get(member.sampler_id, "")
             self._replace(member, f"it failed {member.failed_transfers} transfers: {why}")
 
     def _replace(self, member: SamplerHandle, why: str) -> None:
-        """Replace a sampler that failed a transfer. Safe mode keeps the transport, so it only helps with memory."""
+        """Replace a sampler that failed a transfer."""
         why = f"{why.rstrip('.')}. {transfer_advice(member.settings.weight_backend)}"
-        self._pool.supervisor.handle_failure(member, why, may_blame_device=_OUT_OF_GPU_MEMORY in why)
+        self._pool.supervisor.handle_failure(member, why, _kind_of_failed_transfer(why))
 
 
 class Weights:

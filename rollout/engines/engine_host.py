@@ -27,7 +27,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from quorum.errors import EngineDied, EngineTimeout, QuorumError, ResourceError, first_line
+from quorum.errors import EngineDied, EngineTimeout, QuorumError, ResourceError, first_line, kind_of
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup
 from quorum.utils.machine import copy_environment, gc_paused
@@ -151,7 +151,7 @@ class HostedEngine:
             await self._client.call("start", self._create)
         except Exception as error:
             await self.stop()
-            raise ResourceError(first_line(error)) from error
+            raise ResourceError(first_line(error)).of_kind(kind_of(error)) from error
 
     async def stop(self) -> None:
         """Kill the host and its children. They hold nothing to save, and vLLM's own shutdown takes seconds."""

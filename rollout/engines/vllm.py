@@ -26,8 +26,17 @@ from typing import Any, TypeVar
 import numpy as np
 
 from quorum.configs.load import import_plugins
-from quorum.device_failures import DEVICE_FAILURE, find_crash, is_device_failure
-from quorum.errors import EngineDied, EngineTimeout, ResourceError, RolloutError, WeightSyncError, first_line
+from quorum.device_failures import classify, find_crash
+from quorum.errors import (
+    EngineDied,
+    EngineTimeout,
+    FailureKind,
+    ResourceError,
+    RolloutError,
+    WeightSyncError,
+    first_line,
+    kind_of,
+)
 from quorum.registry import Options
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
@@ -101,18 +110,15 @@ def last_error_line(lines: Sequence[str]) -> str | None:
     return (causes or found or [None])[-1]
 
 
-def cause_of_failure(lines: Sequence[str], default: str) -> str:
-    """Return the cause of an engine's failure from vLLM's log, or `default` if the log names none.
-
-    The result starts with `DEVICE_FAILURE` if only the rest of the log shows that the device failed.
-    """
+def cause_of_failure(lines: Sequence[str], default: str) -> tuple[str, FailureKind]:
+    """Find the cause of an engine's failure in vLLM's log, and classify it. Use `default` if the log names none."""
     output = "\n".join(lines)
     if crash := find_crash(output):
-        return f"{DEVICE_FAILURE} ({crash})"
+        return crash, FailureKind.DEVICE
     cause = last_error_line(lines) or default
     # vLLM's outer processes raise the error again. Its first occurrence follows the original traceback.
-    is_hidden = cause in output and is_device_failure(cause, output.partition(cause)[0]) != is_device_failure(cause)
-    return f"{DEVICE_FAILURE} ({cause})" if is_hidden else cause
+    traceback = output.partition(cause)[0] if cause in output else ""
+    return cause, classify(cause, traceback)
 
 
 # ---- The engine
@@ -225,14 +231,15 @@ class VllmEngine:
                 await self._answer(self._run([0] * _WARM_UP_TOKENS, params, "warm-up"), _WARM_UP_SECONDS)
             except Exception as exc:
                 await asyncio.sleep(_SETTLE_SECONDS)
-                cause = cause_of_failure(list(self._lines), f"{type(exc).__name__}: {first_line(exc)}")
-                raise ResourceError(cause) from exc
+                cause, kind = cause_of_failure(list(self._lines), f"{type(exc).__name__}: {first_line(exc)}")
+                raise ResourceError(cause).of_kind(kind) from exc
         self._lines.clear()  # An error that the start survived must not be taken for the cause of a later failure.
 
     async def _death(self, default: str = "it logged no error") -> EngineDied:
         """Return the error for a dead engine process, with the cause from its output or else `default`."""
         await asyncio.sleep(_SETTLE_SECONDS)
-        return EngineDied(f"The engine process died: {cause_of_failure(list(self._lines), default)}")
+        cause, kind = cause_of_failure(list(self._lines), default)
+        return EngineDied(f"The engine process died: {cause}").of_kind(kind)
 
     async def stop(self) -> None:
         llm, self._llm = self._llm, None
@@ -671,7 +678,8 @@ class VllmEngine:
         try:
             await self._answer(self._llm.wake_up(tags=["kv_cache"]), _SLEEP_SECONDS)
         except Exception as exc:
-            raise EngineDied(f"The engine could not allocate its KV cache after sleeping: {first_line(exc)}") from exc
+            error = EngineDied(f"The engine could not allocate its KV cache after sleeping: {first_line(exc)}")
+            raise error.of_kind(kind_of(exc)) from exc
         finally:
             self._waking = None
         self._has_cache = True

@@ -330,7 +330,7 @@ class Rig:
     def mark_ready(self, handle: Any, version: int) -> None:
         handle.version, handle.failed_transfers = version, 0
 
-    def handle_failure(self, handle: Any, why: str, may_blame_device: bool = False) -> None:
+    def handle_failure(self, handle: Any, why: str, kind: Any = None) -> None:
         self.alive = [one for one in self.alive if one is not handle]
         self.lost[handle.sampler_id] = why
 

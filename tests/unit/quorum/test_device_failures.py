@@ -4,8 +4,8 @@ import pickle
 
 import pytest
 
-from quorum.device_failures import as_device_failure, find_crash, is_device_failure
-from quorum.errors import RankFailure
+from quorum.device_failures import classify, find_crash
+from quorum.errors import FailureKind, RankFailure
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from quorum.errors import RankFailure
     ],
 )
 def test_errors_that_name_the_gpu_stack_are_device_failures(message):
-    assert is_device_failure(message)
+    assert classify(message) is FailureKind.DEVICE
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_errors_that_name_the_gpu_stack_are_device_failures(message):
     ],
 )
 def test_errors_of_configuration_data_and_killed_processes_are_not(message):
-    assert not is_device_failure(message)
+    assert classify(message) is FailureKind.OTHER
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_errors_of_configuration_data_and_killed_processes_are_not(message):
 )
 def test_only_the_innermost_frame_of_a_traceback_counts(frames, expected):
     lines = ['File "/env/{}", line 3, in {}'.format(*frame.split(" in ")) for frame in frames]
-    assert is_device_failure("AssertionError: no", "\n".join(lines)) == expected
+    assert (classify("AssertionError: no", "\n".join(lines)) is FailureKind.DEVICE) == expected
 
 
 def test_a_crash_is_found_but_a_termination_is_not():
@@ -63,5 +63,5 @@ def test_a_crash_is_found_but_a_termination_is_not():
 
 
 def test_the_mark_survives_the_way_from_a_worker_to_the_driver():
-    assert pickle.loads(pickle.dumps(as_device_failure(RankFailure("x")))).is_device_failure
-    assert not RankFailure("x").is_device_failure
+    assert pickle.loads(pickle.dumps(RankFailure("x").of_kind(FailureKind.DEVICE))).kind is FailureKind.DEVICE
+    assert RankFailure("x").kind is FailureKind.OTHER

@@ -5,7 +5,7 @@ import textwrap
 
 import pytest
 
-from quorum.device_failures import is_device_failure
+from quorum.errors import FailureKind
 from quorum.rollout.engines.vllm import cause_of_failure, last_error_line
 
 
@@ -42,8 +42,8 @@ WRAPPER = "RuntimeError: Engine core initialization failed. See root cause above
     ],
 )
 def test_cause_of_failure_shows_whether_the_device_failed(lines, cause, is_device):
-    found = cause_of_failure(lines, "it logged no error")
-    assert cause in found and is_device_failure(found) == is_device
+    found, kind = cause_of_failure(lines, "it logged no error")
+    assert cause in found and (kind is FailureKind.DEVICE) == is_device
 
 
 def test_child_output_is_captured_and_forwarded_and_stdout_is_restored(tmp_path: object) -> None:
