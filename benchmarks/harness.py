@@ -225,20 +225,22 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     `open_stack` is an optional function that starts the run's Ray actors. It can supply a simulated learner, for
     example.
     """
-    from quorum.configs.sections import changed
+    from quorum.configs.choices import with_choices
     from quorum.orchestration.cluster.actors import open_run_actors
+    from quorum.orchestration.driver.attempts import Attempts
+    from quorum.orchestration.driver.settings import RunSettings
     from quorum.orchestration.driver.startup.preflight import preflight
-    from quorum.orchestration.driver.training import open_attempts
     from quorum.orchestration.monitoring.display import Display
     from quorum.orchestration.records.run_dir import RunDir
     from quorum.utils.signals import StopSignals
 
     checked = preflight(config, new_run=True, is_simulated=open_stack is not None)
-    config = changed(config, checked.overrides)
+    config = with_choices(config, checked.choices)
     run_dir = RunDir.create(config)
     with StopSignals() as signals, Display(config, run_dir.path, live=False) as display:
-        opened = open_attempts(config, run_dir, checked, display, signals, open_stack=open_stack or open_run_actors)
-        with opened as attempts, attempts.open() as loop:
+        settings = RunSettings(config, run_dir, checked)
+        attempts = Attempts(settings, run_dir, checked, display, signals, open_stack or open_run_actors)
+        with attempts, attempts.open() as loop:
             loop.publish_start()
             yield loop
     run_dir.close()

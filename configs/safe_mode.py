@@ -30,3 +30,8 @@ def with_safe_mode(config: RunConfig) -> RunConfig:
     if config.rollout.uses_vllm:
         values["rollout.engine.options"] = {**config.rollout.engine.options, "enforce_eager": True}
     return changed(config, values)
+
+
+def safe_mode_notes(config: RunConfig) -> list[str]:
+    """Return a note for the user if the run starts in safe mode."""
+    return [f"run.safe_mode=always: the run uses {EFFECTS}."] if config.is_safe else []

@@ -14,7 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.errors import FailureKind, QuorumError, RankFailure, ResourceError, StorageError
 from quorum.sync.messages import WeightManifest
@@ -108,7 +107,7 @@ class LearnerRanks:
         """Schedule all ranks and start them in parallel, within `deadlines.start_seconds`.
 
         Args:
-            config: the run's configuration.
+            config: the run's effective configuration.
             device: "cpu" or "cuda".
             actor_options: Ray resources and placement for each rank. None requests `cpus_per_rank` CPUs for each.
             namespace: the Ray namespace in which ranks are named "learner-rank-N". None leaves them unnamed.
@@ -123,7 +122,6 @@ class LearnerRanks:
         """
         import ray
 
-        config = with_safe_mode(config)
         options = actor_options or [{"num_cpus": config.cluster.cpus_per_rank}] * config.learner.num_ranks
         actor_class = ray.remote(max_restarts=0, max_task_retries=0, concurrency_groups=CONCURRENCY_GROUPS)(Rank)
         actors = []

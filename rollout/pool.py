@@ -361,9 +361,10 @@ class SamplerPool:
 
     def sleep_after_start(self) -> None:
         """Put newly started engines to sleep. Raise RolloutError if that fails because of their device."""
-        self.supervisor.stops_on_device_failure = True  # A replacement would fail in the same way.
+        usual = self.supervisor.escalates
+        self.supervisor.escalates = lambda error: error.kind is FailureKind.DEVICE  # A replacement would fail too.
         self.sleep()
-        self.supervisor.stops_on_device_failure = False
+        self.supervisor.escalates = usual
         if self.supervisor.failure is not None:
             raise self.supervisor.failure
 

@@ -271,8 +271,8 @@ class SamplerSupervisor:
         """The most recent log messages, which `quorum scale` and `quorum top` show."""
         self.failure: QuorumError | None = None
         """The error that prevents the pool from continuing, if there is one."""
-        self.stops_on_device_failure = False
-        """Whether a sampler's device failure sets `failure`, so that the run can restart in safe mode."""
+        self.escalates: Callable[[QuorumError], bool] = lambda error: False
+        """Says whether a sampler's error must stop the pool, because the owner has a better remedy than replacement."""
         self.num_lost = 0
         self._lost_at: deque[float] = deque()
         # By slot, the time at which the sampler was last killed for lack of memory.
@@ -524,7 +524,7 @@ class SamplerSupervisor:
 
     def _escalate(self, error: QuorumError) -> bool:
         """Stop the pool with a sampler's `error` if a replacement is not enough. Return whether the pool stops."""
-        if must_stop := self.stops_on_device_failure and error.kind is FailureKind.DEVICE:
+        if must_stop := self.escalates(error):
             self.failure = self.failure or error
         return must_stop
 

@@ -219,7 +219,7 @@ class VotingService:
             ConfigError: The voting settings are invalid.
         """
         Phases(section, plugins)  # Validates the settings before any actor starts.
-        self._section, self._plugins, self._deadlines = section, tuple(plugins), deadlines
+        self.section, self._plugins, self._deadlines = section, tuple(plugins), deadlines
         self._options, self._namespace = dict(actor_options or {}), namespace
         self._replicas: list[Replica] = []
         self._waiting: deque[VoteFuture] = deque()
@@ -375,7 +375,7 @@ class VotingService:
     def _dispatch(self) -> None:
         while self._waiting:
             replica = self._least_busy()
-            if replica is None or len(replica.tickets) >= self._section.service.max_open_groups:
+            if replica is None or len(replica.tickets) >= self.section.service.max_open_groups:
                 return
             ticket = self._waiting.popleft()
             ticket.ref = getattr(replica.actor, ticket.method).remote(*ticket.arguments, **ticket.keywords)
@@ -409,10 +409,10 @@ class VotingService:
     def _add_replica(self) -> None:
         import ray
 
-        name, most = f"voter-{next(self._numbers)}", self._section.service.max_open_groups
+        name, most = f"voter-{next(self._numbers)}", self.section.service.max_open_groups
         options = {"num_cpus": 1, "max_restarts": 0, "max_concurrency": 2 * most, **self._options}
         made = ray.remote(Voter).options(name=name, namespace=self._namespace, **options)
-        actor: Any = made.remote(self._section, self._plugins)
+        actor: Any = made.remote(self.section, self._plugins)
         self._replicas.append(Replica(name, actor, actor.ping.remote()))
 
     def _check_startup(self, replica: Replica) -> bool:
@@ -453,7 +453,7 @@ class VotingService:
 
     def _scale(self) -> None:
         now = time.monotonic()
-        section = self._section.service
+        section = self.section.service
         num_open = len(self._waiting) + sum(len(replica.tickets) for replica in self._replicas)
         is_busy = bool(self._waiting) or num_open > BUSY_GROUPS * len(self._replicas)
         self._waiting_since = (self._waiting_since or now) if is_busy else None

@@ -12,14 +12,15 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_EXCEPTION, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.errors import FailureKind, QuorumError, ResourceError
+from quorum.errors import QuorumError, ResourceError
 from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
@@ -77,7 +78,6 @@ class RunActors:
     nothing.
     """
 
-    config: RunConfig
     plan: ResourcePlan
     cluster: Cluster
     pool: SamplerPool | None
@@ -86,9 +86,7 @@ class RunActors:
     teachers: SamplerPool | None
     start_learner: Callable[[RunConfig, str, Path | None], LearnerRanks]
     """Starts the learner ranks on their reserved resources, given a configuration, a Ray namespace and a checkpoint."""
-    stops_on_device_failure: bool = False
-    """Whether a device failure raises an error, so that the run can restart in safe mode."""
-    _has_warned_of_memory: bool = False
+    stop_seconds: float
 
     @classmethod
     @gc_reduced()
@@ -147,7 +145,6 @@ class RunActors:
         times.mark(ACTORS)
         times.steps |= _steps(started, times.parts)
         return cls(
-            config=config,
             plan=plan,
             cluster=cluster,
             pool=started.get("samplers"),
@@ -155,27 +152,30 @@ class RunActors:
             learner=started.get("learner"),
             teachers=started.get("teachers"),
             start_learner=start_learner,
+            stop_seconds=config.deadlines.stop_seconds,
         )
 
-    def stop_on_device_failure(self, is_on: bool) -> None:
-        """Choose whether a device failure raises an error. Otherwise, a failed sampler is replaced as usual."""
-        self.stops_on_device_failure = is_on
-        for pool in self.pools:
-            pool.supervisor.stops_on_device_failure = is_on
-
-    def restart_voting(self, config: RunConfig, namespace: str) -> None:
-        """Stop all voting workers and start new ones with the settings in `config.voting`.
+    def update_voting(self, config: RunConfig, namespace: str) -> None:
+        """Replace all voting workers if `config.voting` differs from their settings.
 
         `namespace` is the Ray namespace for the new workers. It must not have held voting workers before.
 
         Raises:
             ResourceError: the new workers did not start.
         """
-        self.voting.stop(config.deadlines.stop_seconds)
-        self.voting = _start_voting(config, self.plan, namespace)
+        if config.voting != self.voting.section:
+            self.voting.stop(self.stop_seconds)
+            self.voting = _start_voting(config, self.plan, namespace)
 
-    def restart_learner(self, config: RunConfig, namespace: str, checkpoint: Path | None) -> None:
-        """Restart all learner ranks in their reserved placement. Samplers and voting workers keep running.
+    def kill_learner(self) -> None:
+        """Kill all learner ranks, and wait until their processes have exited and their memory is free."""
+        if self.learner is not None:
+            self.learner.kill()
+            self.learner.stop()
+            self.learner = None
+
+    def replace_learner(self, config: RunConfig, namespace: str, checkpoint: Path | None) -> None:
+        """Start new learner ranks in the reserved placement, after `kill_learner`.
 
         Args:
             config: the configuration. Only learner settings that do not change the results may differ from before.
@@ -185,57 +185,8 @@ class RunActors:
         Raises:
             ResourceError, DataError, LearnerError: see `LearnerRanks.start` and `load`.
         """
-        assert self.learner is not None
-        self.learner.kill()
-        self.learner.stop()  # This only waits until the processes have exited and their memory is free.
-        self.give_gpus_to_learner()
         prepare_learner_nodes(config, self.cluster)
         self.learner = self.start_learner(with_absolute_model(config), namespace, checkpoint)
-
-    def give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
-        """Free GPU memory for the learner by putting the samplers that share its GPUs to sleep.
-
-        The learner ranks need that memory to start, load, train or save. `check` is called while waiting for the
-        samplers, and may raise an exception to end the wait.
-        """
-        if self.plan.colocate and self.pool is not None and self.learner is not None:
-            self.pool.sleep(check)
-
-    def give_gpus_to_samplers(self) -> bool:
-        """Free the learner's GPU memory and wake the samplers that share its GPUs.
-
-        Return True if the samplers were asleep. The caller must then send them the weights again.
-
-        Raises:
-            ResourceError: the GPUs have too little free memory, and `stops_on_device_failure` is set.
-        """
-        if self.pool is None or self.learner is None or not self.pool.is_asleep:
-            return False
-        self._make_room_for_engines(self.learner)
-        self.pool.wake_up()
-        return True
-
-    def _make_room_for_engines(self, learner: LearnerRanks) -> None:
-        """Free the ranks' GPU memory, and compare the measured free memory with what the engines will allocate.
-
-        If the memory is too small and the plan has no offload, the ranks offload their state from now on.
-        """
-        needed = self.plan.samplers[0].wake_bytes
-        free = learner.release_gpu_memory(offload=self.plan.offloads_learner)
-        if free is None or free >= needed:
-            return
-        problem = f"A waking engine needs {needed / 1e9:.1f} GB, but only {free / 1e9:.1f} GB of its GPU are free."
-        if not self.plan.offloads_learner:
-            self.plan = replace(self.plan, offloads_learner=True)
-            free = learner.release_gpu_memory(offload=True) or 0
-            if free >= needed:
-                _LOG.warning(f"{problem} The learner now offloads its optimizer state to the CPU during generation.")
-                return
-        if self.stops_on_device_failure:
-            raise ResourceError(problem).of_kind(FailureKind.DEVICE)
-        if not self._has_warned_of_memory:  # The need is partly an estimate, so the engines may still fit.
-            self._has_warned_of_memory = True
-            _LOG.warning(f"{problem} If the engine fails, lower rollout.engine.options.gpu_memory_utilization.")
 
     @property
     def pools(self) -> list[SamplerPool]:
@@ -256,7 +207,7 @@ class RunActors:
 
         If the run started a local Ray instance, all processes of that instance are killed.
         """
-        deadline = self.config.deadlines.stop_seconds
+        deadline = self.stop_seconds
         executor = ThreadPoolExecutor(max_workers=4, thread_name_prefix="stop")
         parts = [part for part in (*self.pools, self.voting, self.learner) if part is not None]
         done, _ = wait([executor.submit(part.stop, deadline) for part in parts], timeout=deadline + 5)
@@ -282,7 +233,7 @@ def reserve_learner_only(
     Raises:
         ResourceError: the ranks cannot be scheduled.
     """
-    config = with_absolute_model(config)
+    config = with_absolute_model(with_safe_mode(config))
     plan = make_plan(
         config, with_samplers=False, with_voters=False, cluster=total_resources(nodes_at(config.cluster.address))
     )

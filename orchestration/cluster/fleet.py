@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.errors import ResourceError
 from quorum.learner.rank import WeightsOf
@@ -313,7 +312,7 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
         device=size.device,
         plugins=config.run.plugins,
         engine=config.rollout.engine.name,
-        engine_options=with_safe_mode(config).rollout.engine.options,
+        engine_options=config.rollout.engine.options,
         num_threads=config.cluster.cpus_per_sampler,
         cpu_binding=_cpu_binding(config, slot, size.tensor_parallel_size) if is_bound else None,
         kv_cache_gib=config.cluster.kv_cache_gib,

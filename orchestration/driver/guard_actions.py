@@ -286,14 +286,6 @@ def complete_rollback(run_path: Path) -> None:
         roll_back_checkpoints(run_path, last.rollback_to, record.branch)
 
 
-def with_safe_labels(config: RunConfig, run_path: Path) -> RunConfig:
-    """Return `config`, with `voting.labels` replaced if the collapse guard has switched the run to fallback labels.
-
-    The guard's `switch_vote` action makes this switch. The fallback is set in `guard.safe_labels`.
-    """
-    return switched(config) if GuardRecord(run_path).is_vote_switched else config
-
-
 def switched(config: RunConfig) -> RunConfig:
     """Return a copy of `config` with `voting.labels` set to the collapse guard's fallback, `guard.safe_labels`."""
     return changed(config, {"voting.labels": config.guard.safe_labels})

@@ -9,7 +9,7 @@ sampler, voting worker or learner rank has a timeout.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -24,10 +24,10 @@ from ..records.label_history import Visit
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
 from .evaluation import Evaluator
-from .fallbacks import FIRST_STEPS
 from .groups.batches import Batches
 from .groups.votes import StepVote, explain_empty_step, has_too_few_answers, unread
 from .guard_actions import GuardActions
+from .recovery import FIRST_STEPS, Phase
 from .reporting.step_metrics import StepClock
 from .reporting.step_report import StepReporter
 from .run import Run
@@ -50,7 +50,7 @@ class TrainingLoop:
         branch, self._first_step = self.state.branch, self.state.step
         run.display.steps_done = self._first_step
         self.clock = StepClock()
-        self.weights = Weights(run)
+        self.weights = Weights(config, actors, incarnation, run.teacher, run.scaling)
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
         self.batches = Batches(run, self.log, self.state, self.history, recovered, self.weights, tracer)
         self.rollout, self.scheduler = self.batches.rollout, self.batches.scheduler
@@ -92,7 +92,7 @@ class TrainingLoop:
                 if not self.run.times.is_over:
                     self._record_startup_times(has_updated=stepped["learn/num_updates"] > 0)
                 if self.state.step == self._first_step + FIRST_STEPS:
-                    self.actors.stop_on_device_failure(False)
+                    self.run.phase = Phase.LATER
                 self.checkpoints.poll()
                 self._evaluate_and_call_back(stepped)
                 self._apply_guard_actions()
@@ -130,9 +130,10 @@ class TrainingLoop:
         groups, receipts = tuple(group.ref for group in vote.kept), tuple(vote.receipts)
         self.run.display.phase("learn", f"step {step}: {len(groups)} groups")
         with self.clock.phase("learn"):
-            self._give_gpus_to_learner(self.run.signals.check)
+            self.run.handover.to_learner(self.weights, self.run.signals.check)
             self.can_checkpoint = False
             stats = self._update(TrainingBatch(step=step, branch=self.state.branch, groups=groups, receipts=receipts))
+            self.run.handover.wake_engines()
         empty = self._num_empty_steps(stats, vote)
         if empty >= self.config.run.max_empty_steps:
             self.can_checkpoint = True  # There was no update, so the weights still match `state`.
@@ -149,24 +150,13 @@ class TrainingLoop:
         if learner is None:
             return UpdateStats(step=batch.step, version=self.weights.version)
         with self.weights.overwritten():
-            stats = learner.update(batch, None if self.actors.plan.colocate else self.scheduler.poll_during_update)
-        if self.actors.give_gpus_to_samplers() and not stats.num_updates:
-            self.weights.publish(self.weights.version)  # Sleeping discards the weights, and no new version follows.
-        return stats
-
-    def _give_gpus_to_learner(self, check: Callable[[], None] = lambda: None) -> None:
-        """Free the shared GPUs for the learner: finish any weight transfer, then put colocated samplers to sleep.
-
-        `check` is called while waiting and may raise to abort the wait.
-        """
-        for sync in self.weights.syncs:
-            sync.finish_joining()
-        self.actors.give_gpus_to_learner(check)
+            return learner.update(batch, None if self.actors.plan.colocate else self.scheduler.poll_during_update)
 
     def _sync_weights(self, stats: UpdateStats) -> dict[str, float]:
-        """Send the new weights to the samplers if the step changed them. Return the sync metrics."""
+        """Make the samplers ready to generate with the weights after this step. Return the sync metrics."""
         with self.clock.phase("sync"):
-            return self.weights.publish(self.weights.version + 1) if stats.num_updates else {}
+            version = self.weights.version + 1 if stats.num_updates else self.weights.version
+            return self.run.handover.to_samplers(self.weights, version)
 
     def _commit_step(self, vote: StepVote, stats: UpdateStats) -> list[Visit]:
         """Save a finished step's results and advance the step counter, so that a checkpoint can be taken.
@@ -205,9 +195,8 @@ class TrainingLoop:
     def publish_start(self) -> None:
         """Send the initial weights to every sampler."""
         self.run.display.phase("sync", "sending the initial weights to the samplers")
-        self.actors.give_gpus_to_samplers()
         self.run.times.mark(FILES)
-        self.weights.publish(self.state.version)
+        self.run.handover.to_samplers(self.weights, self.state.version)
         self.run.times.mark(WEIGHTS)
 
     def _evaluate_and_call_back(self, metrics: Mapping[str, float]) -> None:
@@ -265,21 +254,12 @@ class TrainingLoop:
         An incomplete step needs no saving, because its finished completions are already on disk.
         """
         if self.state.step:
-            if self._saving_needs_gpus and self.actors.pool is not None:
+            if self.run.handover.is_needed_to_save and self.actors.pool is not None:
                 self.rollout.flush_finished_groups()
                 self.actors.pool.abandon()
                 self.actors.pool.cancel_starts()
             self._begin_save()
         self.checkpoints.finish_pending()
-
-    @property
-    def _saving_needs_gpus(self) -> bool:
-        """Whether the samplers must free their GPU memory before a checkpoint can be saved.
-
-        This is the case if the learner shares their GPUs and offloads its state to the host, because saving moves that
-        state back to the GPUs.
-        """
-        return self.actors.plan.colocate and self.actors.plan.offloads_learner
 
     def _begin_save(self) -> None:
         """Have the learner write a checkpoint. Its files are hashed and flushed while training continues."""
@@ -287,13 +267,12 @@ class TrainingLoop:
         self.run.display.phase("checkpoint", f"after {counted(self.state.step, 'step')}")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)
         with self.clock.between("time/save_seconds"):
-            if self._saving_needs_gpus:
-                self._give_gpus_to_learner()
+            if self.run.handover.is_needed_to_save:
+                self.run.handover.to_learner(self.weights)
             self.checkpoints.save(state, self.history.state(), self._eval_metrics)
 
     def _wake_samplers_after_save(self) -> None:
         """Wake engines that slept during a checkpoint, and send them the current weights again."""
-        if self.actors.pool is not None and self.actors.pool.is_asleep:
+        if self.run.handover.is_with_learner:
             with self.clock.between("time/save_seconds"):
-                self.actors.give_gpus_to_samplers()
-                self.weights.publish(self.weights.version)
+                self.run.handover.to_samplers(self.weights, self.weights.version)

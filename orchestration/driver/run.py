@@ -1,10 +1,11 @@
-"""The state that lasts for a whole training run.
+"""The state that a run keeps across learner restarts and rollbacks.
 
 The driver's state is divided by lifetime:
 
 | Object | Lifetime | Contents |
 |---|---|---|
-| `Run` | one `train` call | actors, run directory, display, signal handlers |
+| `attempts.Attempts` | one `train` call | settings, run directory, display, signal handlers, restart counts |
+| `Run` | one start of all actors | the actors, and access to the objects above |
 | `loop.TrainingLoop` | one attempt, until a learner failure or a rollback | loop state, label history, log |
 | `votes.StepVote` | one step | the step's groups with their vote counts, labels and rewards |
 | `groups.group_state.Group` | one group, until it is trained on | its progress and a reference to its tokens |
@@ -25,6 +26,9 @@ from ..monitoring.display import Display
 from ..records.run_dir import RunDir
 from ..records.start_times import StartTimes
 from .callbacks import Callbacks
+from .handover import Handover
+from .recovery import Phase
+from .settings import RunSettings
 from .startup.preflight import Preflight
 
 
@@ -32,22 +36,25 @@ from .startup.preflight import Preflight
 class Run:
     """The resources of one `train` call that survive learner restarts and rollbacks."""
 
-    config: RunConfig
-    """The configuration that the training loop uses at its next start or restart.
-
-    It can change during a run, for example to a smaller micro-batch after an out-of-memory error.
-    """
+    settings: RunSettings
     run_dir: RunDir
     checked: Preflight
     display: Display
     signals: StopSignals
     actors: RunActors
+    handover: Handover
     audit: AuditProcess | None
     scaling: Scaling | None
     """Handles requests to change the number of samplers. It is None if the run has no samplers."""
     times: StartTimes = field(default_factory=StartTimes.over)
     """The startup timings, measured until the first policy update."""
     callbacks: Callbacks = field(default_factory=Callbacks)
+    phase: Phase = Phase.START
+
+    @property
+    def config(self) -> RunConfig:
+        """The effective configuration of the current attempt."""
+        return self.settings.config
 
     @property
     def last_step(self) -> int:

@@ -28,7 +28,9 @@ from quorum.sync.messages import WeightManifest, WeightReceipt, WeightUpdate
 from quorum.sync.wire import REPLY_SECONDS
 from quorum.utils.terminal import counted
 
-from .run import Run
+from ..cluster.actors import RunActors
+from ..cluster.resources import Teacher
+from ..cluster.scaling import Scaling
 
 MAX_FAILED_TRANSFERS = 3
 """Number of consecutive failed transfers after which a sampler is replaced."""
@@ -281,22 +283,23 @@ class Weights:
     background.
     """
 
-    def __init__(self, run: Run) -> None:
+    def __init__(
+        self, config: RunConfig, actors: RunActors, incarnation: int, teacher: Teacher | None, scaling: Scaling | None
+    ) -> None:
         """Prepare to send weights to the run's samplers. Nothing is sent until `publish` is called.
 
         In a run without a learner or without samplers, `publish` only advances the version number.
         """
-        actors, incarnation, teacher = run.actors, run.run_dir.info.incarnation, run.teacher
-        self.version, self._scaling, self._is_overwritten = -1, run.scaling, False
+        self.version, self._scaling, self._is_overwritten = -1, scaling, False
         self.syncs: list[WeightSync] = []
         """One `WeightSync` per sampler pool. The learner sends to one pool at a time.
 
         The policy's pool comes first. A second pool exists if the teacher is a moving average of the policy.
         """
         if actors.learner is not None and actors.pool is not None:
-            self.syncs.append(WeightSync(run.config, actors.learner, actors.pool, incarnation))
+            self.syncs.append(WeightSync(config, actors.learner, actors.pool, incarnation))
         if teacher is not None and teacher.is_average and actors.teachers is not None and actors.learner is not None:
-            self.syncs.append(WeightSync(run.config, actors.learner, actors.teachers, incarnation, "average"))
+            self.syncs.append(WeightSync(config, actors.learner, actors.teachers, incarnation, "average"))
 
     def publish(self, version: int) -> dict[str, float]:
         """Send the learner's current weights to all pools as `version`.
@@ -307,14 +310,18 @@ class Weights:
         done = [sync.publish(version) for sync in self.syncs]
         return done[0] if done else {}
 
+    def finish_joining(self) -> None:
+        """Wait until all transfers to new samplers have finished."""
+        for sync in self.syncs:
+            sync.finish_joining()
+
     @contextmanager
     def overwritten(self) -> Iterator[None]:
         """Keep new samplers from receiving weights during the `with` block, in which the learner updates its weights.
 
         A transfer in progress is completed first. Samplers that join during the block wait for the next version.
         """
-        for sync in self.syncs:
-            sync.finish_joining()
+        self.finish_joining()
         self._is_overwritten = True
         try:
             yield

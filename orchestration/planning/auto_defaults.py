@@ -10,10 +10,12 @@ import math
 from collections.abc import Iterable
 from typing import Any
 
+from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError
 from quorum.utils.ray_job import is_ray_job, refuse_run_dir_in_upload
+from quorum.utils.terminal import counted
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
 from ..cluster.diagnostics import has_bfloat16_units, usable_cores
@@ -41,7 +43,9 @@ _CPU_DEFAULTS = {
 _NAMES = (*_TYPES, *_CORES, *_CPU_DEFAULTS)
 
 
-def with_auto_defaults(config: RunConfig, *, with_learner: bool = True) -> RunConfig:
+def with_auto_defaults(
+    config: RunConfig, *, with_learner: bool = True, choices: list[Choice] | None = None
+) -> RunConfig:
     """Return the configuration of a new run with its unset, hardware-dependent settings filled in.
 
     Inside a Ray job, `cluster.address` defaults to the job's cluster. On GPUs, the numbers of samplers and ranks follow
@@ -54,13 +58,17 @@ def with_auto_defaults(config: RunConfig, *, with_learner: bool = True) -> RunCo
     Args:
         config: The configuration as loaded.
         with_learner: False to plan for samplers only, regardless of `run.mode`.
+        choices: Collects the chosen values that differ from the general defaults.
 
     Raises:
         ConfigError: The chosen values contradict other settings, or run.dir is in a Ray job's temporary upload.
     """
     refuse_run_dir_in_upload(config.run_path)
-    config = _on_job_cluster(config)
-    return with_defaults_of_run(config, _choose_defaults(config, with_learner=with_learner))
+    chosen = _job_choices(config)
+    chosen += _choose_defaults(with_choices(config, chosen), with_learner=with_learner)
+    if choices is not None:
+        choices.extend(choice for choice in chosen if not choice.holds_in(config))
+    return with_defaults_of_run(config, with_choices(config, chosen))
 
 
 def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
@@ -72,7 +80,7 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
     Raises:
         ConfigError: The numbers of samplers and ranks contradict other settings.
     """
-    config = with_answer_parameters(with_absolute_function_paths(_on_job_cluster(config)))
+    config = with_answer_parameters(with_absolute_function_paths(with_choices(config, _job_choices(config))))
     names = (*_NAMES, *_LAYOUT, *(["learner.gradient_checkpointing"] if run.learner.gradient_checkpointing else []))
     found = changed(config, {name: _get(run, name) for name in _unset_settings(config, names)})
     if problems := found.problems():
@@ -80,18 +88,23 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
     return found
 
 
-def _on_job_cluster(config: RunConfig) -> RunConfig:
-    """Return `config` with `cluster.address` set to "auto", if it is unset and this process runs as a Ray job."""
+def _job_choices(config: RunConfig) -> list[Choice]:
+    """Choose the job's cluster, if `cluster.address` is unset and this process runs as a Ray job."""
     if is_ray_job() and _unset_settings(config, ("cluster.address",)):
-        return changed(config, {"cluster.address": "auto"})
-    return config
+        return [Choice("cluster.address", "auto", "the run is a Ray job")]
+    return []
 
 
 def with_gpu_layout(config: RunConfig, num_gpus: int) -> RunConfig:
     """Choose the numbers of samplers and learner ranks for `num_gpus` GPUs, unless the user has set either number."""
+    return with_choices(config, _gpu_choices(config, num_gpus))
+
+
+def _gpu_choices(config: RunConfig, num_gpus: int) -> list[Choice]:
     if _is_laid_out(config):
-        return config
-    return changed(config, layout_for(config, num_gpus, may_share=bool(_unset_settings(config, ("cluster.colocate",)))))
+        return []
+    layout = layout_for(config, num_gpus, may_share=bool(_unset_settings(config, ("cluster.colocate",))))
+    return choices_of(layout, f"the run can use {counted(min(num_gpus, MAX_AUTO_GPUS), 'GPU')}")
 
 
 def layout_for(
@@ -141,16 +154,16 @@ def num_gpus(config: RunConfig) -> int:
     return (max(sides) if config.cluster.colocate else sum(sides)) + teacher_gpus(config)
 
 
-def _choose_defaults(config: RunConfig, *, with_learner: bool) -> RunConfig:
+def _choose_defaults(config: RunConfig, *, with_learner: bool) -> list[Choice]:
     if _is_laid_out(config) and (config.cluster.device == "cuda" or not _unset_settings(config, _NAMES)):
-        return config
+        return []
     try:
         num_gpus = _num_gpus(config)
     except ResourceError:
-        return config  # The preflight checks report the problem.
+        return []  # The preflight checks report the problem.
     if not num_gpus:
-        return _with_cpu_defaults(config)
-    return with_gpu_layout(config if with_learner else changed(config, {"run.mode": "rollout_only"}), num_gpus)
+        return _cpu_choices(config)
+    return _gpu_choices(config if with_learner else changed(config, {"run.mode": "rollout_only"}), num_gpus)
 
 
 def _is_laid_out(config: RunConfig) -> bool:
@@ -171,14 +184,17 @@ def _num_gpus(config: RunConfig) -> int:
     return num_here if there is None else int(there["GPU"])
 
 
-def _with_cpu_defaults(config: RunConfig) -> RunConfig:
-    values: dict[str, Any] = {}
+def _cpu_choices(config: RunConfig) -> list[Choice]:
+    choices = []
     if (types := _unset_settings(config, _TYPES)) and _emulates_bfloat16(config):
-        values |= dict.fromkeys(types, "float32")
-    values |= {name: _cores_per_actor(config)[name] for name in _unset_settings(config, _CORES)}
+        choices += choices_of(dict.fromkeys(types, "float32"), "the CPUs have no native bfloat16")
+    cores = {name: _cores_per_actor(config)[name] for name in _unset_settings(config, _CORES)}
+    choices += choices_of(cores, "the samplers and the learner take turns on this machine's cores")
     small = {name: _CPU_DEFAULTS[name] for name in _unset_settings(config, _CPU_DEFAULTS)}
     is_on_cpus = config.cluster.address == "local" or config.cluster.device == "cpu"
-    return changed(config, values | (small if is_on_cpus and not changed(config, small).problems() else {}))
+    if is_on_cpus and not changed(config, small).problems():
+        choices += choices_of(small, "a run on CPUs needs small steps")
+    return choices
 
 
 def _emulates_bfloat16(config: RunConfig) -> bool:

@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
@@ -124,7 +123,6 @@ def check_memory(
     Raises:
         ResourceError: the run does not fit. The message gives the sizes and the settings that would make it fit.
     """
-    config = with_safe_mode(config)
     is_small = (model.num_parameters or SMALL_MODEL + 1) <= SMALL_MODEL
     if config.rollout.uses_vllm and plan.device == "cuda" and not is_small:
         return _check_gpus(config, plan, gpus)
@@ -225,7 +223,7 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
         if not config.is_safe or plan.colocate:
             return plan
         return replace(plan, samplers=tuple(replace(one, gpu_share=SAFE_DEDICATED_SHARE) for one in plan.samplers))
-    config, (shape, room) = _with_mode_of(with_safe_mode(config), plan), known
+    config, (shape, room) = _with_mode_of(config, plan), known
     is_size_certain = not config.cluster.can_grow and room.gpus == len(gpus)
 
     def limited(sampler: SamplerPlan, *, colocate: bool) -> SamplerPlan:

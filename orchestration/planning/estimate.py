@@ -13,7 +13,6 @@ from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
 
-from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Section, changed
 from quorum.configs.validation import describe
@@ -513,7 +512,7 @@ class Estimate:
 
 def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
     """Estimate the memory and step time of a run, and search for faster layouts."""
-    config, shape, hardware = with_safe_mode(config), planner.shape, planner.hardware
+    shape, hardware = planner.shape, planner.hardware
     rates, configured, recommended = planner.rates(config), planner.step(config), planner.best_split(config)
     problems = [explain_memory_shortfall(config, shape, hardware)]
     if configured.gpus > hardware.gpus:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from quorum.configs.choices import Choice, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
@@ -107,20 +108,16 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 
 # ---- Suggested settings
 
-CHECKPOINTING_NOTE = (
-    "The run fits in memory only with activation checkpointing, so Quorum has set learner.gradient_checkpointing=true."
-)
 
+def checkpointing_to_fit(config: RunConfig, fits: Callable[[RunConfig], bool]) -> list[Choice]:
+    """Choose gradient checkpointing if the user left it unset and the run fits only with it.
 
-def checkpointing_to_fit(config: RunConfig, fits: Callable[[RunConfig], bool]) -> dict[str, Any]:
-    """Return the override that turns gradient checkpointing on if the user left it unset and that makes the run fit.
-
-    Otherwise, return no override. `fits` says whether a configuration fits in memory.
+    `fits` says whether a configuration fits in memory.
     """
-    override = {"learner.gradient_checkpointing": True}
+    choices = [Choice("learner.gradient_checkpointing", True, "the run does not fit in memory without it")]
     if "gradient_checkpointing" in config.learner.model_fields_set or fits(config):
-        return {}
-    return override if fits(changed(config, override)) else {}
+        return []
+    return choices if fits(with_choices(config, choices)) else []
 
 
 def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:

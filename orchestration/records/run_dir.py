@@ -20,7 +20,6 @@ from quorum.configs import legacy
 from quorum.configs.legacy import EXTRACTION_VERSION
 from quorum.configs.load import dump_config
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import changed
 from quorum.errors import (
     ConfigError,
     DataError,
@@ -104,8 +103,8 @@ class RunInfo:
 class RunDir:
     """A run directory that this process has opened and locked for exclusive use."""
 
-    def __init__(self, path: Path, config: RunConfig, info: RunInfo, lock: IO[str]) -> None:
-        self.path, self.config, self.info = path, config, info
+    def __init__(self, path: Path, info: RunInfo, lock: IO[str]) -> None:
+        self.path, self.info = path, info
         self._lock = lock
 
     @classmethod
@@ -128,7 +127,7 @@ class RunDir:
         try:
             for name in SUBDIRECTORIES:
                 (beside / name).mkdir(parents=True)
-            run = cls(beside, config, info, _lock(beside))
+            run = cls(beside, info, _lock(beside))
             write_atomic(beside / "config.yaml", dump_config(config))
             run._write_info()
             beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
@@ -152,7 +151,7 @@ class RunDir:
         lock = _lock(path)
         old = read_info(path)
         ours = _driver_fields(old.run_id, old.incarnation + 1, config) | {"overrides": (*old.overrides, *overrides)}
-        run = cls(path, config, replace(old, state="running", message="", **ours), lock)
+        run = cls(path, replace(old, state="running", message="", **ours), lock)
         write_atomic(path / "config.yaml", dump_config(as_stored(path, config)))
         run._write_info()
         return run
@@ -169,11 +168,10 @@ class RunDir:
         incarnation = self.info.incarnation + 1
         self._write_info(incarnation=incarnation, namespace=_namespace(self.info.run_id, incarnation))
 
-    def change_setting(self, name: str, value: str) -> None:
-        """Store a new value for a setting that may change on resume, as if the user had resumed with that override."""
-        self.config = changed(self.config, {name: value})
-        write_atomic(self.path / "config.yaml", dump_config(as_stored(self.path, self.config)))
-        self._write_info(overrides=(*self.info.overrides, f"{name}={value}"))
+    def store_config(self, config: RunConfig, override: str) -> None:
+        """Replace the stored configuration with `config`, and record the `override` by which the two differ."""
+        write_atomic(self.path / "config.yaml", dump_config(as_stored(self.path, config)))
+        self._write_info(overrides=(*self.info.overrides, override))
 
     def begin_branch(self, branch: int) -> None:
         """Record a rollback in `run.json`, and count it as a restart. `branch` is the number of rollbacks so far.

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from quorum.configs.choices import describe_choices
 from quorum.configs.load import dump_config
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import changed
 from quorum.data.ground_truth.references import load_references
+from quorum.orchestration.driver.settings import choices_in_force
+from quorum.orchestration.driver.startup.checked_run import check_run
 from quorum.orchestration.driver.startup.data_summary import data_lines
 from quorum.orchestration.driver.startup.plan_text import plan_lines
-from quorum.orchestration.driver.startup.preflight import Preflight, preflight
-from quorum.orchestration.driver.startup.resume import config_of_run, resume_notes
-from quorum.orchestration.records.remote_copy import check_copy_to
+from quorum.orchestration.driver.startup.preflight import Preflight
 from quorum.orchestration.records.run_dir import as_stored
 
 from ..errors import DataError
@@ -21,16 +21,16 @@ from ..utils.terminal import counted, print_escaped
 
 def print_dry_run(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
     """Print the dry run's configuration, plan and summary. `typed` holds the overrides that the user wrote."""
-    resolved, path = config_of_run(config, overrides, resume)
-    checked = preflight(resolved, new_run=path is None)
-    resolved = changed(resolved, checked.overrides)
-    check_copy_to(resolved, new_run=path is None)
-    notes = resume_notes(path, resolved, checked) if path is not None else []
+    run = check_run(config, overrides, resume)
+    resolved, checked, path = run.config, run.checked, run.resumed
+    earlier = [] if path is None else choices_in_force(resolved, path)
     print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))
     print_escaped("# resource plan")
     for line in plan_lines(resolved, checked):
         print_escaped(f"#   {line}")
-    for note in notes:
+    for line in describe_choices([*earlier, *run.choices]):
+        print_escaped(f"#   automatic        {line}")
+    for note in run.resume_notes:
         print_escaped(f"#   note             {note}")
     print_escaped("# summary")
     for line in _summary_lines(resolved, checked, typed):

@@ -24,6 +24,7 @@ from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.evaluation import Evaluator
 from quorum.orchestration.driver.groups.rollout_manager import RolloutManager
+from quorum.orchestration.driver.settings import effective_config
 from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
@@ -93,7 +94,7 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         for note in checked.notes:
             _LOG.info(note)
         display.phase("start", "samplers and voting workers")
-        request = ActorsRequest(config, checked.plan, run_dir.info.namespace)
+        request = ActorsRequest(effective_config(config, run_dir.path), checked.plan, run_dir.info.namespace)
         actors = cleanup.enter_context(open_run_actors(request, signals))
         log = WriteAheadLog.start(run_dir.path, 0, config.deadlines.save_seconds)
         rollout = RolloutManager(config, actors, log, signals.check)

@@ -16,6 +16,7 @@ from typing import Any
 import pyarrow as pa
 
 from quorum.configs.aliases import canonical_name
+from quorum.configs.choices import describe_choices, with_choices
 from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.model_files import check_model_dir
@@ -24,9 +25,9 @@ from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.learner.rank_group import LearnerRanks
 from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.driver.fallbacks import budget_note, with_learned_budgets
 from quorum.orchestration.driver.groups.votes import kept_states, label_history, load_base_agreements, prompt_histories
 from quorum.orchestration.driver.reporting.step_metrics import learn_metrics
+from quorum.orchestration.driver.settings import budget_choices
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
 from quorum.orchestration.records.group_table import VOTE_FIELDS, closed_files, groups_of, read_file, tally_at, to_batch
 from quorum.orchestration.records.guard_record import GuardRecord
@@ -273,11 +274,12 @@ def replay(
             f"The labels came from external votes (voting.labels={name}). Label selection and rewards are recomputed "
             "from the stored tallies, but answers are not extracted or compared again."
         )
-    for learned in budget_note(config, path):
-        say(f"{learned}. Earlier steps were packed differently, so their replay can differ by rounding.")
+    reduced = budget_choices(config, path)
+    for learned in describe_choices(reduced):
+        say(f"{learned} Earlier steps were packed differently, so their replay can differ by rounding.")
     # Weight checksums use the samplers' precision. Set it to float32, so that the comparison covers every bit.
     exact = config.model_copy(update={"rollout": config.rollout.model_copy(update={"dtype": "float32"})})
-    with reserve_learner_only(with_learned_budgets(exact, path), "replay") as open_learner:
+    with reserve_learner_only(with_choices(exact, reduced), "replay") as open_learner:
         expected: dict[str, str] | None = None
         if span.has_end and not changed and not span.first:
             with open_learner() as learner:  # Use a separate learner, because only a fresh one holds the base model.

@@ -27,7 +27,7 @@ def train(run, faults, *overrides):
     done = quorum("train", "demo", f"run.dir={run}", *SHORT, *overrides, env=env, timeout=800)
     assert done.code == 0 and (run / "model/model.safetensors").is_file(), done.output[-4000:]
     lines = [line.partition(" WARNING ")[2] for line in (run / "run.log").read_text().splitlines()]
-    own = ("quorum.workers", "quorum.orchestration.driver.fallbacks")
+    own = ("quorum.workers", "quorum.orchestration.driver.attempts")
     warnings = [line.partition(": ")[2] for line in lines if line.startswith(own)]
     assert all(done.output.count(warning) == 1 for warning in warnings), done.output[-4000:]
     return warnings

@@ -13,7 +13,7 @@ from quorum.configs.load import load_config
 from quorum.errors import Interrupted, QuorumError, RankFailure, ResourceError, WeightSyncError
 from quorum.learner.sync.transfer import TransferResult
 from quorum.learner.zero import deepspeed_config
-from quorum.orchestration.driver.fallbacks import FIRST_STEPS
+from quorum.orchestration.driver.recovery import FIRST_STEPS
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
 from tests.simulation.gpu_node import GpuNode, SimulatedConnection, SimulatedRank, SimulatedSampler, SimulatedVllm

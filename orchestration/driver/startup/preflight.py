@@ -10,9 +10,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
+from quorum.configs.choices import Choice, with_choices
+from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
-from quorum.configs.sections import changed
 from quorum.data.ground_truth.fallback_answers import with_fallback_answers
 from quorum.data.ground_truth.references import Dispenser
 from quorum.data.model_files import ModelFacts, check_model_dir, load_tokenizer
@@ -30,7 +31,7 @@ from ...cluster.running_cluster import nodes_at, total_resources
 from ...guard.guard import make_detectors
 from ...monitoring.trackers.registry import SINKS, temporary_store_problems
 from ...planning.capacity import check_disk_space, check_gpu_dtypes, check_memory, fits_in_memory, with_gpu_budget
-from ...planning.fit_suggestions import CHECKPOINTING_NOTE, checkpointing_to_fit
+from ...planning.fit_suggestions import checkpointing_to_fit
 from ...records.run_dir import already_exists_error, cannot_create_error
 from ..evaluation_passes import evaluation_sources
 from ..groups.adaptive import adaptive_problems
@@ -77,7 +78,7 @@ class Preflight:
     """The first prompt, exactly as the model receives it."""
     gpus: Sequence[Gpu] = ()
     """The GPUs that the run can use."""
-    overrides: Mapping[str, Any] = field(default_factory=dict)
+    choices: Sequence[Choice] = ()
     """The settings that the checks changed to make the run fit in memory. Apply them before the run starts."""
 
     @property
@@ -121,6 +122,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
         ConfigError, DataError, ResourceError: one error that lists all problems. Its type is the first of these three
             that occurred.
     """
+    config = with_safe_mode(config)
     problems = _Problems()
     attempt = problems.attempt
     mode = config.run.mode if with_learner else "rollout_only"
@@ -155,20 +157,20 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     notes += attempt(_check_answer_columns, config, mode) or []
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     memory: list[str] = []
-    overrides: dict[str, Any] = {}
+    choices: list[Choice] = []
     if plan is not None and model is not None:
         prompts = train if train.prompts else evaluation
         longest = (prompts.longest if prompts else 0) or config.data.max_prompt_tokens
-        overrides, memory, memory_notes = attempt(_fit_in_memory, config, plan, model, longest, gpus) or ({}, [], [])
+        choices, memory, memory_notes = attempt(_fit_in_memory, config, plan, model, longest, gpus) or ([], [], [])
         notes += memory_notes
     if found := problems.machine + problems.others:
         raise _combine_errors(found)
     assert plan is not None and model is not None
-    plan = with_gpu_budget(changed(config, overrides), plan, gpus)
+    plan = with_gpu_budget(with_choices(config, choices), plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
     told = (*notes, *unread, *reward_notes(config.voting), *tool_notes(config, tokenizer, [train, evaluation]))
     return Preflight(
-        plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, overrides
+        plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, choices
     )
 
 
@@ -197,15 +199,15 @@ def _check_answer_columns(config: RunConfig, mode: str) -> list[str]:
 
 def _fit_in_memory(
     config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu]
-) -> tuple[dict[str, Any], list[str], list[str]]:
+) -> tuple[list[Choice], list[str], list[str]]:
     """Check that the run fits in memory, with gradient checkpointing if it needs that.
 
     Returns:
-        The overrides that make the run fit, lines that describe its memory, and notes for the user.
+        The choices that make the run fit, lines that describe its memory, and notes for the user.
     """
-    overrides = checkpointing_to_fit(config, lambda one: fits_in_memory(one, plan, model, longest_prompt, gpus))
-    lines, notes = check_memory(changed(config, overrides), plan, model, longest_prompt, gpus)
-    return overrides, lines, [CHECKPOINTING_NOTE, *notes] if overrides else notes
+    choices = checkpointing_to_fit(config, lambda one: fits_in_memory(one, plan, model, longest_prompt, gpus))
+    lines, notes = check_memory(with_choices(config, choices), plan, model, longest_prompt, gpus)
+    return choices, lines, notes
 
 
 def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -> list[str]:

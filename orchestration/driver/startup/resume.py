@@ -9,6 +9,7 @@ from pathlib import Path
 
 from pydantic_core import to_json
 
+from quorum.configs.choices import Choice
 from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, SINGLE_FORMAT_VERSION
 from quorum.configs.schema import RunConfig
@@ -39,7 +40,10 @@ _LOG = logging.getLogger(__name__)
 
 
 def config_of_run(
-    config: str | Path | RunConfig | None, overrides: Sequence[str], resume: str | Path | None
+    config: str | Path | RunConfig | None,
+    overrides: Sequence[str],
+    resume: str | Path | None,
+    choices: list[Choice] | None = None,
 ) -> tuple[RunConfig, Path | None]:
     """Load the configuration of a new or resumed run.
 
@@ -47,6 +51,7 @@ def config_of_run(
         config: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
         overrides: settings in the form `section.field=value`.
         resume: the name, directory or URL of the run to resume, or None for a new run.
+        choices: collects the hardware-dependent defaults of a new run.
 
     Returns:
         (the configuration, the directory of the resumed run). The directory is None for a new run.
@@ -54,7 +59,7 @@ def config_of_run(
     if resume is None:
         if config is None and not overrides:
             raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
-        return with_auto_defaults(load_run_config(config, overrides)), None
+        return with_auto_defaults(load_run_config(config, overrides), choices=choices), None
     if is_url(str(resume)):
         resume, overrides = fetch_run(str(resume), overrides)
     path = resolve_run(str(resume))

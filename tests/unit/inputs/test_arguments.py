@@ -41,9 +41,9 @@ def configure(overrides=None, **arguments):
 
 def start(**arguments):
     request = resolve_arguments("demo", {"run.dir": "runs/a"}, resume=True, **arguments)
-    run = RunDir.create(config_of_run(*request)[0], "hash", request.overrides)
-    run.close()
-    return run.config
+    config, _ = config_of_run(*request)
+    RunDir.create(config, "hash", request.overrides).close()
+    return config
 
 
 def shorter_than(limit):

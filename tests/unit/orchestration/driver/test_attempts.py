@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -24,11 +25,15 @@ from quorum.errors import (
     StorageError,
     VotingError,
 )
+from quorum.orchestration.cluster.resources import make_plan
+from quorum.orchestration.driver.attempts import Attempts
 from quorum.orchestration.driver.groups.votes import StepVote
 from quorum.orchestration.driver.guard_actions import RollbackOrdered
 from quorum.orchestration.driver.loop import TrainingLoop
+from quorum.orchestration.driver.recovery import RESTARTABLE
 from quorum.orchestration.driver.reporting.step_metrics import StepClock
-from quorum.orchestration.driver.training import RESTARTABLE, Attempts, _attempt
+from quorum.orchestration.driver.settings import RunSettings
+from quorum.orchestration.driver.training import _attempt
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.records.run_dir import RunDir, read_info
@@ -47,8 +52,11 @@ class Stack:
     def __init__(self, failures: int = 0) -> None:
         self.restarts: list[tuple[int, str]] = []
         self._failures = failures
+        self.pool, self.pools, self.plan = None, [], Mock()
+        self.cluster = Mock(address="local")
+        self.update_voting = self.kill_learner = Mock()
 
-    def restart_learner(self, config: RunConfig, namespace: str, checkpoint: Path | None) -> None:
+    def replace_learner(self, config: RunConfig, namespace: str, checkpoint: Path | None) -> None:
         self.restarts.append((config.learner.max_tokens_per_micro_batch, namespace))
         if len(self.restarts) <= self._failures:
             raise RankFailure("learner rank 0 died during start")
@@ -59,24 +67,45 @@ DISPLAYS = ExitStack()
 
 @pytest.fixture(autouse=True)
 def close_displays():
-    with DISPLAYS:
+    with DISPLAYS, patch("quorum.orchestration.driver.attempts.TrainingLoop"):
         yield
 
 
 def make(path: Path, actors: Stack, **learner: Any) -> tuple[Attempts, io.StringIO]:
-    config = run_config(path, learner={"max_tokens_per_micro_batch": 2048, **learner})
+    config = run_config(
+        path,
+        learner={"max_tokens_per_micro_batch": 2048, **learner},
+        report={"audit": False},
+        cluster={"device": "cpu"},
+    )
     said = io.StringIO()
     display = DISPLAYS.enter_context(Display(config, path, live=False, stream=said))
-    checked = SimpleNamespace(plan=SimpleNamespace(device="cpu"))
-    made = Attempts(config, RunDir.create(config), checked, display, StopSignals(), actors, None, None)  # type: ignore[arg-type]
+    checked, run_dir = SimpleNamespace(plan=make_plan(config), gpus=(), teacher=None), RunDir.create(config)
+    settings = RunSettings(config, run_dir, checked)
+    made = Attempts(settings, run_dir, checked, display, StopSignals(), lambda *_: nullcontext(actors))
+    attempt(made)
     return made, said
+
+
+def attempt(attempts: Attempts) -> None:
+    with attempts.open():
+        pass
+
+
+def restart(attempts: Attempts, error: LearnerError) -> None:
+    """Recover from `error` and from any failed starts that follow it."""
+    attempts.recover(error)
+    try:
+        attempt(attempts)
+    except RankFailure as another:
+        restart(attempts, another)
 
 
 def test_rank_failure_starts_a_new_attempt_with_a_new_rank_namespace(tmp_path: Path) -> None:
     actors = Stack()
     attempts, said = make(tmp_path / "run", actors)
     first = attempts.run_dir.info
-    attempts.restart(DIED)
+    restart(attempts, DIED)
     info = read_info(tmp_path / "run")
     assert (info.incarnation, info.namespace) == (1, first.namespace), "samplers keep their names"
     assert actors.restarts == [(2048, info.rank_namespace)]
@@ -87,11 +116,11 @@ def test_rank_failure_starts_a_new_attempt_with_a_new_rank_namespace(tmp_path: P
 def test_failures_during_startup_count_as_restarts(tmp_path: Path) -> None:
     actors = Stack(failures=2)
     attempts, _ = make(tmp_path / "run", actors)
-    attempts.restart(DIED)
+    restart(attempts, DIED)
     assert len(actors.restarts) == 3
     assert len({namespace for _, namespace in actors.restarts}) == 3
     with pytest.raises(RankFailure) as caught:
-        attempts.restart(DIED)
+        restart(attempts, DIED)
     assert caught.value is DIED and "max_restarts=3" in caught.value.__notes__[-1]
 
 
@@ -99,10 +128,10 @@ def test_restart_count_resets_after_a_new_checkpoint(tmp_path: Path) -> None:
     attempts, said = make(tmp_path / "run", Stack(), max_restarts=1)
     for step in (2, 4):
         checkpoint(tmp_path / "run", step)
-        attempts.restart(DIED)
+        restart(attempts, DIED)
     assert said.getvalue().count("(restart 1 of at most 1)") == 2
     with pytest.raises(RankFailure):
-        attempts.restart(DIED)
+        restart(attempts, DIED)
 
 
 def test_rollback_starts_a_branch_without_using_a_restart(tmp_path: Path) -> None:
@@ -111,20 +140,21 @@ def test_rollback_starts_a_branch_without_using_a_restart(tmp_path: Path) -> Non
     row = {"score": 1.0, "reason": "it collapses", "kind": "alarm", "actions": ("rollback",)}
     GuardRecord(tmp_path / "run").add(Intervention(branch=0, step=4, rollback_to=0, **row))
     attempts.roll_back(RollbackOrdered(0))
+    attempt(attempts)
     info = read_info(tmp_path / "run")
-    assert (info.branch, info.incarnation) == (1, 1) and attempts.num_restarts == 0
+    assert (info.branch, info.incarnation) == (1, 1)
     assert actors.restarts == [(2048, info.rank_namespace)]
 
 
 def test_out_of_memory_halves_the_budget_once(tmp_path: Path) -> None:
     actors = Stack()
     attempts, said = make(tmp_path / "run", actors)
-    attempts.restart(OUT)
-    attempts.restart(DIED)
+    restart(attempts, OUT)
+    restart(attempts, DIED)
     assert [budget for budget, _ in actors.restarts] == [1024, 1024]
-    assert "halved from 2048 to 1024" in said.getvalue()
+    assert "=1024, because the learner ran out of memory with the value 2048" in said.getvalue()
     with pytest.raises(LearnerOutOfMemory) as caught:
-        attempts.restart(LearnerOutOfMemory("again"))
+        restart(attempts, LearnerOutOfMemory("again"))
     assert re.search("already halved, to 1024.*gradient_checkpointing", caught.value.__notes__[-1])
     assert len(actors.restarts) == 2
 
@@ -134,7 +164,7 @@ def test_stop_signal_prevents_a_restart(tmp_path: Path) -> None:
     attempts, _ = make(tmp_path / "run", actors)
     attempts.signals.signum = 15
     with pytest.raises(Interrupted):
-        attempts.restart(RankFailure("died"))
+        restart(attempts, RankFailure("died"))
     assert actors.restarts == []
 
 
@@ -165,8 +195,9 @@ def test_run_ended_by_empty_steps_can_still_be_checkpointed() -> None:
     loop: Any = TrainingLoop.__new__(TrainingLoop)
     loop.config, loop.clock, loop.state = run_config(), StepClock(), replace(state(40), num_empty_steps=4)
     loop.actors = SimpleNamespace(plan=SimpleNamespace(colocate=False), pool=None, learner=None)
-    loop.actors.give_gpus_to_learner = lambda check: None
-    loop.run = SimpleNamespace(display=SimpleNamespace(phase=lambda name, text: None), signals=StopSignals())
+    loop.run = SimpleNamespace(
+        display=SimpleNamespace(phase=lambda name, text: None), signals=StopSignals(), handover=Mock()
+    )
     loop.weights = SimpleNamespace(version=40, syncs=[])
     with pytest.raises(StageError, match="5 steps in a row"):
         loop._learn(StepVote())

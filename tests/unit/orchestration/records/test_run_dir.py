@@ -15,16 +15,9 @@ from quorum.errors import (
     ConfigError,
     DataError,
     Interrupted,
-    LearnerOutOfMemory,
     ResourceError,
     StoppedByGuard,
     StorageError,
-)
-from quorum.orchestration.driver.fallbacks import (
-    LEARNED_BUDGETS,
-    budget_note,
-    halve_micro_batch,
-    with_learned_budgets,
 )
 from quorum.orchestration.driver.startup import preflight
 from quorum.orchestration.records import start_times
@@ -90,7 +83,7 @@ def test_only_one_of_two_concurrent_drivers_creates_the_run(tmp_path: Path, monk
 def test_second_driver_is_refused_while_the_first_is_running(tmp_path: Path) -> None:
     run = RunDir.create(run_config(tmp_path / "run"))
     with pytest.raises(ResourceError, match=f"pid {os.getpid()}"):
-        RunDir.resume(run.path, run.config)
+        RunDir.resume(run.path, run_config(run.path))
     run.close()
 
 
@@ -147,22 +140,6 @@ def test_preflight_detects_an_unwritable_run_directory(tmp_path: Path, monkeypat
     with pytest.raises(ResourceError, match="run.dir"):
         preflight._check_run_dir(run_config(tmp_path / "run"))
     preflight._check_run_dir(run_config(tmp_path / "not there yet" / "run"))
-
-
-def test_halved_token_budget_persists_unless_the_user_changes_the_setting(tmp_path: Path) -> None:
-    out = LearnerOutOfMemory("rank 0 ran out of memory")
-    for configured, halved in ((2048, 1024), (4096, 2048)):
-        config = run_config(learner={"max_tokens_per_micro_batch": configured})
-        assert with_learned_budgets(config, tmp_path) == config and budget_note(config, tmp_path) == []
-        assert f"halved from {configured} to {halved}" in halve_micro_batch(tmp_path, config, "cuda", out)
-        assert with_learned_budgets(config, tmp_path).learner.max_tokens_per_micro_batch == halved
-        assert f"={halved}, because the run ran out of memory with {configured}." in budget_note(config, tmp_path)[0]
-
-
-def test_damaged_budget_file_error_suggests_a_fix(tmp_path: Path) -> None:
-    (tmp_path / LEARNED_BUDGETS).write_text('{"configured": 20')
-    with pytest.raises(DataError, match="Delete it"):
-        with_learned_budgets(run_config(), tmp_path)
 
 
 class Clock:

@@ -26,7 +26,7 @@ from quorum.orchestration.driver.groups.votes import (
     prompt_histories,
     unread,
 )
-from quorum.orchestration.driver.guard_actions import with_safe_labels
+from quorum.orchestration.driver.settings import effective_config
 from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.types import EndState, GroupKey, Role, RolloutGroup, RolloutMetadata, UpdateStats, prompt_id_of
@@ -215,9 +215,9 @@ def switch(run: Path) -> None:
 def test_label_source_changes_only_after_switch_vote(tmp_path: Path) -> None:
     run = tmp_path / "run"
     made = config(run, SWITCH)
-    assert with_safe_labels(made, run).voting.labels.name == "vote"
+    assert effective_config(made, run).voting.labels.name == "vote"
     switch(run)
-    assert with_safe_labels(made, run).voting.labels.name == "anchored"
+    assert effective_config(made, run).voting.labels.name == "anchored"
 
 
 def test_fallback_teacher_is_planned_from_the_start_and_with_the_guard_disabled(tmp_path: Path) -> None:

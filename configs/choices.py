@@ -1,0 +1,51 @@
+"""Describes the values that Quorum chooses for settings, each with its reason."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Any
+
+from pydantic_core import to_json
+
+from .schema import RunConfig
+from .sections import changed
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """A value that Quorum has chosen for a setting."""
+
+    setting: str
+    """The setting's dotted name."""
+    value: Any
+    reason: str
+    """A clause that follows the word "because"."""
+
+    @property
+    def override(self) -> str:
+        """The choice as a user would write it on the command line."""
+        return f"{self.setting}={self.value if isinstance(self.value, str) else to_json(self.value).decode()}"
+
+    def holds_in(self, config: RunConfig) -> bool:
+        """Return whether the setting has the chosen value in `config`."""
+        return to_json(attrgetter(self.setting)(config)) == to_json(self.value)
+
+
+def choices_of(values: Mapping[str, Any], reason: str) -> list[Choice]:
+    """Return one choice for each setting in `values`, all with the same reason."""
+    return [Choice(setting, value, reason) for setting, value in values.items()]
+
+
+def with_choices(config: RunConfig, choices: Iterable[Choice]) -> RunConfig:
+    """Return a copy of `config` with the chosen values."""
+    return changed(config, {choice.setting: choice.value for choice in choices})
+
+
+def describe_choices(choices: Iterable[Choice]) -> list[str]:
+    """Return one sentence for each reason, with all values that were chosen for that reason."""
+    by_reason: dict[str, list[str]] = {}
+    for choice in choices:
+        by_reason.setdefault(choice.reason, []).append(choice.override)
+    return [f"Quorum has set {' '.join(overrides)}, because {reason}." for reason, overrides in by_reason.items()]

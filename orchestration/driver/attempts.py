@@ -1,0 +1,214 @@
+"""Starts a run's actors and training loops, and restarts them after a failure or a rollback.
+
+A run consists of one or more attempts. Each attempt has its own `TrainingLoop`, and starts from the latest checkpoint.
+It repeats the steps after the checkpoint, and its records replace the earlier records of those steps. It reuses the
+groups that are already in the write-ahead log. In synchronous training with unchanged settings, the result is bitwise
+identical to that of a fault-free run.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Self
+
+from quorum.configs.choices import Choice, describe_choices
+from quorum.configs.safe_mode import EFFECTS
+from quorum.errors import LearnerOutOfMemory, QuorumError, first_line
+from quorum.utils.signals import StopSignals
+from quorum.utils.terminal import counted
+
+from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
+from ..cluster.scaling import Scaling
+from ..monitoring.audit.audit import AuditProcess
+from ..monitoring.display import Display
+from ..records.checkpoint import checkpoint_steps
+from ..records.guard_record import GuardRecord
+from ..records.run_dir import RunDir
+from ..records.start_times import StartTimes
+from .callbacks import Callbacks
+from .guard_actions import RollbackOrdered, complete_rollback
+from .handover import Handover
+from .loop import TrainingLoop
+from .recovery import RESTARTABLE, Action, Phase, Situation, advice, can_reduce_memory, choose_action
+from .run import Run
+from .settings import RunSettings
+from .startup.preflight import Preflight
+from .startup.resume import checkpoint_to_load
+
+_LOG = logging.getLogger(__name__)
+
+
+@dataclass
+class Attempts:
+    """Opens the attempts of one `train` call. Use it as a context manager, which stops the actors on exit."""
+
+    settings: RunSettings
+    run_dir: RunDir
+    checked: Preflight
+    display: Display
+    signals: StopSignals
+    open_stack: OpenActors = open_run_actors
+    times: StartTimes = field(default_factory=StartTimes)
+    callbacks: Callbacks = field(default_factory=Callbacks)
+
+    def __post_init__(self) -> None:
+        self._run: Run | None = None
+        self._cleanup = ExitStack()
+        self._num_learner_restarts = 0
+        # The step of the checkpoint since which restarts are counted.
+        self._counted_since = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: Any) -> None:
+        self._run = None
+        self._cleanup.__exit__(*exception)
+
+    @contextmanager
+    def open(self) -> Iterator[TrainingLoop]:
+        """Start all actors, or only a new learner if they are running. Yield a loop from the latest checkpoint.
+
+        After a learner failure or a rollback, this method prepares the samplers for the next attempt. It saves the
+        finished completions, abandons the unfinished ones and ends any weight transfer.
+
+        Raises:
+            QuorumError: the caller should call `recover`.
+            RollbackOrdered: the caller should call `roll_back`.
+        """
+        if self._run is None:
+            self._run = self._start_actors()
+        else:
+            self._restart_learner(self._run)
+        if self._run.phase is Phase.START:
+            self._run.phase = Phase.FIRST_STEPS
+        with ExitStack() as cleanup:
+            loop = TrainingLoop(self._run, cleanup)
+            try:
+                yield loop
+            except (*RESTARTABLE, RollbackOrdered) as end:
+                if isinstance(end, RollbackOrdered):
+                    loop.checkpoints.protect_from_pruning(end.step)
+                loop.checkpoints.finish_pending_after_failure(wait=isinstance(end, RollbackOrdered))
+                loop.rollout.flush_finished_groups()
+                for pool in loop.actors.pools:
+                    pool.abandon()
+                for sync in loop.weights.syncs:
+                    sync.replace_blocked_samplers()
+                raise
+            except QuorumError:
+                loop.checkpoints.finish_pending_after_failure(wait=True)
+                raise
+
+    def roll_back(self, order: RollbackOrdered) -> None:
+        """Make the next attempt start from the checkpoint that the collapse guard has named, with new seeds."""
+        self.signals.check()
+        self.display.phase("roll back", f"restoring the policy from step {order.step}")
+        complete_rollback(self.run_dir.path)
+        self.run_dir.begin_branch(GuardRecord(self.run_dir.path).branch)
+        self.settings.refresh()
+
+    def recover(self, error: QuorumError) -> None:
+        """Prepare the next attempt after `error`, or raise the error with advice if no further attempt can help."""
+        newest = max(checkpoint_steps(self.run_dir.path), default=0)
+        if newest != self._counted_since:  # The run has made progress, so this is not a crash loop.
+            self._counted_since = newest
+            self._num_learner_restarts = 0
+        situation = self._situation()
+        action = choose_action(error, situation)
+        # The reduction is stored even if the run stops, so that a resume benefits from it.
+        if isinstance(error, LearnerOutOfMemory) and can_reduce_memory(error, situation):
+            changes = describe_choices(self.settings.reduce_learner_memory(error))
+            _LOG.warning(f"{' '.join(changes)} Later updates may round differently.")
+        if action is Action.STOP:
+            for note in advice(error, situation):
+                error.add_note(note)
+            raise error
+        self.signals.check()
+        if action is Action.SAFE_MODE:
+            self._enter_safe_mode(error)
+            return
+        self._num_learner_restarts += 1
+        count = f"restart {self._num_learner_restarts} of at most {situation.config.learner.max_restarts}"
+        _LOG.info(f"{str(error).rstrip('.')}. Restarting the learner ({count}).")
+        self.display.phase("restart", "learner ranks")
+        self.run_dir.begin_incarnation()
+
+    def _enter_safe_mode(self, error: QuorumError) -> None:
+        self.__exit__(type(error), error, error.__traceback__)
+        self._num_learner_restarts = 0
+        self.settings.choose(Choice("run.safe_mode", "always", f"a worker failed ({first_line(error)})"))
+        self.run_dir.begin_with_new_actors()
+        _LOG.warning(
+            f"The run restarts in safe mode, which uses {EFFECTS}. To try the faster settings again, resume with "
+            f"run.safe_mode=auto. The failure was: {first_line(error)}"
+        )
+
+    def _situation(self) -> Situation:
+        return Situation(
+            config=self.settings.config,
+            phase=Phase.START if self._run is None else self._run.phase,
+            can_halve_micro_batch=self.settings.can_halve_micro_batch,
+            num_learner_restarts=self._num_learner_restarts,
+        )
+
+    def _escalates(self, error: QuorumError) -> bool:
+        """Return whether a sampler's `error` should end the attempt, because safe mode may avoid it."""
+        return choose_action(error, self._situation()) is Action.SAFE_MODE
+
+    def _start_actors(self) -> Run:
+        config, run_dir, plan = self.settings.config, self.run_dir, self.settings.make_plan()
+        counts = {"sampler": plan.num_samplers, "learner rank": plan.num_ranks, "voting worker": plan.num_replicas}
+        self.display.phase(
+            "start",
+            f"Ray, {', '.join(counted(count, noun) for noun, count in counts.items())} "
+            f"(takes a minute or two, longer for a large model; timeout {config.deadlines.start_seconds:.0f} s)",
+        )
+        namespace = run_dir.info.namespace
+        checkpoint = checkpoint_to_load(run_dir)
+        request = ActorsRequest(config, plan, namespace, None, self.checked.teacher, checkpoint, self.times)
+        self.signals.check()
+        actors = self._cleanup.enter_context(self.open_stack(request, self.signals))
+        for pool in actors.pools:
+            pool.supervisor.escalates = self._escalates
+        run_dir.set_address(actors.cluster.address)
+        if run_dir.info.incarnation:
+            actors.cluster.inherit_request()
+        _LOG.info("started: " + ", ".join(f"{k} {v:.0f} s" for k, v in sorted(self.times.parts.items())))
+        audit = AuditProcess.start(run_dir.path) if config.report.audit else None
+        if audit is not None:
+            self._cleanup.callback(_end_audit, audit, config.deadlines.stop_seconds)
+        scaling = Scaling.open(config, actors, namespace, self.display.describe_phase)
+        if scaling is not None:
+            self._cleanup.callback(scaling.close)
+        return Run(
+            settings=self.settings,
+            run_dir=run_dir,
+            checked=self.checked,
+            display=self.display,
+            signals=self.signals,
+            actors=actors,
+            handover=Handover(actors, self._escalates),
+            audit=audit,
+            scaling=scaling,
+            times=self.times,
+            callbacks=self.callbacks,
+        )
+
+    def _restart_learner(self, run: Run) -> None:
+        namespace = self.run_dir.info.rank_namespace
+        run.actors.update_voting(run.config, namespace)
+        run.actors.kill_learner()
+        run.handover.to_learner(None)
+        run.actors.replace_learner(run.config, namespace, checkpoint_to_load(self.run_dir))
+
+
+def _end_audit(audit: AuditProcess, seconds: float) -> None:
+    has_finished = audit.stop(seconds)
+    audit.show_warnings()
+    if not has_finished:
+        why = (audit.failure or "The audit ended before it had scored all groups").rstrip(".")
+        _LOG.info(f"{why}. Run {audit.command} to compare the remaining groups with the ground truth.")

@@ -1,0 +1,105 @@
+"""Owns the settings in force during a run.
+
+The *stored* configuration is the content of `config.yaml`. The *effective* configuration adds a reduced micro-batch
+size, the collapse guard's fallback labels and the settings of safe mode. The actors and the training loop see only the
+effective configuration.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from quorum.configs.choices import Choice, with_choices
+from quorum.configs.safe_mode import with_safe_mode
+from quorum.configs.schema import RunConfig
+from quorum.errors import LearnerOutOfMemory
+from quorum.learner.micro_batches import micro_batch_tokens
+
+from ..cluster.resources import ResourcePlan
+from ..planning.capacity import with_gpu_budget
+from ..records.choice_files import append_choices, logged_choices, read_learned_budgets, write_learned_budget
+from ..records.guard_record import GuardRecord
+from ..records.run_dir import RunDir
+from .startup.preflight import Preflight
+
+
+def budget_choices(stored: RunConfig, run_path: Path) -> list[Choice]:
+    """Return the reduced micro-batch size, if the run has one and the user has not changed that setting since."""
+    configured = stored.learner.max_tokens_per_micro_batch
+    if (reduced := read_learned_budgets(run_path).get(configured)) is None:
+        return []
+    reason = f"the learner ran out of memory with the value {configured}"
+    return [Choice("learner.max_tokens_per_micro_batch", reduced, reason)]
+
+
+def _choices_on_top(stored: RunConfig, run_path: Path) -> list[Choice]:
+    """Return the choices whose values are not in the stored configuration."""
+    choices = budget_choices(stored, run_path)
+    if GuardRecord(run_path).is_vote_switched:
+        choices.append(Choice("voting.labels", stored.guard.safe_labels, "the collapse guard switched the labels"))
+    return choices
+
+
+def choices_in_force(stored: RunConfig, run_path: Path) -> list[Choice]:
+    """Return all automatic choices that apply to the next attempt of the run in `run_path`."""
+    return [*logged_choices(run_path, stored), *_choices_on_top(stored, run_path)]
+
+
+def effective_config(stored: RunConfig, run_path: Path) -> RunConfig:
+    """Return the configuration for the next attempt of the run in `run_path`."""
+    return with_safe_mode(with_choices(stored, _choices_on_top(stored, run_path)))
+
+
+class RunSettings:
+    """Holds a run's effective configuration. Every automatic change during a run goes through this object."""
+
+    def __init__(self, stored: RunConfig, run_dir: RunDir, checked: Preflight) -> None:
+        self._stored = stored
+        self._run_dir = run_dir
+        self._checked = checked
+        self.config = effective_config(stored, run_dir.path)
+        """The effective configuration. It changes only between attempts."""
+
+    def refresh(self) -> None:
+        """Derive the effective configuration again, for example after the collapse guard has switched the labels."""
+        self.config = effective_config(self._stored, self._run_dir.path)
+
+    def make_plan(self) -> ResourcePlan:
+        """Return the resource plan for actors that start with the effective configuration."""
+        return with_gpu_budget(self.config, self._checked.plan, self._checked.gpus)
+
+    def choose(self, choice: Choice) -> None:
+        """Change a setting for the rest of the run, as if the user had resumed with that override."""
+        self._stored = with_choices(self._stored, [choice])
+        append_choices(self._run_dir.path, [choice])
+        self._run_dir.store_config(self._stored, choice.override)
+        self.refresh()
+
+    @property
+    def can_halve_micro_batch(self) -> bool:
+        """Whether the micro-batch size can be halved. That happens at most once."""
+        budget = self.config.learner.max_tokens_per_micro_batch
+        return budget > 1 and budget not in read_learned_budgets(self._run_dir.path).values()
+
+    def reduce_learner_memory(self, error: LearnerOutOfMemory) -> list[Choice]:
+        """Choose settings that need less memory than those with which the learner raised `error`. Return the choices.
+
+        If the learner had filled its spare memory with activations, it only stops doing so. Otherwise, its
+        micro-batches are halved too.
+        """
+        device = self._checked.plan.device
+        choices = [] if error.has_kept_layers else self._halve_micro_batch(device)
+        # A learner on a CPU never keeps further layers.
+        if error.has_kept_layers or (self.config.learner.gradient_checkpointing is True and device != "cpu"):
+            choices.append(Choice("learner.gradient_checkpointing", "full", "recomputing every layer saves memory"))
+            self.choose(choices[-1])
+        return choices
+
+    def _halve_micro_batch(self, device: str) -> list[Choice]:
+        """Halve the number of tokens that a micro-batch has on `device`, which can be below the setting on a CPU."""
+        tokens = micro_batch_tokens(self.config.learner, device, self.config.data.max_prompt_tokens)
+        write_learned_budget(self._run_dir.path, self.config.learner.max_tokens_per_micro_batch, tokens // 2)
+        choices = budget_choices(self._stored, self._run_dir.path)
+        append_choices(self._run_dir.path, choices)
+        self.refresh()
+        return choices

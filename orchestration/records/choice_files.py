@@ -1,0 +1,62 @@
+"""Reads and writes the files in which a run stores its automatic choices."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import asdict
+from pathlib import Path
+
+from quorum.configs.choices import Choice
+from quorum.configs.schema import RunConfig
+from quorum.errors import DataError
+from quorum.utils.storage import write_atomic
+
+from .jsonl import append_rows, read_rows
+
+CHOICES = "choices.jsonl"
+"""The log of all choices with their reasons. No value is ever taken from this file."""
+LEARNED_BUDGETS = "learned_budgets.json"
+"""The file with the smaller micro-batch size that a run uses after an out-of-memory error."""
+
+
+def append_choices(run_path: Path, choices: Iterable[Choice]) -> None:
+    """Add choices to the run's log of choices."""
+    if rows := [asdict(choice) for choice in choices]:
+        append_rows(run_path / CHOICES, rows)
+
+
+def logged_choices(run_path: Path, config: RunConfig) -> list[Choice]:
+    """Return the latest logged choice of each setting, unless `config` has another value for it.
+
+    Raises:
+        DataError: a row does not describe a setting.
+    """
+    path = run_path / CHOICES
+    try:
+        latest = {row["setting"]: Choice(row["setting"], row["value"], row["reason"]) for row in read_rows(path)}
+        return [choice for choice in latest.values() if choice.holds_in(config)]
+    except (KeyError, TypeError, AttributeError) as exc:
+        raise DataError(f"Cannot read {path} ({exc}). Delete it. That changes none of the run's settings.") from exc
+
+
+def write_learned_budget(run_path: Path, configured: int, reduced: int) -> None:
+    """Store that the run uses `reduced` tokens per micro-batch for as long as its setting is `configured`."""
+    fields = {"configured": configured, "max_tokens_per_micro_batch": reduced}
+    write_atomic(run_path / LEARNED_BUDGETS, json.dumps(fields) + "\n")
+
+
+def read_learned_budgets(run_path: Path) -> dict[int, int]:
+    """Map the configured tokens per micro-batch to the reduced number. The result is empty without a reduction.
+
+    Raises:
+        DataError: the file cannot be read.
+    """
+    path = run_path / LEARNED_BUDGETS
+    if not path.exists():
+        return {}
+    try:
+        fields = json.loads(path.read_text(encoding="utf-8"))
+        return {int(fields["configured"]): int(fields["max_tokens_per_micro_batch"])}
+    except (OSError, ValueError, TypeError, KeyError) as exc:
+        raise DataError(f"Cannot read {path} ({exc}). Delete it to use the configured micro-batch budget.") from exc

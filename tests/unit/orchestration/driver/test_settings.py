@@ -1,0 +1,65 @@
+"""Tests the effective configuration and the list of automatic choices."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from quorum.configs.choices import Choice, describe_choices
+from quorum.configs.load import load_config
+from quorum.configs.sections import changed
+from quorum.errors import DataError, LearnerOutOfMemory
+from quorum.orchestration.driver.settings import RunSettings, choices_in_force, effective_config
+from quorum.orchestration.planning.auto_defaults import with_auto_defaults
+from quorum.orchestration.records.choice_files import CHOICES, LEARNED_BUDGETS
+from quorum.orchestration.records.run_config import setting_changes, stored_config
+from quorum.orchestration.records.run_dir import RunDir
+from tests.support.builders import run_config
+
+ON_GPUS = SimpleNamespace(plan=SimpleNamespace(device="cuda"))
+BUDGET = "learner.max_tokens_per_micro_batch"
+
+
+@pytest.fixture
+def run_dir(tmp_path):
+    made = RunDir.create(run_config(tmp_path / "run"))
+    yield made
+    made.close()
+
+
+def test_halved_token_budget_persists_unless_the_user_changes_the_setting(run_dir):
+    for configured, halved in ((2048, 1024), (4096, 2048)):
+        config = changed(stored_config(run_dir.path), {BUDGET: configured})
+        settings = RunSettings(config, run_dir, ON_GPUS)
+        assert settings.config == config and choices_in_force(config, run_dir.path) == []
+        settings.reduce_learner_memory(LearnerOutOfMemory("rank 0"))
+        assert settings.config == effective_config(config, run_dir.path) == changed(config, {BUDGET: halved})
+        assert describe_choices(choices_in_force(config, run_dir.path)) == [
+            f"Quorum has set {BUDGET}={halved}, because the learner ran out of memory with the value {configured}."
+        ]
+
+
+def test_a_choice_is_stored_with_its_reason_but_without_its_effects(run_dir):
+    before, choice = stored_config(run_dir.path), Choice("run.safe_mode", "always", "a kernel failed")
+    settings = RunSettings(before, run_dir, ON_GPUS)
+    settings.choose(choice)
+    after = stored_config(run_dir.path)
+    assert [change.name for change in setting_changes(before, after)] == ["run.safe_mode"]
+    assert settings.config.learner.gradient_checkpointing == "full"
+    assert choices_in_force(after, run_dir.path) == [choice]
+    assert choices_in_force(before, run_dir.path) == [], "the user has undone the choice"
+
+
+@pytest.mark.parametrize(
+    "machine", [["cluster.device=cpu"], ["cluster.address=head:6379", "cluster.can_grow=true", "cluster.device=cuda"]]
+)
+def test_every_hardware_default_is_listed_as_a_choice(machine):
+    given, choices = load_config("stable", ["model.path=m", "data.train=[{path: p.csv}]", *machine]), []
+    changes = {change.name: change.new for change in setting_changes(given, with_auto_defaults(given, choices=choices))}
+    assert changes and {choice.setting: choice.value for choice in choices} == changes
+
+
+@pytest.mark.parametrize("name", [CHOICES, LEARNED_BUDGETS])
+def test_the_error_for_a_damaged_file_suggests_a_fix(tmp_path, name):
+    (tmp_path / name).write_text('{"configured": 20}\n')
+    with pytest.raises(DataError, match="Delete it"):
+        choices_in_force(run_config(), tmp_path)
