@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 from pydantic import Field, PrivateAttr, ValidationInfo, field_validator, model_validator
 
@@ -21,6 +21,8 @@ from .node_labels import LabelSelector
 from .rollout_sections import RolloutSection
 from .sections import EvalTemperature, MinP, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, TopK, UserPath
 from .voting_sections import VotingSection
+
+SafePart = Literal["learner", "engine", "memory"]
 
 
 class RunSection(Section):
@@ -49,11 +51,11 @@ class RunSection(Section):
     """Object store URL, such as `s3://BUCKET/PREFIX`, to which the run directory is uploaded during training. `quorum
     train --resume URL` resumes from that copy. Empty disables uploading.
     """
-    safe_mode: Literal["auto", "always", "never"] = "auto"
-    """When to trade speed for robustness. Safe mode uses plain kernels, full activation checkpointing, no overlapped
-    communication, an eager vLLM engine and a smaller share of GPU memory for the engine. With `auto`, a device failure
-    of a rank or a sampler during the start or the first 5 steps restarts the run once in safe mode, and changes this
-    setting to `always`.
+    safe_mode: Literal["auto", "always", "never"] | tuple[SafePart, ...] = "auto"
+    """When to trade speed for robustness. Safe mode has three parts. `learner` uses plain kernels, full activation
+    checkpointing and no overlapped communication. `engine` runs vLLM eagerly. `memory` gives the engine a smaller share
+    of GPU memory. With `auto`, a device failure during the start or the first 5 steps turns on the part that may avoid
+    it. A list, such as `[engine]`, starts with those parts and otherwise acts like `auto`. `always` uses all parts.
     """
 
 
@@ -537,8 +539,16 @@ class RunConfig(Section):
 
     @property
     def is_safe(self) -> bool:
-        """Whether the run is in safe mode."""
-        return self.run.safe_mode == "always"
+        """Whether the run uses any part of safe mode."""
+        return bool(self.safe_parts)
+
+    @property
+    def safe_parts(self) -> tuple[SafePart, ...]:
+        """The parts of safe mode that the run uses."""
+        mode = self.run.safe_mode
+        if mode == "always":
+            return get_args(SafePart)
+        return () if isinstance(mode, str) else mode
 
     @property
     def run_path(self) -> Path:

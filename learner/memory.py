@@ -42,7 +42,7 @@ def translate_out_of_memory(rank: int, doing: str) -> Iterator[None]:
         if not is_out and not any(sign in str(error) for sign in _OUT_OF_MEMORY_TEXTS):
             raise
         found = LearnerOutOfMemory(f"learner rank {rank} ran out of memory in {doing}: {first_line(error)}")
-        is_on_device = isinstance(error, torch.OutOfMemoryError) or classify(first_line(error)) is not FailureKind.OTHER
+        is_on_device = isinstance(error, torch.OutOfMemoryError) or classify(first_line(error)).is_device_failure
         raise found.of_kind(FailureKind.DEVICE if is_on_device else FailureKind.OTHER) from error
 
 
@@ -102,7 +102,7 @@ class CpuOffloader:
                 f"GPU. Only {available / 1e9:.1f} GB of CPU memory is free. Free some CPU memory, lower "
                 "rollout.engine.options.gpu_memory_utilization, or set cluster.colocate=false."
             )
-            raise error.of_kind(FailureKind.DEVICE)  # A smaller KV cache may make the offload unnecessary.
+            raise error.of_kind(FailureKind.ENGINE_MEMORY)  # A smaller KV cache may make the offload unnecessary.
         for key, storage in new.items():
             is_pinned = devices.DEVICES[storage.device.type].has_streams
             self._buffers[key] = torch.empty(storage.nbytes(), dtype=torch.uint8, pin_memory=is_pinned)

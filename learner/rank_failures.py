@@ -6,7 +6,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from quorum.device_failures import classify, find_crash
-from quorum.errors import FailureKind, LearnerOutOfMemory, QuorumError, RankFailure, first_line
+from quorum.errors import (
+    FailureKind,
+    LearnerOutOfMemory,
+    QuorumError,
+    RankFailure,
+    first_line,
+    was_killed,
+)
 
 READ_SECONDS = 20.0
 """Timeout for reading a dead rank's output on another node."""
@@ -41,12 +48,13 @@ def explain_failure(
         crashes = [find_crash(_read_output(*output_files[rank])) if output_files else None for rank in dead]
         if all(crashes):  # If one rank was killed, NCCL may have aborted the others.
             return RankFailure(f"learner {names} crashed during {phase}: {crashes[0]}").of_kind(FailureKind.DEVICE)
-        return RankFailure(f"learner {names} died during {phase}: {first_line(next(iter(dead.values())))}")
+        death = RankFailure(f"learner {names} died during {phase}: {first_line(next(iter(dead.values())))}")
+        return death.of_kind(FailureKind.KILLED if all(map(was_killed, dead.values())) else FailureKind.OTHER)
     causes = {rank: getattr(error, "cause", error) for rank, error in errors.items()}
     if own := [cause for cause in causes.values() if isinstance(cause, QuorumError)]:
         return own[0]
     messages = {rank: f"{type(cause).__name__}: {cause}" for rank, cause in causes.items()}
-    on_device = [rank for rank, text in messages.items() if classify(text, str(errors[rank])) is not FailureKind.OTHER]
+    on_device = [rank for rank, text in messages.items() if classify(text, str(errors[rank])).is_device_failure]
     rank = (on_device or list(messages))[0]
     failure = RankFailure(f"learner rank {rank} failed during {phase}: {messages[rank]}")
     return failure.of_kind(FailureKind.DEVICE if on_device else FailureKind.OTHER)

@@ -60,6 +60,7 @@ class RankTimeout(NamedTuple):
     error: type[QuorumError] = RankFailure
     progress: Callable[[], object] | None = None
     """An optional function that reports progress, such as bytes written. The timeout restarts when it changes."""
+    is_start: bool = False
 
 
 class PendingSave(NamedTuple):
@@ -133,6 +134,9 @@ class LearnerRanks:
         group = cls(config, actors, device)
         try:
             group._bring_up(options, wait_for_devices)
+        except RankFailure:
+            group.stop()  # New ranks may follow, and they need the memory of these.
+            raise
         except BaseException:
             group.kill()
             raise
@@ -146,7 +150,7 @@ class LearnerRanks:
         seconds, began = self.config.deadlines.start_seconds, time.monotonic()
 
         def left() -> RankTimeout:
-            return RankTimeout(max(1.0, began + seconds - time.monotonic()), "deadlines.start_seconds")
+            return RankTimeout(max(1.0, began + seconds - time.monotonic()), "deadlines.start_seconds", is_start=True)
 
         refs = [actor.pid.remote() for actor in self.actors]
         _, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
@@ -458,6 +462,8 @@ class LearnerRanks:
                     f"The learner's {' and '.join(late)} did not finish {phase} and made no progress for "
                     f"{limit.seconds:.0f} s. Raise {limit.setting} to wait longer. Last reported activity: {doing}."
                 )
+                if limit.is_start:
+                    raise error.of_kind(FailureKind.start_timeout(self.device))
                 # Ranks that respond but make no progress on GPUs are usually stuck in a kernel or a collective.
                 is_stuck = self.device == "cuda" and all(answers) and limit.error is RankFailure
                 raise error.of_kind(FailureKind.DEVICE if is_stuck else FailureKind.OTHER)

@@ -217,7 +217,9 @@ class Updater:
             norms.append(norm)
             kls.append(kl)
             if section.max_update_kl is not None and norm:  # An update without a gradient says nothing about the rate.
-                self.rate_factor = next_rate_factor(self.rate_factor, kl, section.max_update_kl)
+                # The KL grows with the square of the rate. An unchanged ceiling would undo the guard's lower rate.
+                ceiling = section.max_update_kl * orders.factors.learning_rate**2
+                self.rate_factor = next_rate_factor(self.rate_factor, kl, ceiling)
             totals = {name: total + sums[name] for name, total in totals.items()}
             num_tokens += share.num_tokens
             num_completions += share.num_completions

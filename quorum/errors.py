@@ -96,7 +96,30 @@ class FailureKind(Enum):
 
     DEVICE = auto()
     """GPU code raised an error or hung, or native code crashed."""
+    ENGINE_MEMORY = auto()
+    """An engine could not get or release its share of a GPU's memory."""
+    START_TIMEOUT = auto()
+    """A worker without a GPU did not start in time."""
+    GPU_START_TIMEOUT = auto()
+    """A worker on a GPU did not start in time. The cause may be slow storage, or a hang in GPU code."""
+    KILLED = auto()
+    """A worker's process or node vanished without an error of its own."""
     OTHER = auto()
+
+    @classmethod
+    def start_timeout(cls, device: str) -> FailureKind:
+        """Return the kind of a start timeout on `device`, which is "cpu" or "cuda"."""
+        return cls.GPU_START_TIMEOUT if device == "cuda" else cls.START_TIMEOUT
+
+    @property
+    def is_device_failure(self) -> bool:
+        """Whether the failure points to the GPU or to the code that runs on it."""
+        return self in (FailureKind.DEVICE, FailureKind.ENGINE_MEMORY)
+
+    @property
+    def is_start_timeout(self) -> bool:
+        """Whether a worker did not start in time, on any device."""
+        return self in (FailureKind.START_TIMEOUT, FailureKind.GPU_START_TIMEOUT)
 
 
 class QuorumError(Exception):
@@ -286,6 +309,14 @@ def is_actor_death(exc: BaseException) -> bool:
         exceptions.OutOfMemoryError,  # killed by Ray's memory monitor
     )
     return isinstance(exc, gone)
+
+
+def was_killed(exc: BaseException) -> bool:
+    """Return whether a Ray actor died for a reason other than its constructor's error or a lack of memory."""
+    from ray import exceptions
+
+    would_recur = getattr(exc, "actor_init_failed", False) or isinstance(exc, exceptions.OutOfMemoryError)
+    return is_actor_death(exc) and not would_recur
 
 
 def kind_of(exc: BaseException) -> FailureKind:

@@ -25,7 +25,6 @@ from typing import Any, Literal
 from quorum.configs.rollout_sections import RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.errors import (
-    FailureKind,
     RolloutError,
     StaleSamplerError,
     first_line,
@@ -190,8 +189,9 @@ class SamplerPool:
         section: RolloutSection,
         deadlines: DeadlineSection,
         namespace: str | None = None,
+        is_cancelled: Callable[[], bool] = lambda: False,
     ) -> SamplerPool:
-        """Start `num_samplers` samplers in parallel and wait until all of them are ready.
+        """Start `num_samplers` samplers in parallel and wait until all are ready, or until `is_cancelled()` is true.
 
         Raises:
             ResourceError: a sampler could not be scheduled or its engine did not start. All samplers are then killed.
@@ -200,7 +200,7 @@ class SamplerPool:
         try:
             for _ in range(num_samplers):
                 pool.supervisor.add()
-            pool.supervisor.await_started()
+            pool.supervisor.await_started(is_cancelled)
         except BaseException:
             pool.supervisor.kill()
             raise
@@ -362,7 +362,7 @@ class SamplerPool:
     def sleep_after_start(self) -> None:
         """Put newly started engines to sleep. Raise RolloutError if that fails because of their device."""
         usual = self.supervisor.escalates
-        self.supervisor.escalates = lambda error: error.kind is FailureKind.DEVICE  # A replacement would fail too.
+        self.supervisor.escalates = lambda error: error.kind.is_device_failure  # A replacement would fail too.
         self.sleep()
         self.supervisor.escalates = usual
         if self.supervisor.failure is not None:
@@ -534,7 +534,7 @@ class SamplerPool:
         """
         who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", is_argument_lost(error)
         found = translate(error, who, RolloutError)
-        is_healthy = type(found) in (StaleSamplerError, RolloutError) and found.kind is FailureKind.OTHER
+        is_healthy = type(found) in (StaleSamplerError, RolloutError) and not found.kind.is_device_failure
         if not lacks_past and not is_healthy:
             self.supervisor.handle_failure(sampler, first_line(found), found.kind)
             return

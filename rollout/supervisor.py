@@ -32,6 +32,7 @@ from quorum.errors import (
     kind_of,
     reason,
     translate,
+    was_killed,
 )
 from quorum.utils.worker_log import Message, relay
 
@@ -288,8 +289,10 @@ class SamplerSupervisor:
         # sampler keeps running while the replacement starts.
         self._replacement_slots: dict[int, int] = {}
         self._checked_at = 0.0
-        # Whether the initial samplers have all started. Until then, any failed start is fatal.
+        # Whether the initial samplers have all started.
         self._is_up = False
+        # The slot and the error of each failed initial sampler that `await_started` has not handled yet.
+        self._failed_first_starts: list[tuple[int, ResourceError]] = []
 
     @property
     def num_wanted(self) -> int:
@@ -321,18 +324,41 @@ class SamplerSupervisor:
         """Start one additional sampler. Raise ResourceError if the pool cannot grow."""
         self._start(len(self._num_starts))
 
-    def await_started(self) -> None:
-        """Wait for the initial samplers. Raise ResourceError if one fails or the start timeout expires."""
+    def await_started(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
+        """Wait for the initial samplers, and replace those that are killed meanwhile.
+
+        Raises:
+            ResourceError: a sampler failed by itself, the start timeout expired, or `is_cancelled()` became true.
+        """
         deadline = time.monotonic() + self._deadlines.start_seconds
-        while starting := self.in_state(SamplerState.STARTING):
-            if time.monotonic() >= deadline:
+        while (starting := self.in_state(SamplerState.STARTING)) or self._due:
+            if starting and time.monotonic() >= deadline:
                 late = [self._timeout_error(sampler) for sampler in starting]
-                kind = next((one.kind for one in late if one.kind is not FailureKind.OTHER), FailureKind.OTHER)
+                kind = next((one.kind for one in late if one.kind.is_start_timeout), FailureKind.OTHER)
                 raise ResourceError(" ".join(map(str, late))).of_kind(kind)
-            self._inbox.process_replies(max(0.0, min(POLL_SECONDS, deadline - time.monotonic())))
-            if self.failure is not None:
-                raise self.failure
+            self._inbox.process_replies(POLL_SECONDS)
+            if is_cancelled():
+                raise ResourceError("The start of the samplers was cancelled.")
+            while self._failed_first_starts:
+                self._replace_if_killed(*self._failed_first_starts.pop(0))
+            self._start_replacements(time.monotonic())
         self._is_up = True
+
+    def _replace_if_killed(self, slot: int, error: ResourceError) -> None:
+        """Schedule a replacement for an initial sampler that was killed. Raise any other `error`, which would recur."""
+        if error.kind is not FailureKind.KILLED:
+            raise error
+        self._count_loss()
+        message = f"{str(error).rstrip('.')}; {self._schedule_replacement(slot, did_work=False)}"
+        if slot not in self._due:
+            raise ResourceError(f"{message}. Check what ends the process, such as a lack of memory on its node.")
+        self._restarts.failed_starts[slot] += 1
+        self.log_event(message)
+
+    def _start_replacements(self, now: float) -> None:
+        for slot in [slot for slot, when in self._due.items() if when <= now]:
+            del self._due[slot]
+            self._start(slot)
 
     def check_health(self) -> None:
         """Check the samplers for failures and hangs, and start any replacements that are due.
@@ -346,9 +372,7 @@ class SamplerSupervisor:
         self._checked_at = now
         self._evict_from_draining_nodes()
         self._check_starts(now)
-        for slot in [slot for slot, when in self._due.items() if when <= now]:
-            del self._due[slot]
-            self._start(slot)
+        self._start_replacements(now)
         for sampler in self.in_state(SamplerState.DRAINING):
             if now - sampler.since > self._deadlines.stop_seconds:
                 self.retire(sampler)
@@ -617,7 +641,8 @@ class SamplerSupervisor:
             return  # The sampler was removed while it was starting.
         if error is not None:
             why = str(translate(error, f"sampler {sampler.sampler_id}, while starting,", ResourceError))
-            self._start_failed(sampler, ResourceError(why).of_kind(kind_of(error)), was_killed=is_actor_death(error))
+            kind = FailureKind.KILLED if was_killed(error) else kind_of(error)
+            self._start_failed(sampler, ResourceError(why).of_kind(kind), is_actor_gone=is_actor_death(error))
             return
         self._relay_messages(sampler)
         sampler.info, sampler.version = info, sampler.settings.initial_version
@@ -637,15 +662,15 @@ class SamplerSupervisor:
 
         self._inbox.expect(sampler.actor.next_messages.remote(), arrived)
 
-    def _start_failed(self, sampler: SamplerHandle, error: ResourceError, *, was_killed: bool = False) -> None:
+    def _start_failed(self, sampler: SamplerHandle, error: ResourceError, *, is_actor_gone: bool = False) -> None:
         self._kill_failed(sampler)
         if not self._is_up:
-            self.failure = error
+            self._failed_first_starts.append((sampler.slot, error))
             return
         why = str(error)
         if self._escalate(RolloutError(why).of_kind(error.kind)):
             return
-        if was_killed:
+        if is_actor_gone:
             self._count_loss()  # An external kill does not count against the slot.
         else:
             self._restarts.failed_starts[sampler.slot] += 1
@@ -659,7 +684,7 @@ class SamplerSupervisor:
             return ResourceError(
                 f"sampler {name}: its engine was not ready within {seconds:g} s (deadlines.start_seconds). Raise that "
                 f"timeout if the model needs longer to load."
-            ).of_kind(FailureKind.DEVICE if sampler.settings.device == "cuda" else FailureKind.OTHER)
+            ).of_kind(FailureKind.start_timeout(sampler.settings.device))
         return ResourceError(
             f"sampler {name} could not be placed within {seconds:g} s: {self._placements.why_unplaced(sampler.slot)}. "
             "Free resources or lower rollout.num_samplers."

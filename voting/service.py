@@ -19,7 +19,14 @@ from itertools import count
 from typing import Any
 
 from quorum.configs.schema import DeadlineSection, VotingSection
-from quorum.errors import QuorumError, ResourceError, VotingError, last_line
+from quorum.errors import (
+    FailureKind,
+    QuorumError,
+    ResourceError,
+    VotingError,
+    last_line,
+    was_killed,
+)
 from quorum.types import GroupScores, PromptData, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
 
 from .phases import Phases
@@ -475,18 +482,21 @@ class VotingService:
         timeout = self._deadlines.start_seconds
         deadline = time.monotonic() + timeout
         problems = []
+        kind = FailureKind.OTHER
         for replica in self._replicas:
             try:
                 replica.wait_until_ready(max(0.1, deadline - time.monotonic()))
             except ray.exceptions.GetTimeoutError:
                 problems.append(f"{replica.name} was not scheduled or not ready within {timeout:g} s")
+                kind = FailureKind.START_TIMEOUT
             except ray.exceptions.RayError as error:
                 problems.append(f"{replica.name} failed to start: {last_line(error)}")
+                kind = FailureKind.KILLED if was_killed(error) else FailureKind.OTHER
         if problems:
             raise ResourceError(
                 f"{len(problems)} of {len(self._replicas)} voting replicas did not start: {'; '.join(problems)}. Add "
                 "CPUs to the cluster, lower voting.service.num_replicas or increase deadlines.start_seconds."
-            )
+            ).of_kind(kind)
 
 
 def _translate_ray_error(error: Exception, what: str) -> Exception:

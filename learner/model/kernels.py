@@ -54,7 +54,8 @@ def select_kernels(policy: Policy, config: RunConfig, device: str) -> None:
     # cuDNN's attention, which torch prefers on recent GPUs, builds a new kernel for every sequence length.
     torch.backends.cuda.enable_cudnn_sdp(False)
     checks: list[ModelCheck] = []
-    if config.is_safe or not _passes(_ALL_KERNELS, device, lambda: checks.append(ModelCheck(policy, device))):
+    is_safe = "learner" in config.safe_parts
+    if is_safe or not _passes(_ALL_KERNELS, device, lambda: checks.append(ModelCheck(policy, device))):
         devices.disabled_kernels.update((VARLEN_ATTENTION, FLOAT32_LOGITS))
         return
     wanted = {

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import sys
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -20,7 +21,7 @@ from typing import Any
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
-from quorum.errors import QuorumError, ResourceError
+from quorum.errors import FailureKind, QuorumError, RankFailure, ResourceError
 from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
@@ -87,6 +88,8 @@ class RunActors:
     start_learner: Callable[[RunConfig, str, Path | None], LearnerRanks]
     """Starts the learner ranks on their reserved resources, given a configuration, a Ray namespace and a checkpoint."""
     stop_seconds: float
+    learner_failure: RankFailure | None = None
+    """The error of the learner's first start, if new ranks may succeed. `learner` is then None."""
 
     @classmethod
     @gc_reduced()
@@ -94,7 +97,8 @@ class RunActors:
         """Start Ray, then all actors in parallel.
 
         Raises:
-            QuorumError: the error of the first component that failed. All actors have been stopped.
+            QuorumError: the error of the first component that failed. All actors have been stopped. See
+                `learner_failure` for the errors that are not raised.
         """
         config, plan, teacher, times = with_absolute_model(request.config), request.plan, request.teacher, request.times
         if note := plan.unused_gpus_note():
@@ -103,6 +107,8 @@ class RunActors:
         times.mark(RAY)
         parts: dict[str, Future[Any]] = {}
         executor = ThreadPoolExecutor(max_workers=4, thread_name_prefix="start")
+        cancelled = threading.Event()
+        start_pool = partial(_start_pool, config, cluster, cancelled)
         try:
             if not cluster.is_local:
                 check_cluster(config, cluster)
@@ -115,28 +121,24 @@ class RunActors:
                 if version is None:
                     version = NO_VERSION if plan.num_ranks else 0
                 fleet = sampler_fleet(config, plan, cluster, version, places)
-                parts["samplers"] = executor.submit(_start_pool, config, cluster, fleet, plan.num_samplers)
+                parts["samplers"] = executor.submit(start_pool, fleet, plan.num_samplers)
             if plan.teachers and teacher is not None:
                 fleet, count = teacher_fleet(config, plan, cluster, teacher, places), len(plan.teachers)
-                parts["teachers"] = executor.submit(_start_pool, config, cluster, fleet, count, min_samplers=1)
+                parts["teachers"] = executor.submit(start_pool, fleet, count, min_samplers=1)
             parts["voting"] = executor.submit(_start_voting, config, plan, request.namespace)
             if plan.num_ranks:
                 # vLLM measures the GPU's free memory while it starts, so colocated ranks load afterwards.
                 before = parts.get("samplers") if plan.colocate else None
                 asleep = partial(_wait_until_asleep, before, config.deadlines.start_seconds)
-                parts["learner"] = executor.submit(start_learner, config, request.namespace, request.checkpoint, asleep)
+                first_start = partial(start_learner, config, request.namespace, request.checkpoint, asleep)
+                parts["learner"] = executor.submit(_learner_or_failure, first_start, cluster)
             for name, future in parts.items():
                 future.add_done_callback(partial(_record_seconds, times.parts, name, began))
-            turns = 2 if plan.colocate and plan.num_ranks else 1  # Each turn may take deadlines.start_seconds.
-            loading = (
-                config.deadlines.save_seconds + checkpoint_read_timeout(request.checkpoint)
-                if request.checkpoint
-                else 0.0
-            )
-            started = _all_or_first_error(parts, turns * config.deadlines.start_seconds + loading)
+            started = _all_or_first_error(parts, _start_timeout(request))
         except BaseException as error:
-            if isinstance(error, QuorumError) and parts and cluster.logs:
-                error.add_note(f"the workers' logs are in {cluster.logs}")
+            cancelled.set()
+            if isinstance(error, QuorumError) and parts:
+                _name_logs(error, cluster)
             _abort_startup(list(parts.values()))
             cluster.stop()
             raise
@@ -144,6 +146,7 @@ class RunActors:
             executor.shutdown(wait=False, cancel_futures=True)
         times.mark(ACTORS)
         times.steps |= _steps(started, times.parts)
+        failure = started.pop("learner") if isinstance(started.get("learner"), RankFailure) else None
         return cls(
             plan=plan,
             cluster=cluster,
@@ -153,6 +156,7 @@ class RunActors:
             teachers=started.get("teachers"),
             start_learner=start_learner,
             stop_seconds=config.deadlines.stop_seconds,
+            learner_failure=failure,
         )
 
     def update_voting(self, config: RunConfig, namespace: str) -> None:
@@ -268,13 +272,24 @@ def _reserve(
     return places
 
 
-def _start_pool(config: RunConfig, cluster: Cluster, fleet: Fleet, num_samplers: int, **section: int) -> SamplerPool:
+def _start_timeout(request: ActorsRequest) -> float:
+    """Return the seconds within which all actors must have started and the ranks must have loaded any checkpoint."""
+    deadlines, plan = request.config.deadlines, request.plan
+    turns = 2 if plan.colocate and plan.num_ranks else 1  # Each turn may take deadlines.start_seconds.
+    loading = deadlines.save_seconds + checkpoint_read_timeout(request.checkpoint) if request.checkpoint else 0.0
+    return turns * deadlines.start_seconds + loading
+
+
+def _start_pool(
+    config: RunConfig, cluster: Cluster, cancelled: threading.Event, fleet: Fleet, num_samplers: int, **section: int
+) -> SamplerPool:
     return SamplerPool.start(
         fleet,
         num_samplers=num_samplers,
         section=config.rollout.model_copy(update=section),
         deadlines=config.deadlines,
         namespace=cluster.namespace,
+        is_cancelled=cancelled.is_set,
     )
 
 
@@ -314,6 +329,22 @@ def _start_learner(
     if checkpoint is not None:
         learner.load(str(checkpoint))
     return learner
+
+
+def _learner_or_failure(start: Callable[[], LearnerRanks], cluster: Cluster) -> LearnerRanks | RankFailure:
+    """Start the learner. Return its error if new ranks may succeed, so that the other actors keep starting."""
+    try:
+        return start()
+    except RankFailure as error:
+        if error.kind is FailureKind.OTHER:
+            raise
+        _name_logs(error, cluster)
+        return error
+
+
+def _name_logs(error: QuorumError, cluster: Cluster) -> None:
+    if cluster.logs:
+        error.add_note(f"the workers' logs are in {cluster.logs}")
 
 
 def with_absolute_model(config: RunConfig) -> RunConfig:
@@ -369,7 +400,7 @@ def _all_or_first_error(parts: dict[str, Future[Any]], deadline: float) -> dict[
         raise ResourceError(
             f"Some of the run's actors ({', '.join(late)}) did not start within {deadline:.0f} s. "
             "Raise deadlines.start_seconds if the model loads slowly."
-        )
+        ).of_kind(FailureKind.START_TIMEOUT)
     return {name: future.result(timeout=0) for name, future in parts.items()}
 
 

@@ -16,6 +16,7 @@ from typing import Any, Self
 
 from quorum.configs.choices import Choice, describe_choices
 from quorum.configs.safe_mode import EFFECTS
+from quorum.configs.schema import SafePart
 from quorum.errors import LearnerOutOfMemory, QuorumError, first_line
 from quorum.utils.signals import StopSignals
 from quorum.utils.terminal import counted
@@ -32,7 +33,17 @@ from .callbacks import Callbacks
 from .guard_actions import RollbackOrdered, complete_rollback
 from .handover import Handover
 from .loop import TrainingLoop
-from .recovery import RESTARTABLE, Action, Phase, Situation, advice, can_reduce_memory, choose_action
+from .recovery import (
+    RESTARTABLE,
+    SAFE_PARTS,
+    Action,
+    Phase,
+    Response,
+    Situation,
+    advice,
+    can_reduce_memory,
+    choose_action,
+)
 from .run import Run
 from .settings import RunSettings
 from .startup.preflight import Preflight
@@ -57,8 +68,8 @@ class Attempts:
     def __post_init__(self) -> None:
         self._run: Run | None = None
         self._cleanup = ExitStack()
-        self._num_learner_restarts = 0
-        # The step of the checkpoint since which restarts are counted.
+        # The responses to failures since the checkpoint of the step `_counted_since`.
+        self._responses: list[Response] = []
         self._counted_since = 0
 
     def __enter__(self) -> Self:
@@ -81,6 +92,8 @@ class Attempts:
         """
         if self._run is None:
             self._run = self._start_actors()
+            if self._run.actors.learner_failure is not None:
+                raise self._run.actors.learner_failure
         else:
             self._restart_learner(self._run)
         if self._run.phase is Phase.START:
@@ -116,7 +129,7 @@ class Attempts:
         newest = max(checkpoint_steps(self.run_dir.path), default=0)
         if newest != self._counted_since:  # The run has made progress, so this is not a crash loop.
             self._counted_since = newest
-            self._num_learner_restarts = 0
+            self._responses.clear()
         situation = self._situation()
         action = choose_action(error, situation)
         # The reduction is stored even if the run stops, so that a resume benefits from it.
@@ -128,22 +141,27 @@ class Attempts:
                 error.add_note(note)
             raise error
         self.signals.check()
-        if action is Action.SAFE_MODE:
-            self._enter_safe_mode(error)
-            return
-        self._num_learner_restarts += 1
-        count = f"restart {self._num_learner_restarts} of at most {situation.config.learner.max_restarts}"
-        _LOG.info(f"{str(error).rstrip('.')}. Restarting the learner ({count}).")
-        self.display.phase("restart", "learner ranks")
-        self.run_dir.begin_incarnation()
+        self._responses.append(Response(error.kind, action))
+        problem = str(error).rstrip(".")
+        if action in SAFE_PARTS:
+            self._enter_safe_mode(SAFE_PARTS[action], error)
+        elif action is Action.RESTART_ALL:
+            _LOG.warning(f"{problem}. Restarting all workers with unchanged settings.")
+        else:
+            count = f"restart {situation.num_learner_restarts + 1} of at most {situation.config.learner.max_restarts}"
+            _LOG.info(f"{problem}. Restarting the learner ({count}).")
+        if self._run is not None and isinstance(error, RESTARTABLE):
+            self.display.phase("restart", "learner ranks")
+            self.run_dir.begin_incarnation()
+        else:
+            self.__exit__(type(error), error, error.__traceback__)
+            self.run_dir.begin_with_new_actors()
 
-    def _enter_safe_mode(self, error: QuorumError) -> None:
-        self.__exit__(type(error), error, error.__traceback__)
-        self._num_learner_restarts = 0
-        self.settings.choose(Choice("run.safe_mode", "always", f"a worker failed ({first_line(error)})"))
-        self.run_dir.begin_with_new_actors()
+    def _enter_safe_mode(self, part: SafePart, error: QuorumError) -> None:
+        parts = (*self.settings.config.safe_parts, part)
+        self.settings.choose(Choice("run.safe_mode", parts, f"a worker failed ({first_line(error)})"))
         _LOG.warning(
-            f"The run restarts in safe mode, which uses {EFFECTS}. To try the faster settings again, resume with "
+            f"The run restarts in safe mode, in which {EFFECTS[part]}. To try the faster settings again, resume with "
             f"run.safe_mode=auto. The failure was: {first_line(error)}"
         )
 
@@ -152,12 +170,12 @@ class Attempts:
             config=self.settings.config,
             phase=Phase.START if self._run is None else self._run.phase,
             can_halve_micro_batch=self.settings.can_halve_micro_batch,
-            num_learner_restarts=self._num_learner_restarts,
+            earlier=tuple(self._responses),
         )
 
     def _escalates(self, error: QuorumError) -> bool:
         """Return whether a sampler's `error` should end the attempt, because safe mode may avoid it."""
-        return choose_action(error, self._situation()) is Action.SAFE_MODE
+        return choose_action(error, self._situation()) in SAFE_PARTS
 
     def _start_actors(self) -> Run:
         config, run_dir, plan = self.settings.config, self.run_dir, self.settings.make_plan()

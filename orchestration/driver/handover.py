@@ -89,7 +89,7 @@ class Handover:
             if free >= needed:
                 _LOG.warning(f"{problem} The learner now offloads its optimizer state to the CPU during generation.")
                 return
-        error = ResourceError(problem).of_kind(FailureKind.DEVICE)
+        error = ResourceError(problem).of_kind(FailureKind.ENGINE_MEMORY)
         if self._escalates(error):
             raise error
         if not self._has_warned:  # The need is partly an estimate, so the engines may still fit.

@@ -8,14 +8,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from quorum.configs.schema import RunConfig
-from quorum.errors import FailureKind, LearnerError, LearnerOutOfMemory, QuorumError, RankFailure
+from quorum.configs.schema import RunConfig, SafePart
+from quorum.errors import (
+    FailureKind,
+    LearnerError,
+    LearnerOutOfMemory,
+    QuorumError,
+    RankFailure,
+)
 
 FIRST_STEPS = 5
 """The number of steps after a start in which a device failure leads to safe mode.
 
 Every GPU feature has run by then. The learner, for example, starts to fill its spare memory in the third step.
 """
+MAX_FULL_RESTARTS = 3
+"""The number of times in a row that all actors restart because a voting worker was killed while it started."""
 RESTARTABLE = (RankFailure, LearnerOutOfMemory)
 """The errors after which the learner can restart while the other actors keep running.
 
@@ -38,8 +46,29 @@ class Action(Enum):
     RESTART_LEARNER = auto()
     REDUCE_LEARNER_MEMORY = auto()
     """Restart the learner with settings that need less memory."""
-    SAFE_MODE = auto()
-    """Restart all actors in safe mode."""
+    RESTART_ALL = auto()
+    SAFE_LEARNER = auto()
+    """Restart the learner in safe mode."""
+    SAFE_ENGINE = auto()
+    """Restart all actors, with engines that run eagerly."""
+    SAFE_MEMORY = auto()
+    """Restart all actors, with engines that take less GPU memory."""
+
+
+SAFE_PARTS: dict[Action, SafePart] = {
+    Action.SAFE_LEARNER: "learner",
+    Action.SAFE_ENGINE: "engine",
+    Action.SAFE_MEMORY: "memory",
+}
+"""The part of safe mode that each action turns on."""
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """An action that the run has taken, and the kind of failure that caused it."""
+
+    kind: FailureKind
+    action: Action
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,21 +78,65 @@ class Situation:
     config: RunConfig
     phase: Phase
     can_halve_micro_batch: bool = True
-    num_learner_restarts: int = 0
-    """The number of learner restarts since the latest checkpoint."""
+    earlier: tuple[Response, ...] = ()
+    """The responses to failures since the latest checkpoint."""
+
+    @property
+    def num_learner_restarts(self) -> int:
+        """The number of earlier responses that count towards `learner.max_restarts`."""
+        return sum(one.action in (Action.RESTART_LEARNER, Action.REDUCE_LEARNER_MEMORY) for one in self.earlier)
 
 
 def choose_action(error: QuorumError, situation: Situation) -> Action:
     """Return the least response that may get the run past `error`."""
-    config = situation.config
-    may_restart = situation.phase is not Phase.START and situation.num_learner_restarts < config.learner.max_restarts
-    if isinstance(error, LearnerError) and not config.learner.max_restarts:
+    if isinstance(error, LearnerError):
+        return _after_learner_failure(error, situation)
+    if error.kind.is_start_timeout and Response(error.kind, Action.RESTART_ALL) not in situation.earlier:
+        return Action.RESTART_ALL
+    if error.kind is FailureKind.KILLED:
+        num_restarts = situation.earlier.count(Response(error.kind, Action.RESTART_ALL))
+        return Action.RESTART_ALL if num_restarts < MAX_FULL_RESTARTS else Action.STOP
+    return _safer_mode(error, situation) or Action.STOP
+
+
+def _after_learner_failure(error: LearnerError, situation: Situation) -> Action:
+    limit = situation.config.learner.max_restarts
+    if not limit:
         return Action.STOP
-    if may_restart and can_reduce_memory(error, situation):
+    has_restarts = situation.num_learner_restarts < limit
+    if has_restarts and can_reduce_memory(error, situation):
         return Action.REDUCE_LEARNER_MEMORY
-    if error.kind is FailureKind.DEVICE and config.run.safe_mode == "auto" and situation.phase is not Phase.LATER:
-        return Action.SAFE_MODE
-    return Action.RESTART_LEARNER if may_restart and isinstance(error, RankFailure) else Action.STOP
+    if error.kind.is_start_timeout and Response(error.kind, Action.RESTART_LEARNER) not in situation.earlier:
+        return Action.RESTART_LEARNER if has_restarts else Action.STOP
+    if safer := _safer_mode(error, situation):
+        return safer
+    # Ranks that have never started would fail in the same way again, unless they were killed.
+    may_succeed = situation.phase is not Phase.START or error.kind is FailureKind.KILLED
+    return Action.RESTART_LEARNER if has_restarts and may_succeed and isinstance(error, RankFailure) else Action.STOP
+
+
+def _safer_mode(error: QuorumError, situation: Situation) -> Action | None:
+    """Return the action that turns on a further part of safe mode, if one may help and is allowed."""
+    if situation.phase is Phase.LATER or situation.config.run.safe_mode == "never":
+        return None
+    return next(iter(_untried_remedies(error, situation.config)), None)
+
+
+def _untried_remedies(error: QuorumError, config: RunConfig) -> list[Action]:
+    """Return the safe-mode actions that may avoid `error` and are not in use, with the most promising one first."""
+    if isinstance(error, LearnerError):
+        remedies = {
+            FailureKind.DEVICE: [Action.SAFE_LEARNER],
+            FailureKind.GPU_START_TIMEOUT: [Action.SAFE_LEARNER],
+            FailureKind.ENGINE_MEMORY: [Action.SAFE_MEMORY],
+        }
+    else:
+        remedies = {
+            FailureKind.DEVICE: [Action.SAFE_ENGINE, Action.SAFE_MEMORY],
+            FailureKind.GPU_START_TIMEOUT: [Action.SAFE_ENGINE],
+            FailureKind.ENGINE_MEMORY: [Action.SAFE_MEMORY, Action.SAFE_ENGINE],  # CUDA graphs take memory too.
+        }
+    return [action for action in remedies.get(error.kind, []) if SAFE_PARTS[action] not in config.safe_parts]
 
 
 def can_reduce_memory(error: QuorumError, situation: Situation) -> bool:
@@ -77,6 +150,8 @@ def advice(error: QuorumError, situation: Situation) -> list[str]:
     """Return notes for the user on an error that stops the run."""
     learner = situation.config.learner
     notes = []
+    if any(one.action in SAFE_PARTS for one in situation.earlier):
+        notes.append("The run has stored its safe mode. After you fix the cause, resume with run.safe_mode=auto.")
     if isinstance(error, LearnerOutOfMemory) and not situation.can_halve_micro_batch:
         notes.append(
             f"The micro-batch budget was already halved, to {learner.max_tokens_per_micro_batch} tokens. Lower "
@@ -85,6 +160,6 @@ def advice(error: QuorumError, situation: Situation) -> list[str]:
         )
     elif isinstance(error, RESTARTABLE) and situation.num_learner_restarts >= learner.max_restarts:
         notes.append(f"The learner has no restarts left (learner.max_restarts={learner.max_restarts}).")
-    if error.kind is FailureKind.DEVICE and not situation.config.is_safe:
+    if _untried_remedies(error, situation.config):
         notes.append("Resuming with run.safe_mode=always may avoid this failure.")
     return notes

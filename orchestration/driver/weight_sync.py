@@ -67,7 +67,7 @@ def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mappin
 
 def _kind_of_failed_transfer(reported: str) -> FailureKind:
     """Classify the errors that samplers have `reported`. Safe mode keeps the transport, so only memory matters."""
-    return FailureKind.DEVICE if "CUDA out of memory" in reported else FailureKind.OTHER
+    return FailureKind.ENGINE_MEMORY if "CUDA out of memory" in reported else FailureKind.OTHER
 
 
 def _shared_ranks(sampler: SamplerHandle) -> tuple[int, ...]:
@@ -224,7 +224,7 @@ class WeightSync:
         try:
             delivery = wait(seconds)
         except RankFailure as error:
-            if error.kind is FailureKind.DEVICE:
+            if error.kind is not FailureKind.KILLED:
                 error.add_note(transfer_advice(members[0].settings.weight_backend))
             raise
         if delivery is None:

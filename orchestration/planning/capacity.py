@@ -220,7 +220,7 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
     """
     known = _largest(config, plan, gpus) if plan.device == "cuda" and plan.samplers else None
     if known is None:
-        if not config.is_safe or plan.colocate:
+        if "memory" not in config.safe_parts or plan.colocate:
             return plan
         return replace(plan, samplers=tuple(replace(one, gpu_share=SAFE_DEDICATED_SHARE) for one in plan.samplers))
     config, (shape, room) = _with_mode_of(config, plan), known

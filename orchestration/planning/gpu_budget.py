@@ -103,7 +103,7 @@ def sampler_memory(
     step_cache = per_token * (max(in_step * training, longest) + BLOCK_TOKENS)
     useful_cache = per_token * (at_most * longest + BLOCK_TOKENS)
     own_share, own_cache = options.get("gpu_memory_utilization"), options.get("kv_cache_memory_bytes")
-    is_safe = config.is_safe and not own_share and not own_cache
+    is_safe = "memory" in config.safe_parts and not own_share and not own_cache
     if is_safe:
         step_cache = min(step_cache, per_token * SAFE_SEQUENCES * longest)
     wanted = own_share * device_bytes if own_share and not own_cache else fixed_bytes + (own_cache or step_cache)
@@ -138,7 +138,7 @@ def _with_slack(config: RunConfig, most: float, least: float) -> float:
     The slack never takes more than three quarters of the difference, so it cannot make a run too large for its GPUs.
     """
     preferred = most - COLOCATED_SLACK if is_colocated(config) else most
-    if config.is_safe:
+    if "memory" in config.safe_parts:
         preferred = min(preferred, SAFE_COLOCATED_SHARE if is_colocated(config) else SAFE_DEDICATED_SHARE)
     return min(most, max(round(preferred, 2), math.ceil(100 * (least + (most - least) / 4)) / 100))
 

@@ -215,6 +215,8 @@ class RunDir:
             self._record_failure("failed", f"{type(exc).__name__}: {' '.join(str(exc).split())}")
             if isinstance(exc, (StageError, NothingToLearn)) and self.info.prompts_hash:
                 exc.add_note(f"Finished work has been saved. Resume with `{self.info.resume_command(self.path)}`")
+            elif isinstance(exc, ResourceError) and self.info.prompts_hash:
+                exc.add_note(f"After you fix the cause, continue with `{self.info.resume_command(self.path)}`")
             raise
         finally:
             self.close()

@@ -27,7 +27,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from quorum.errors import EngineDied, EngineTimeout, QuorumError, ResourceError, first_line, kind_of
+from quorum.errors import (
+    EngineDied,
+    EngineTimeout,
+    FailureKind,
+    QuorumError,
+    ResourceError,
+    first_line,
+    kind_of,
+)
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup
 from quorum.utils.machine import copy_environment, gc_paused
@@ -89,7 +97,7 @@ class _Client(_Channel):
     async def call(self, method: str, *args: Any, on_completion: Callable[[Completion], None] | None = None) -> Any:
         """Call a method of the engine. The engine and the driver enforce the timeouts, as they do without a host."""
         if self._transport is None:
-            raise EngineDied("The engine process died: its host process is not running.")
+            raise EngineDied("The engine process died: its host process is not running.").of_kind(FailureKind.KILLED)
         number, reply = next(self._numbers), asyncio.get_running_loop().create_future()
         self._calls[number] = reply, on_completion
         try:
@@ -125,7 +133,8 @@ class _Client(_Channel):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         for number in self._calls:
-            self.on_reply(number, None, EngineDied("The engine process died: its host process has exited."))
+            error = EngineDied("The engine process died: its host process has exited.")
+            self.on_reply(number, None, error.of_kind(FailureKind.KILLED))
 
 
 class HostedEngine:

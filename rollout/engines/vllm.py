@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from quorum.configs.load import import_plugins
-from quorum.device_failures import classify, find_crash
+from quorum.device_failures import classify, find_crash, find_network_error
 from quorum.errors import (
     EngineDied,
     EngineTimeout,
@@ -61,6 +61,7 @@ _WRAPPERS = (
     "WorkerProc initialization failed",
     "Failed core proc",
 )
+_NO_ERROR = "it logged no error"
 
 
 @contextmanager
@@ -117,8 +118,12 @@ def cause_of_failure(lines: Sequence[str], default: str) -> tuple[str, FailureKi
         return crash, FailureKind.DEVICE
     cause = last_error_line(lines) or default
     # vLLM's outer processes raise the error again. Its first occurrence follows the original traceback.
-    traceback = output.partition(cause)[0] if cause in output else ""
-    return cause, classify(cause, traceback)
+    traceback, _, details = output.partition(cause) if cause in output else ("", "", "")
+    if "NCCL" in cause and (network := find_network_error(details)):  # NCCL names the cause on a later line.
+        cause = f"{cause} ({network})"
+    kind = classify(cause, traceback)
+    is_silent = any(text in cause for text in (*_WRAPPERS, _NO_ERROR))
+    return cause, FailureKind.KILLED if is_silent and kind is FailureKind.OTHER else kind
 
 
 # ---- The engine
@@ -235,7 +240,7 @@ class VllmEngine:
                 raise ResourceError(cause).of_kind(kind) from exc
         self._lines.clear()  # An error that the start survived must not be taken for the cause of a later failure.
 
-    async def _death(self, default: str = "it logged no error") -> EngineDied:
+    async def _death(self, default: str = _NO_ERROR) -> EngineDied:
         """Return the error for a dead engine process, with the cause from its output or else `default`."""
         await asyncio.sleep(_SETTLE_SECONDS)
         cause, kind = cause_of_failure(list(self._lines), default)

@@ -23,13 +23,14 @@ import psutil
 
 from quorum.types import EndState
 from quorum.utils.result_line import result_line
-from tests.support.integration.chaos import Chaos, ownerless_memory, processes
+from tests.support.integration.chaos import Chaos, kill_while_starting, ownerless_memory, processes
 from tests.support.integration.exact_runs import arguments, environment
 from tests.support.integration.run_helpers import descendants, finish, history, quorum, seconds_until_gone, start
 
 STEPS_PER_MINUTE = 6
 SECONDS_PER_BLOW = 40.0
 KINDS = ("sampler", "sampler", "engine", "engine", "voter", "hang", "scale")
+KILLED_AT_START = ("sampler", "engine", "rank")
 SETTINGS = (
     "rollout.num_samplers=2",
     "learner.max_restarts=50",
@@ -59,7 +60,7 @@ class Disturbed:
 
     @property
     def most(self) -> int:
-        """The number of faults, not counting the killed rank and the killed driver."""
+        """The number of faults, not counting kills during starts, the killed rank and the killed driver."""
         return max(4, round(self.minutes * 60 / SECONDS_PER_BLOW))
 
     def until_the_driver_dies(self, words: list[str]) -> None:
@@ -95,8 +96,10 @@ class Disturbed:
         return done.output
 
     def _chaos(self, process: subprocess.Popen[str], most: int) -> Chaos:
-        """Start the faults once the run has taken a step. A sampler that dies during the start ends the run."""
+        """Kill a starting sampler, engine and rank. Begin the random faults once the run has taken a step."""
         started = time.time()
+        kill_while_starting(process, KILLED_AT_START)
+        self.blows += [f"starting_{kind}" for kind in KILLED_AT_START]
         record = self.run / "start.json"
         while not (record.exists() and record.stat().st_mtime > started):
             assert process.poll() is None, finish(process, self.began).output[-3000:]

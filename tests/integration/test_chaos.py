@@ -19,7 +19,7 @@ import pytest
 from quorum.orchestration.records.jsonl import read_ledger, read_rows
 from quorum.rollout.watchdog import shared_names
 from quorum.types import EndState
-from tests.support.integration.chaos import Chaos, ownerless_memory, processes
+from tests.support.integration.chaos import Chaos, kill_while_starting, ownerless_memory, processes
 from tests.support.integration.exact_runs import FAST, PROMPTS, STEPS, arguments, assert_same, environment
 from tests.support.integration.run_helpers import Finished, descendants, finish, quorum, seconds_until_gone, start
 
@@ -106,6 +106,18 @@ def test_run_with_too_few_samplers_saves_a_checkpoint_and_can_resume(undisturbed
     resumed = quorum("train", "--resume", str(run), env=env)
     assert resumed.code == 0, resumed.output[-3000:]
     assert_same(run, undisturbed)
+
+
+def test_kills_of_a_starting_sampler_engine_and_rank_do_not_change_the_results(
+    undisturbed: Path, tmp_path: Path
+) -> None:
+    process, began = start(*arguments(tmp_path / "run"), env=environment(tmp_path / "sabotage")), time.monotonic()
+    kill_while_starting(process, ["sampler", "engine", "rank"])
+    done = finish(process, began, MOST_SECONDS)
+    assert done.code == 0, done.output[-4000:]
+    assert "while starting, is gone" in done.output and "engine did not start" in done.output, done.output[-4000:]
+    assert done.output.index("Restarting the learner") < done.output.index("sending the initial weights")
+    assert_same(tmp_path / "run", undisturbed)
 
 
 def directed(run: Path, folder: Path, kills: tuple[str, ...], wait_rows: int) -> Finished:

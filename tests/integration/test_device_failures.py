@@ -37,14 +37,14 @@ def test_an_engine_that_fails_to_start_restarts_the_run_in_safe_mode(tmp_path):
     """vLLM's compilation really fails here, because samplers on a CPU turn torch's compiler off."""
     [warning] = train(tmp_path / "run", {}, "rollout.engine.options.enforce_eager=false", "learner.num_ranks=1")
     assert "restarts in safe mode" in warning and "sampler-0" in warning and "torch.compile" in warning
-    assert stored_config(tmp_path / "run").is_safe
+    assert stored_config(tmp_path / "run").safe_parts == ("engine",)
 
 
 @pytest.mark.parametrize(("fault", "cause"), [("raises", "illegal memory access"), ("crashes", "crashed during")])
 def test_a_rank_that_fails_restarts_the_run_in_safe_mode(tmp_path, fault, cause):
     [warning] = train(tmp_path / "run", {"rank": fault}, "learner.zero_stage=3")
     assert "restarts in safe mode" in warning and "rank 1" in warning and cause in warning
-    assert stored_config(tmp_path / "run").is_safe and read_info(tmp_path / "run").incarnation == 1
+    assert stored_config(tmp_path / "run").safe_parts == ("learner",) and read_info(tmp_path / "run").incarnation == 1
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from quorum.learner.zero import deepspeed_config
 from quorum.orchestration.driver.recovery import FIRST_STEPS
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
+from quorum.rollout.engines.vllm_options import engine_arguments
 from tests.simulation.gpu_node import GpuNode, SimulatedConnection, SimulatedRank, SimulatedSampler, SimulatedVllm
 from tests.simulation.settings import NO_GUARD, SEVEN_B, SMALL, node_of, overrides_for
 
@@ -54,6 +56,12 @@ class Trial:
         ].instance.settings.config.learner
 
     @property
+    def has_cuda_graphs(self):
+        """Whether the newest engine may use CUDA graphs."""
+        *_, newest = (one.instance for one in self.node.actors if type(one.instance) is SimulatedSampler)
+        return not engine_arguments(newest._settings).get("enforce_eager")
+
+    @property
     def warnings(self):
         lines = (self.path / "run.log").read_text().splitlines()
         return [line for line in lines if " WARNING quorum.orchestration." in line and "monitoring" not in line]
@@ -83,17 +91,74 @@ def rank_fails_at_start(trial, name, **_):
         overlapped_communication_fails(trial, "update")
 
 
+def another_program_holds_memory(trial, name, sampler=None, **_):
+    if name == "engine start" and trial.node.engines[sampler].arguments["gpu_memory_utilization"] > 0.5:
+        raise ResourceError("ValueError: Free memory on device cuda:0 (44/80 GiB) on startup is less than desired")
+
+
 @pytest.mark.parametrize(
-    "fault", [cuda_graphs_fail, replay_of_cuda_graphs_fails, overlapped_communication_fails, rank_fails_at_start]
+    ("fault", "part"),
+    [
+        (cuda_graphs_fail, "engine"),
+        (replay_of_cuda_graphs_fails, "engine"),
+        (overlapped_communication_fails, "learner"),
+        (rank_fails_at_start, "learner"),
+        (another_program_holds_memory, "memory"),
+    ],
 )
-def test_a_device_failure_restarts_the_run_once_in_safe_mode(tmp_path, fault):
+def test_a_device_failure_turns_on_only_the_part_of_safe_mode_that_avoids_it(tmp_path, fault, part):
     trial = Trial(tmp_path, fault)
-    assert trial.train().num_steps == 2
+    assert trial.train("learner.lora.rank=16").num_steps == 2  # LoRA leaves most of the GPU to the engine.
     [warning] = trial.warnings
-    assert "restarts in safe mode" in warning and "CUDA error" in warning and "an eager engine" in warning
-    assert trial.is_safe and read_info(trial.path).incarnation == 1
-    assert trial.learner.gradient_checkpointing == "full"
-    assert trial.node.plan.samplers[0].gpu_share <= 0.5 and trial.node.plan.samplers[0].kv_cache_bytes is None
+    assert "restarts in safe mode" in warning and "cuda" in warning.partition("The failure was")[2].lower()
+    assert stored_config(trial.path).safe_parts == (part,) and read_info(trial.path).incarnation == 1
+    assert (trial.learner.gradient_checkpointing == "full") == (part == "learner")
+    assert trial.has_cuda_graphs == (part != "engine")
+    assert (trial.node.plan.samplers[0].gpu_share <= 0.5) == (part == "memory")
+    assert trial.node.events.count("engine start") == (1 if part == "learner" else 2)
+
+
+@pytest.mark.parametrize("event", ["engine start", "rank start"])
+@pytest.mark.all
+def test_a_delayed_first_start_is_repeated_with_cuda_graphs(tmp_path, event):
+    def fault(trial, name, **_):
+        is_late = name == event and trial.node.events.count(event) == 1
+        if name == "engine start":
+            trial.node.engine_start_seconds = 60 if is_late else 0
+        elif is_late:
+            time.sleep(6)
+
+    trial = Trial(tmp_path, fault)
+    assert trial.train("deadlines.start_seconds=3").num_steps == 2
+    assert trial.node.events.count(event) == 2 and trial.has_cuda_graphs and not trial.is_safe
+
+
+def kill_at_start(event, times):
+    """Return a fault that kills the worker in each of the first `times` starts of an engine or a rank."""
+
+    def fault(trial, name, **_):
+        if name == event and trial.node.events.count(event) <= times:
+            kind = SimulatedRank if event == "rank start" else SimulatedSampler
+            trial.node.kill(lambda actor: isinstance(actor, kind))
+
+    return fault
+
+
+@pytest.mark.parametrize(("event", "other"), [("engine start", "rank start"), ("rank start", "engine start")])
+def test_only_the_worker_that_is_killed_while_it_starts_is_replaced(tmp_path, event, other):
+    trial = Trial(tmp_path, kill_at_start(event, times=3))
+    assert trial.train("rollout.restart.backoff_seconds=0").num_steps == 2
+    assert trial.node.events.count(event) == 4 and trial.node.events.count(other) == 1
+    assert not trial.is_safe and trial.node.failures == []
+
+
+@pytest.mark.parametrize("event", ["engine start", "rank start"])
+@pytest.mark.all
+def test_a_worker_that_is_killed_in_every_start_ends_the_run_with_the_next_command(tmp_path, event):
+    trial = Trial(tmp_path, kill_at_start(event, times=99))
+    with pytest.raises(QuorumError, match="quorum train --resume"):
+        trial.train("rollout.restart.backoff_seconds=0")
+    assert trial.node.events.count(event) == 4
 
 
 def test_a_resume_keeps_safe_mode_until_the_user_changes_it(tmp_path):
@@ -101,10 +166,11 @@ def test_a_resume_keeps_safe_mode_until_the_user_changes_it(tmp_path):
     trial.train()
     trial.resume("run.num_steps=3")
     trial.resume("run.num_steps=4", preset="srt")
-    assert len(trial.warnings) == 1 and trial.is_safe
+    assert len(trial.warnings) == 1 and not trial.has_cuda_graphs
+    assert (trial.path / "run.log").read_text().count('run.safe_mode=["engine"], because a worker failed') == 2
     trial.node.on_event = lambda name, **_: None
     trial.resume("run.num_steps=5", "run.safe_mode=auto")
-    assert not trial.is_safe and trial.learner.gradient_checkpointing is True and trial.learner.deepspeed == {}
+    assert not trial.is_safe and trial.has_cuda_graphs
 
 
 def test_an_engine_that_cannot_sleep_stays_awake_in_safe_mode(tmp_path, monkeypatch):
@@ -172,7 +238,7 @@ def test_a_failure_that_safe_mode_does_not_avoid_ends_the_run(tmp_path):
     trial = Trial(tmp_path, fault)
     with pytest.raises(ResourceError, match="illegal memory access"):
         trial.train()
-    assert trial.node.events.count("engine start") == 2
+    assert trial.node.events.count("engine start") == 3
 
 
 def test_a_configuration_error_does_not_trigger_safe_mode(tmp_path):

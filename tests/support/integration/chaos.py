@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import random
 import signal
+import subprocess
 import threading
 import time
 from collections import Counter
@@ -40,6 +41,19 @@ def processes(driver: int, kind: str) -> list[psutil.Process]:
         except psutil.Error:
             continue
     return found
+
+
+def kill_while_starting(driver: subprocess.Popen[str], kinds: Sequence[str]) -> None:
+    """Kill the first process of each kind as soon as it appears, which is before it has finished starting."""
+    left, deadline = list(kinds), time.monotonic() + 400
+    while left:
+        assert driver.poll() is None, driver.communicate(timeout=30)[0][-3000:]
+        assert time.monotonic() < deadline, f"These processes never appeared: {left}"
+        for kind in list(left):
+            if found := processes(driver.pid, kind):
+                found[0].kill()
+                left.remove(kind)
+        time.sleep(0.1)
 
 
 @dataclass

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from quorum.configs.schema import LearnerSection
-from quorum.learner.batching import StepSums, needs_reference, plan_step
+from quorum.learner.batching import StepFactors, StepSums, needs_reference, plan_step
 from quorum.learner.update import LearnerModels, Updater
 from quorum.types import TrainingBatch
 from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored
@@ -90,12 +90,12 @@ class TableLearner:
         entropies = self.entropies if want_entropy_gradient else self.entropies.detach()
         return self.logprobs[_tokens(batch)], entropies[_tokens(batch)]
 
-    def step(self, max_tokens: int = 10_000) -> StepSums:
+    def step(self, max_tokens: int = 10_000, guard_factor: float = 1.0) -> StepSums:
         """Run the step's updates in micro-batches of at most `max_tokens` tokens."""
         section = self.config.learner.model_copy(update={"max_tokens_per_micro_batch": max_tokens})
         batch = batch_of(self.world)
         [orders] = plan_step(batch, self.config.model_copy(update={"learner": section}))
-        return self.updater.run(orders, dict(enumerate(batch.groups)))
+        return self.updater.run(replace(orders, factors=StepFactors(guard_factor)), dict(enumerate(batch.groups)))
 
 
 def _tokens(batch) -> Tensor:

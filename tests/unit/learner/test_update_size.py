@@ -50,6 +50,15 @@ def test_the_ceiling_sets_the_rate_of_the_next_update():
     assert second.update_kl == pytest.approx(2e-5, rel=0.1)
 
 
+@pytest.mark.parametrize("ceiling", [2e-6, 1e3], ids=["ceiling binds", "ceiling does not bind"])
+def test_the_lower_rate_of_the_guard_holds_under_the_ceiling(ceiling):
+    def rates(factor):
+        learner = TableLearner(make_world(), section_of(max_update_kl=ceiling))
+        return np.array([learner.step(guard_factor=factor if step > 3 else 1).learning_rate for step in range(9)])
+
+    assert rates(0.5)[4:] == pytest.approx(rates(1.0)[4:] / 2, rel=0.02)
+
+
 def test_the_sample_is_a_sixteenth_of_the_update_for_any_number_of_ranks():
     rng = np.random.default_rng(0)
     completions = ([rng.integers(3, 60, rng.integers(50, 150)).tolist() for _ in range(8)] for _ in range(32))

@@ -17,7 +17,7 @@ from quorum.errors import FailureKind, RankFailure
         "RuntimeError: FlashAttention only supports Ampere GPUs or newer.",
         "torch._inductor.exc.InductorError: CalledProcessError: Command '['/usr/bin/gcc']' returned 1.",
         "DistBackendError: NCCL error in: /pytorch/ProcessGroupNCCL.cpp:3356, unhandled system error",
-        "ValueError: Free memory on device cuda:0 (9/80 GiB) on startup is less than desired GPU memory utilization",
+        "torch._dynamo.exc.Unsupported: call_function",
         "ValueError: No available memory for the cache blocks.",
     ],
 )
@@ -29,6 +29,11 @@ def test_errors_that_name_the_gpu_stack_are_device_failures(message):
     "message",
     [
         "ModuleNotFoundError: No module named 'my_rewards'",
+        "ModuleNotFoundError: No module named 'dynamodb_tools'",
+        "ModuleNotFoundError: No module named 'tritonclient'",
+        "KeyError: 'inductor_sizes'",
+        "DistBackendError: NCCL error: unhandled system error\nLast error:\nsocketStartConnect: No route to host",
+        "RuntimeError: NCCL WARN Bootstrap : no socket interface found",
         "OSError: /models/triton-7b/cuda does not appear to have a file named config.json",
         "ValidationError: 1 validation error for CompilationConfig: unknown CUDA graph mode",
         "ValueError: To serve one request, 2 GiB KV cache is needed. Try increasing `gpu_memory_utilization`.",
@@ -55,6 +60,18 @@ def test_errors_of_configuration_data_and_killed_processes_are_not(message):
 def test_only_the_innermost_frame_of_a_traceback_counts(frames, expected):
     lines = ['File "/env/{}", line 3, in {}'.format(*frame.split(" in ")) for frame in frames]
     assert (classify("AssertionError: no", "\n".join(lines)) is FailureKind.DEVICE) == expected
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "ValueError: Free memory on device cuda:0 (9/80 GiB) on startup is less than desired GPU memory utilization",
+        "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB",
+        "RuntimeError: CUDA Error: invalid argument at cumem_allocator.cpp:145",
+    ],
+)
+def test_errors_of_gpu_memory_have_their_own_kind(message):
+    assert classify(message) is FailureKind.ENGINE_MEMORY
 
 
 def test_a_crash_is_found_but_a_termination_is_not():

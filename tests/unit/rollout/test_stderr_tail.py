@@ -31,19 +31,20 @@ WRAPPER = "RuntimeError: Engine core initialization failed. See root cause above
 
 
 @pytest.mark.parametrize(
-    ("lines", "cause", "is_device"),
+    ("lines", "cause", "expected"),
     [
-        (["(Worker) ERROR RuntimeError: CUDA error: misaligned address", WRAPPER], "misaligned address", True),
-        (['File "/env/vllm/compilation/backends.py", line 5, in run', "KeyError: 'op'", WRAPPER], "KeyError", True),
-        (["Fatal Python error: Segmentation fault", WRAPPER], "Segmentation fault", True),
-        (['File "/env/vllm/config/model.py", line 5, in check', "ValueError: head_dim", WRAPPER], "head_dim", False),
-        ([WRAPPER], "Engine core initialization failed", False),
-        ([], "it logged no error", False),
+        (["(Worker) ERROR RuntimeError: CUDA error: misaligned address", WRAPPER], "misaligned address", "DEVICE"),
+        (['File "/env/vllm/compilation/backends.py", line 5, in run', "KeyError: 'op'", WRAPPER], "KeyError", "DEVICE"),
+        (["Fatal Python error: Segmentation fault", WRAPPER], "Segmentation fault", "DEVICE"),
+        (['File "/env/vllm/config/model.py", line 5, in check', "ValueError: head_dim", WRAPPER], "head_dim", "OTHER"),
+        (["DistBackendError: NCCL error", "Last error:", "connect: No route to host", WRAPPER], "No route", "OTHER"),
+        ([WRAPPER], "Engine core initialization failed", "KILLED"),
+        ([], "it logged no error", "KILLED"),
     ],
 )
-def test_cause_of_failure_shows_whether_the_device_failed(lines, cause, is_device):
+def test_cause_of_failure_is_classified(lines, cause, expected):
     found, kind = cause_of_failure(lines, "it logged no error")
-    assert cause in found and (kind is FailureKind.DEVICE) == is_device
+    assert cause in found and kind is FailureKind[expected]
 
 
 def test_child_output_is_captured_and_forwarded_and_stdout_is_restored(tmp_path: object) -> None:

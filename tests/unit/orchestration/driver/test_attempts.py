@@ -53,6 +53,7 @@ class Stack:
         self.restarts: list[tuple[int, str]] = []
         self._failures = failures
         self.pool, self.pools, self.plan = None, [], Mock()
+        self.learner_failure = None
         self.cluster = Mock(address="local")
         self.update_voting = self.kill_learner = Mock()
 
