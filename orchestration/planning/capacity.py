@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from statistics import fmean
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
 from quorum.errors import DataError, ResourceError
+from quorum.types import Role
 from quorum.utils.machine import memory_bytes
 from quorum.utils.storage import nearest_folder
 
 from ..cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
 from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
+from ..records.group_table import GroupFile, closed_files
 from .auto_defaults import MAX_AUTO_GPUS
 from .estimate import Planner, faster_layout, fp8_note
 from .fit_suggestions import GB, HOST_HEADROOM, Hardware, explain_memory_shortfall
@@ -32,28 +35,31 @@ from .memory import (
 )
 from .shape import ModelShape, known_device, read_shape
 
-# ---- Checkpoints on disk
+# ---- Disk space
+
+STORED_TOKEN_BYTES = 8
+"""The approximate size of one token in `groups/`, which holds its ID, log-probability and text in compressed form."""
+RECENT_FILES = 10
+"""The number of latest group files from which a resumed run estimates the size of the next ones."""
 
 
-def check_disk_space(config: RunConfig, model: ModelFacts | None) -> list[str]:
-    """Check that the run directory's disk has space for the checkpoints of `model`.
+def check_disk_space(config: RunConfig, model: ModelFacts | None, num_evaluation_prompts: int = 0) -> list[str]:
+    """Check that the run directory's disk has space for the checkpoints of `model` and for the run's completions.
 
     Returns:
-        A warning if there is not enough space for all checkpoints, or for the merged model that a LoRA run exports.
-            The check is skipped if no model is trained or if its size is unknown.
+        A warning if there is not enough space for all checkpoints, the merged model that a LoRA run exports, or
+            `groups/`. Only `groups/` is counted if no model is trained or if its size is unknown.
 
     Raises:
         ResourceError: a new run has no space for even one checkpoint.
     """
-    sizes = None if model is None else _sizes_on_disk(config, model)
-    if sizes is None:
-        return []
+    sizes = None if model is None or config.run.mode == "rollout_only" else _sizes_on_disk(config, model)
     path = config.run_path.absolute()
     there = nearest_folder(path)
     # Unfinished checkpoints count as free space, because they are deleted before the next one is written.
     left = [file for file in path.glob("checkpoints/.step-*.tmp/**/*") if file.is_file()]
     free = shutil.disk_usage(there).free + sum(file.stat().st_size for file in left)
-    (one, exported), most = sizes, max_checkpoints_on_disk(config)
+    (one, exported), most = sizes or (0, 0), max_checkpoints_on_disk(config)
     lie_there = len(list(path.glob("checkpoints/step-*")))
     if free < one and not path.exists():  # A resumed run may not need to write another checkpoint.
         raise ResourceError(
@@ -70,7 +76,37 @@ def check_disk_space(config: RunConfig, model: ModelFacts | None) -> list[str]:
             f"The run ends by exporting a merged model of about {_format_size(exported)} beside its checkpoints, but "
             f"{there} has only {free / GB:.1f} GB free. Free some space, or choose a directory on a larger disk."
         ]
+    weights = max((most - lie_there) * one, max(0, most - 1 - lie_there) * one + exported)
+    if free < weights + (groups := _remaining_group_bytes(config, num_evaluation_prompts)):
+        return [
+            f"The run may add {_format_size(groups)} of completions to groups/ and {_format_size(weights)} of weights, "
+            f"but {there} has only {free / GB:.1f} GB free. Free some space, lower run.num_steps, or choose a "
+            "directory on a larger disk."
+        ]
     return []
+
+
+def _remaining_group_bytes(config: RunConfig, num_evaluation_prompts: int) -> float:
+    """Estimate the bytes that the remaining steps and evaluations add to `groups/`.
+
+    The estimate uses the sizes of the run's latest files. Without such files, every completion counts at full length.
+    """
+    rollout, evaluation = config.rollout, config.evaluation
+    trained, evaluated = closed_files(config.run_path), closed_files(config.run_path, Role.EVAL)
+    num_steps = max(0, config.run.num_steps - len(trained))
+    num_evaluations = math.ceil(num_steps / evaluation.every_steps) if evaluation.every_steps else 1
+    if not evaluated:  # The base model is evaluated too.
+        num_evaluations += 1
+
+    def file_bytes(files: Mapping[int, GroupFile], num_completions: int, length: int) -> float:
+        sizes = [file.path.stat().st_size for file in list(files.values())[-RECENT_FILES:]]
+        return fmean(sizes) if sizes else num_completions * length * STORED_TOKEN_BYTES
+
+    per_step = rollout.prompts_per_step * rollout.completions_per_prompt
+    per_evaluation = num_evaluation_prompts * evaluation.completions_per_prompt
+    step_bytes = file_bytes(trained, per_step, rollout.max_completion_tokens)
+    evaluation_bytes = file_bytes(evaluated, per_evaluation, config.evaluation_completion_tokens)
+    return num_steps * step_bytes + num_evaluations * evaluation_bytes
 
 
 def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:

@@ -156,6 +156,8 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
     notes += attempt(_check_answer_columns, config, mode) or []
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
+    if with_learner and model is not None:
+        notes += attempt(check_disk_space, config, model, len(evaluation.prompts) if evaluation else 0) or []
     memory: list[str] = []
     choices: list[Choice] = []
     if plan is not None and model is not None:
@@ -211,13 +213,13 @@ def _fit_in_memory(
 
 
 def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -> list[str]:
-    """Check the LoRA settings and the disk space for checkpoints, and return warnings for the user.
+    """Check the LoRA settings, and return warnings for the user.
 
     `model` is None if the run has no learner or the model could not be read. Nothing is checked then.
     """
     if model is None:
         return []
-    return check_lora(config, is_resumed=not new_run and config.run_path.exists()) + check_disk_space(config, model)
+    return check_lora(config, is_resumed=not new_run and config.run_path.exists())
 
 
 def _check_settings(config: RunConfig, problems: _Problems, *, new_run: bool) -> None:

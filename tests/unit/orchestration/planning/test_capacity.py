@@ -74,6 +74,21 @@ def test_disk_without_space_for_one_checkpoint_is_refused(tmp_path: Path, free: 
     assert check_disk_space(config_of(tmp_path), None) == check_disk_space(config_of(tmp_path), model(None)) == []
 
 
+def test_disk_check_counts_the_completions_of_the_remaining_steps(tmp_path: Path, free: dict[str, float]) -> None:
+    rollout = {"prompts_per_step": 100, "completions_per_prompt": 10, "max_completion_tokens": 1000}
+    config = changed(config_of(tmp_path, rollout=rollout), {"run.num_steps": 1000})
+    free["gb"] = 535  # The checkpoints take 532 GB.
+    assert "8.0 GB of completions" in check_disk_space(config, model(SEVEN))[0]
+    config = changed(config, {"run.mode": "rollout_only", "evaluation.completions_per_prompt": 10})
+    free["gb"] = 9
+    assert check_disk_space(config, model(SEVEN)) == []
+    assert "16.1 GB of completions" in check_disk_space(config, model(SEVEN), 1000)[0]
+    (config.run_path / "groups").mkdir(parents=True)
+    (config.run_path / "groups/step-000000.b00.i00.parquet").write_bytes(bytes(100_000))
+    free["gb"] = 0.05
+    assert "99.9 MB of completions" in check_disk_space(config, model(SEVEN))[0]
+
+
 def test_lora_run_needs_space_for_its_adapters_and_its_merged_export(tmp_path: Path, free: dict[str, float]) -> None:
     """Rank 16 gives Qwen2.5-7B 40,370,176 adapter parameters, and a checkpoint has 14 bytes for each."""
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
