@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import importlib
 import importlib.util
+import os
 import sys
 import traceback
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from quorum.errors import ConfigError, one_line
 from . import trust
 from .load import import_plugins
 from .reward_sections import absolute_address, is_file_source, source_of
+from .saved_functions import INPUTS_FOLDER, is_saved_function, moved_import_folders
 
 
 def load_function(address: str, setting: str) -> Callable[..., Any]:
@@ -45,6 +47,11 @@ def load_function(address: str, setting: str) -> Callable[..., Any]:
 
 
 def _import_file(path: str, setting: str) -> None:
+    if is_saved_function(path) and not os.access(Path(path).with_suffix(".pickle"), os.R_OK):
+        raise ConfigError(
+            f"{setting}: the saved function {Path(path).with_suffix('.pickle')} is missing or unreadable. Put a "
+            f"readable copy of the folder {INPUTS_FOLDER} beside the run, or pass the function to quorum.train again."
+        )
     if not Path(path).is_file():
         raise ConfigError(
             f"{setting}: the file {path} does not exist. Give its absolute path, or a path relative to the working "
@@ -81,11 +88,15 @@ def load_source(source: str) -> ModuleType:
     if name not in sys.modules:
         spec = importlib.util.spec_from_file_location(name, path)
         assert spec is not None and spec.loader is not None
-        if (folder := str(path.resolve().parent)) not in sys.path:
-            sys.path.append(folder)
+        is_saved = is_saved_function(path)
+        folders = moved_import_folders(path) if is_saved else [str(path.resolve().parent)]
+        sys.path += [folder for folder in folders if folder not in sys.path]
         sys.modules[name] = importlib.util.module_from_spec(spec)  # Dataclasses and pickle look the module up here.
         try:
-            spec.loader.exec_module(sys.modules[name])
+            if is_saved:  # The user has approved these bytes, and not a cached .pyc file.
+                exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
+            else:
+                spec.loader.exec_module(sys.modules[name])
         except BaseException:
             del sys.modules[name]
             raise

@@ -23,6 +23,7 @@ from quorum.utils.text_files import read_text
 
 from . import trust
 from .aliases import canonical_name, canonicalize_names
+from .places import Places
 from .schema import Plugin, RunConfig
 from .sections import merged
 from .validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
@@ -195,6 +196,8 @@ def load_config(
     config, found = _validate(tree)
     problems.extend(found)
     if config is not None:
+        if home := stored[0] if stored else trust.run_of_config(source):
+            config = read_places(home).with_moved_paths(home, config, overrides)
         if stored:
             trust.ask_about_stored(stored[0], config, _with_placeholders(base, overrides), overrides)
         if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
@@ -205,6 +208,11 @@ def load_config(
     if problems or config is None:
         raise ConfigError(list(dict.fromkeys(problems)))
     return config
+
+
+def read_places(home: Path) -> Places:
+    """Return the earlier places of the run in the directory `home`."""
+    return Places.of_run(home, lambda: read_tree(home / "config.yaml")[0])
 
 
 def given_value(source: str | Path | RunConfig | None, overrides: Sequence[str], name: str) -> Any:

@@ -145,6 +145,18 @@ class DataSource(Section):
     reveal the answer. A turn that is only an opening tag, such as `<think>`, is always continued.
     """
     _is_legacy: bool = PrivateAttr(default=False)
+    _id_path: str | None = PrivateAttr(default=None)
+
+    @property
+    def id_path(self) -> str:
+        """The path from which prompt IDs are built. It differs from `path` only if a stored run's data has moved."""
+        return self._id_path or self.path
+
+    def with_id_path(self, path: str | None) -> DataSource:
+        """Return a copy of this source with the given value of `id_path`."""
+        copy = self.model_copy()
+        copy._id_path = None if path == self.path else path
+        return copy
 
     @property
     def is_legacy(self) -> bool:

@@ -21,7 +21,7 @@ import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.machinery import PathFinder, all_suffixes
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,7 @@ from quorum.errors import ConfigError, DataError
 from quorum.utils.terminal import shell_quote
 
 from .reward_sections import is_file_source, source_of
+from .saved_functions import content_hash, is_saved_function
 from .schema import RunConfig
 
 TRUSTED = "QUORUM_TRUSTED"
@@ -70,11 +71,38 @@ class ApprovalRequest:
     """Hash of the code to be executed, so that changed code needs a new approval."""
     cache: str = ""
     """For a download, the name of its folder in the Hugging Face cache. If the folder exists, no approval is needed."""
+    content: str = ""
+    """For a function that `quorum.train` saved, the hash of its loader and its pickle."""
+    relative_text: str = ""
+    """For a function in a file below the working directory, `text` with the file's relative path."""
 
     @property
     def key(self) -> str:
         """The hash under which an approval of this action is stored."""
-        return hashlib.blake2b(f"{self.text}\0{self.version}".encode(), digest_size=8).hexdigest()
+        return hashlib.blake2b(f"{self.text}\0{self.version}{self.content}".encode(), digest_size=8).hexdigest()
+
+    @property
+    def _relative_key(self) -> str:
+        """The key that stays the same when the project folder moves."""
+        return replace(self, text=self.relative_text or self.text).key
+
+    @property
+    def _pinned_key(self) -> str:
+        """The key that records that some content has been approved for this function."""
+        return replace(self, content="pinned").key
+
+    def keys_to_store(self) -> list[str]:
+        """Return all the hashes that approving this action adds."""
+        return [self.key, self._relative_key, self._pinned_key] if self.content else [self.key]
+
+    def is_approved(self, held: set[str]) -> bool:
+        """Return whether the stored hashes `held` approve this action.
+
+        Earlier releases approved a saved function by its name. Such an approval holds until its first use, which
+        replaces it with an approval of the content.
+        """
+        by_name = replace(self, content="").key in held and self._pinned_key not in held
+        return by_name or self.key in held or self._relative_key in held
 
 
 def consent_file() -> Path:
@@ -116,14 +144,23 @@ def _needs(config: RunConfig) -> Iterator[ApprovalRequest]:
 
 def _function_needs(config: RunConfig) -> Iterator[ApprovalRequest]:
     for one in config.voting.functions.values():
-        yield ApprovalRequest(one.function, f"calls the function {one.function}", repr(sorted(one.options.items())))
-        yield from module_files_in_runs(one.module)
+        yield from _call_needs("calls the function", one.function, repr(sorted(one.options.items())))
     for tool in config.rollout.tools:
-        yield ApprovalRequest(tool, f"lets the model call the function {tool}")
-        yield from module_files_in_runs(source_of(tool))
+        yield from _call_needs("lets the model call the function", tool)
     if function := config.voting.similarity_function:
         yield ApprovalRequest(function, f"calls the function {function}")
         yield from module_files_in_runs(function.partition(":")[0])
+
+
+def _call_needs(action: str, address: str, options: str = "") -> Iterator[ApprovalRequest]:
+    source = source_of(address)
+    file, is_saved = Path(os.path.expanduser(source)), is_saved_function(source)
+    if is_saved and not os.path.exists(file):  # There is no content to approve, and loading reports the missing file.
+        return
+    relative = f"{action} {Path(address).relative_to(Path.cwd())}" if Path.cwd() in file.parents else ""
+    content = content_hash(file) if is_saved else ""
+    yield ApprovalRequest(address, f"{action} {address}", options, content=content, relative_text=relative)
+    yield from module_files_in_runs(source)
 
 
 def _links_out_of(home: Path) -> Iterator[ApprovalRequest]:
@@ -141,7 +178,7 @@ def missing(wanted: Iterable[ApprovalRequest]) -> list[ApprovalRequest]:
     return (
         []
         if EVERYTHING in held
-        else [need for need in wanted if need.key not in held and not _is_cached_or_offline(need)]
+        else [need for need in wanted if not need.is_approved(held) and not _is_cached_or_offline(need)]
     )
 
 
@@ -152,17 +189,17 @@ def agree(wanted: Sequence[ApprovalRequest]) -> bool:
     environment variable.
     """
     held = _approved_keys()
-    new = [need for need in wanted if need.key not in held]
+    new = {key: need.text for need in wanted for key in need.keys_to_store() if key not in held}
     for need in wanted:
         _unapproved.pop(need.subject, None)
     if not new or EVERYTHING in held:
         return True
-    os.environ[TRUSTED] = " ".join([*os.environ.get(TRUSTED, "").split(), *(need.key for need in new)])
+    os.environ[TRUSTED] = " ".join([*os.environ.get(TRUSTED, "").split(), *new])
     file = consent_file()
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         with open(file, "a", encoding="utf-8") as lines:
-            lines.writelines(f"{need.key}  {_LOGIN.sub('//', ' '.join(need.text.split()))}\n" for need in new)
+            lines.writelines(f"{key}  {_LOGIN.sub('//', ' '.join(text.split()))}\n" for key, text in new.items())
     except OSError:
         return False
     return True
@@ -192,14 +229,19 @@ def ask(config: RunConfig, source: str | Path | None, words: Sequence[str], *, i
     Raises:
         ConfigError: A stored run needs approvals. The message lists them and shows how to give them.
     """
-    path = Path(source or "")
-    home = path.parent.absolute() if path.name == "config.yaml" and _is_run(path.parent) else None
+    home = run_of_config(source)
     if home is not None and is_used:
         _require(home, needs(config, home), words)
     elif home is not None:
         _unapproved.update({need.subject: home for need in missing(needs(config))})
     elif is_used:
         agree(needs(config))
+
+
+def run_of_config(source: str | Path | RunConfig | None) -> Path | None:
+    """Return the run's directory if `source` is the `config.yaml` of a stored run, and None otherwise."""
+    path = Path(source if isinstance(source, str | Path) else "")
+    return path.parent.absolute() if path.name == "config.yaml" and _is_run(path.parent) else None
 
 
 def ask_about_stored(home: Path, config: RunConfig, supplied: RunConfig | None, words: Sequence[str]) -> None:
@@ -230,13 +272,19 @@ def _require(home: Path, wanted: Sequence[ApprovalRequest], words: Sequence[str]
     """
     agree_to_named(wanted, words)
     _refuse(home, missing(wanted))
+    renew(wanted)
+
+
+def renew(approved: Sequence[ApprovalRequest]) -> None:
+    """Store the approvals of functions again, with their current paths and content."""
+    agree([need for need in approved if need.content or need.relative_text])
 
 
 def _refuse(home: Path, refused: Sequence[ApprovalRequest]) -> None:
     if refused:
         listed = "; it ".join(need.text for need in refused)
         raise ConfigError(
-            f"The run {home} was not started on this machine, or has changed since it started. The run needs your "
+            f"The run {home} was not started on this machine, or has changed or moved since. The run needs your "
             f"approval, because it {listed}. If you trust the run's author, approve it once with `quorum trust "
             f"{shell_quote(home)}`."
         )

@@ -81,7 +81,7 @@ def source_identities(sources: Sequence[DataSource]) -> list[str]:
     """Return, for each data source, the data set name that is used in its prompt IDs.
 
     - The name is normally the last component of the path, so that IDs stay the same when files are moved.
-    - If two paths end in the same component, their full paths are used.
+    - If two paths end in the same component, their full paths are used. A run keeps the paths that it began with.
     - Hub and `datasets` sources add the split, as in `gsm8k#train`.
     - A file written by `quorum data` uses the name stored in its metadata.
     """
@@ -90,7 +90,7 @@ def source_identities(sources: Sequence[DataSource]) -> list[str]:
     def identity(source: DataSource) -> str:
         if (note := read_note(source.path)) is not None:
             return note.name
-        name = source.path if ends[_last_part(source.path)] > 1 else _last_part(source.path)
+        name = source.id_path if ends[_last_part(source.path)] > 1 else _last_part(source.path)
         return f"{name}#{source.split}" if source_format(source) in ("datasets", "hub") else name
 
     return list(map(identity, sources))

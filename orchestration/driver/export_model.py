@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
+from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig, VotingSection
+from quorum.configs.sections import changed
 from quorum.data.model_files import check_model_dir, write_prompt_format
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
@@ -15,10 +18,14 @@ from quorum.utils.signals import StopSignals
 from quorum.utils.storage import fsync_dir, storage_errors
 
 from ..cluster.actors import reserve_learner_only
+from ..cluster.resources import resolve_device
+from ..cluster.stored_address import with_reachable_cluster
 from ..config_loader import registries
 from ..records.checkpoint import LoopState, checkpoint_of_step, latest_checkpoint
 from ..records.run_config import stored_config, suffix_reader
 from ..records.run_dir import resolve_run
+
+_LOG = logging.getLogger(__name__)
 
 
 def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
@@ -69,7 +76,7 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         LearnerError, StorageError: the checkpoint could not be loaded or the model could not be written.
     """
     path, final = resolve_run(run), Path(out).absolute()
-    config = stored_config(path, overrides, registries())
+    config = changed(stored_config(path, overrides, registries()), {"run.dir": str(path)})
     if final.exists():
         raise ConfigError(f"{final} already exists. Choose a new output directory.")
     found = latest_checkpoint(path) if step is None else checkpoint_of_step(path, step)
@@ -82,7 +89,23 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         raise DataError(f"Cannot export a checkpoint without the base model of run {path}. {error}") from error
     with storage_errors(final):
         final.parent.mkdir(parents=True, exist_ok=True)
+    config = _fitted_to_machine(config, overrides)
     with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:
         learner.load(str(checkpoint))
         write_model(learner, final, config)
     return state
+
+
+def _fitted_to_machine(stored: RunConfig, overrides: Sequence[str]) -> RunConfig:
+    """Choose where the export runs. Without the run's cluster and enough local GPUs, one rank runs on the CPU."""
+    config = with_reachable_cluster(stored, overrides)
+    is_chosen = any(given_value(None, overrides, name) for name in ("cluster.device", "learner.num_ranks"))
+    if is_chosen or config.cluster.address != "local" or config.cluster.device == "cpu":
+        return config
+    _, num_gpus = resolve_device(changed(config, {"cluster.device": "auto"}))
+    is_local_cpu_run = not num_gpus and (stored.cluster.address, stored.cluster.device) == ("local", "auto")
+    if is_local_cpu_run or num_gpus >= config.learner.num_ranks:
+        return config
+    _LOG.warning("This machine has fewer GPUs than the run has learner ranks, so the export uses one rank on the CPU.")
+    one_rank = {"learner.num_ranks": 1, "learner.sequence_parallel_size": 1, "learner.offload": "none"}
+    return changed(config, {"cluster.device": "cpu", **one_rank})

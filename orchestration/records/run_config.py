@@ -11,7 +11,7 @@ from quorum.configs.legacy import (
     SINGLE_FORMAT_VERSION,
     with_legacy_names,
 )
-from quorum.configs.load import load_config
+from quorum.configs.load import load_config, read_places
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin, Section, changed
 from quorum.errors import (
@@ -54,6 +54,7 @@ def stored_config(
         config = load_config(source, overrides, registries, stored=(path, read_info(path).overrides))
         if readers < RECORDED_OVERRIDES_VERSION:
             config = _with_saved_settings(path, config, registries)
+    config = read_places(path).with_prompt_ids(config)
     return with_legacy_names(config, readers, overrides if votes_again else ())
 
 

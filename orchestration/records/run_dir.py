@@ -18,7 +18,8 @@ from typing import IO, Any
 from quorum import __version__
 from quorum.configs import legacy
 from quorum.configs.legacy import EXTRACTION_VERSION
-from quorum.configs.load import dump_config
+from quorum.configs.load import dump_config, read_places
+from quorum.configs.places import PLACES_FILE, Places
 from quorum.configs.schema import RunConfig
 from quorum.errors import (
     ConfigError,
@@ -34,6 +35,7 @@ from quorum.utils.machine import SUBMITTED_AS, copy_environment
 from quorum.utils.storage import storage_errors, write_atomic
 from quorum.utils.terminal import shell_quote
 
+from .code_record import record_code
 from .jsonl import as_fields
 
 COMMIT = "QUORUM_COMMIT"
@@ -128,6 +130,7 @@ class RunDir:
             for name in SUBDIRECTORIES:
                 (beside / name).mkdir(parents=True)
             run = cls(beside, info, _lock(beside))
+            run._record_inputs(config, Places().with_current(path, config))
             write_atomic(beside / "config.yaml", dump_config(config))
             run._write_info()
             beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
@@ -152,6 +155,7 @@ class RunDir:
         old = read_info(path)
         ours = _driver_fields(old.run_id, old.incarnation + 1, config) | {"overrides": (*old.overrides, *overrides)}
         run = cls(path, replace(old, state="running", message="", **ours), lock)
+        run._record_inputs(config, read_places(path).with_current(path, config))
         write_atomic(path / "config.yaml", dump_config(as_stored(path, config)))
         run._write_info()
         return run
@@ -187,6 +191,11 @@ class RunDir:
     def set_state(self, state: str, message: str = "") -> None:
         """Save the run's state and an optional explanation in `run.json`."""
         self._write_info(state=state, message=message)
+
+    def _record_inputs(self, config: RunConfig, places: Places) -> None:
+        """Store where the run is and which code it uses, for later resumes to compare."""
+        write_atomic(self.path / PLACES_FILE, places.model_dump_json(indent=2) + "\n")
+        record_code(self.path, config, self.info.incarnation)
 
     def _write_info(self, **changes: Any) -> None:
         self.info = replace(self.info, **changes)

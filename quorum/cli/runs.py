@@ -80,6 +80,7 @@ def export(
     """Export one of a run's checkpoints as a Hugging Face model directory.
 
     This starts the run's learner ranks, which load the checkpoint and verify its checksums. It starts no samplers.
+    If the run's cluster has ended, the learner runs on this machine.
     """
     words = [*([out] if out_option is not None and out is not None else []), *(overrides or [])]
     target = out_option or out
@@ -106,7 +107,9 @@ def trust(run: Run) -> None:
     from quorum.orchestration.records.run_dir import resolve_run
 
     path = resolve_run(run)
-    wanted = trust.missing(trust.needs(stored_config(path), path))
+    needs = trust.needs(stored_config(path), path)
+    wanted = trust.missing(needs)
+    trust.renew([need for need in needs if need not in wanted])
     if not wanted:
         print_escaped(f"{path}: this run needs no approval.")
         return

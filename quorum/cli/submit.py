@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..errors import ConfigError, ResourceError
-from ..utils.terminal import format_table, print_escaped
+from ..utils.terminal import format_table, print_escaped, shell_quote
 from .common import Address
 
 if TYPE_CHECKING:
@@ -238,6 +238,7 @@ def stop(
     print_escaped(
         f"Run {name} {job.end} after {time.monotonic() - began:.1f} s. Continue it with `quorum resume {name}`."
     )
+    print_escaped(f"To get the model of its last checkpoint, run `quorum export {shell_quote(job.run)} OUT`.")
 
 
 def status(

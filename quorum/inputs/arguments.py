@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from quorum.configs.dictionaries import Overrides, Setting, Source, as_override, split_settings
 from quorum.configs.load import given_value, own_source_options
+from quorum.configs.saved_functions import INPUTS_FOLDER
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.records.remote_copy import is_url
 from quorum.orchestration.records.run_config import stored_config
@@ -28,8 +29,6 @@ from .datasets import list_datasets, save_dataset
 
 _LOG = logging.getLogger(__name__)
 
-FOLDER = ".inputs"
-"""The objects of the run `runs/a` are saved in `runs/.inputs/a`."""
 _SCRIPT = "__main__:"
 _DATA_SETTINGS = {"train_dataset": "data.train", "eval_dataset": "evaluation.data"}
 
@@ -82,7 +81,9 @@ def resolve_arguments(
     if run.changes:
         raise ConfigError(
             f"Cannot resume {run.path}, because these inputs changed since it started: {', '.join(run.changes)}. "
-            "Start a new run with another run.dir, or omit the arguments to continue with the saved versions."
+            "Undo the changes, or start a new run with another run.dir. If you omit the arguments, the run uses its "
+            "copies of the data and of the functions that your script defines. It has no copy of imported modules, so "
+            "their current code would run, including any edits."
         )
     return Request(source, words, run.resume)
 
@@ -127,7 +128,7 @@ class _Run:
             raise ConfigError(
                 f"Run directory {path} already exists. Pass resume=True to continue that run, or set another run.dir."
             )
-        return path.parent / FOLDER / path.name
+        return path.parent / INPUTS_FOLDER / path.name
 
     def _stored(self) -> RunConfig | None:
         return stored_config(self.path) if self.path.exists() else None

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import inspect
 import io
+import os
 import pickle
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, get_type_hints
 
 import cloudpickle
 
+from quorum.configs.saved_functions import COPY_PREFIX
+from quorum.configs.trust import with_working_directory
+
 from ..errors import ConfigError, one_line
+from ..utils.fingerprint import fingerprint
 from ..utils.storage import replacing, storage_errors, write_atomic
-from .fingerprint import fingerprint
 
 _LOADER = '''\
 """Loads a function that was passed to quorum.train. Unpickling it executes code."""
@@ -69,6 +74,8 @@ def evaluated_annotations(function: Callable[..., Any]) -> Iterator[None]:
 def save_function(function: Callable[..., Any], name: str, folder: Path) -> str:
     """Save a function with the values that it uses, and return its address, `folder/name_HASH.py:name`.
 
+    An earlier file is never replaced. If it has the same name but other content, the new files go into a subfolder.
+
     Raises:
         ConfigError: The function uses an object that cannot be sent to another process.
     """
@@ -82,10 +89,36 @@ def save_function(function: Callable[..., Any], name: str, folder: Path) -> str:
             f"The function {name} cannot be sent to the workers: {one_line(error)}. Create objects such as "
             "clients, locks and open files inside the function, or move the function to a module."
         ) from error
+    own = [one for one in with_working_directory(sys.path) if not one.startswith((sys.prefix, sys.base_prefix))]
+    folders = list(dict.fromkeys(filter(os.path.exists, map(os.path.abspath, own))))
+    loader, pickled = _LOADER.format(version=sys.version_info[:2], folders=folders, name=name), buffer.getvalue()
+    digest = hashlib.blake2b(loader.encode() + pickled, digest_size=8)
     with storage_errors(folder):
-        folder.mkdir(parents=True, exist_ok=True)
-    with replacing(path.with_suffix(".pickle")) as temporary:
-        temporary.write_bytes(buffer.getvalue())
-    folders = [str(Path(one).absolute()) for one in sys.path if not one.startswith((sys.prefix, sys.base_prefix))]
-    write_atomic(path, _LOADER.format(version=sys.version_info[:2], folders=folders, name=name))
+        while path.exists() and not _has_content(path, loader, pickled):
+            path = folder / f"{COPY_PREFIX}{digest.hexdigest()}" / path.name
+            digest.update(b"next")  # That copy may have been altered too.
+        if not path.exists():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            _write_private(path.with_suffix(".pickle"), pickled)
+            write_atomic(path, loader)
     return f"{path}:{name}"
+
+
+def _has_content(path: Path, loader: str, pickled: bytes) -> bool:
+    try:
+        return path.read_bytes() == loader.encode() and path.with_suffix(".pickle").read_bytes() == pickled
+    except OSError:
+        return False
+
+
+def _write_private(path: Path, content: bytes) -> None:
+    """Write a file that may hold secrets. Only users whom the umask allows to write the file can read it.
+
+    Workers that run as another user already need such a umask, because they write into the run directory.
+    """
+    with replacing(path) as temporary:
+        temporary.touch(mode=0o622)
+        writable = temporary.stat().st_mode & 0o222
+        with suppress(OSError):  # Some shared file systems have no permissions.
+            temporary.chmod(writable | writable << 1)
+        temporary.write_bytes(content)

@@ -21,6 +21,7 @@ from quorum.configs.sections import changed
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
+from quorum.orchestration.cluster.stored_address import with_reachable_cluster
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.evaluation import Evaluator
 from quorum.orchestration.driver.groups.rollout_manager import RolloutManager
@@ -58,7 +59,8 @@ def config_for(
     places = {"run.dir": str(out), "model.path": str(model)}
     words = [f"{name}={json.dumps(place, ensure_ascii=False)}" for name, place in places.items()]
     words += [f"evaluation.data={source}", f"data.train={source}", ONE_VIEW]
-    return load_config(preset, [*words, *overrides], registries=registries())
+    config = load_config(preset, [*words, *overrides], registries=registries())
+    return with_reachable_cluster(config, overrides, preset)
 
 
 @dataclass(frozen=True, slots=True)

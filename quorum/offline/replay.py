@@ -24,6 +24,7 @@ from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.learner.rank_group import LearnerRanks
 from quorum.orchestration.cluster.actors import reserve_learner_only
+from quorum.orchestration.cluster.stored_address import with_reachable_cluster
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.groups.votes import kept_states, label_history, load_base_agreements, prompt_histories
 from quorum.orchestration.driver.reporting.step_metrics import learn_metrics
@@ -390,6 +391,7 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
         )
     new = stored_config(path, overrides, registries(), votes_again=True)
     _check_votes(old.voting, new.voting)
+    new = with_reachable_cluster(new, overrides)
     return new, tuple(sorted({*identity_differences(old, new), *bit_differences(old, new)}))
 
 

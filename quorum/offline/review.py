@@ -242,6 +242,7 @@ class _AnswerSource:
 
     def _generate(self, config: RunConfig, step: int, weights: Path | None, folder: Path) -> Path:
         """Run one model greedily on the held-out prompts inside `folder`, and return the file of its completions."""
+        from quorum.orchestration.cluster.stored_address import with_reachable_cluster
         from quorum.orchestration.driver.evaluation import Evaluator
         from quorum.orchestration.driver.export_model import export
 
@@ -256,7 +257,7 @@ class _AnswerSource:
             "rollout.max_completion_tokens": config.evaluation_completion_tokens,
             "evaluation.temperature": 0.0,
         }
-        config = changed(config, settings)
+        config = changed(with_reachable_cluster(config, self._overrides), settings)
         with open_session(config, live=False) as session:
             Evaluator(config, session.rollout, session.log, session.prompts, branch=0).run(0, version=0)
         return closed_files(folder / "run", Role.EVAL)[0].path

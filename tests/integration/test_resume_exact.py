@@ -11,6 +11,7 @@ import os
 import random
 import shutil
 import signal
+import socket
 import subprocess
 import time
 from collections import Counter
@@ -18,6 +19,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
+import yaml
 
 from quorum.cli.main import load_command
 from quorum.errors import ConfigError, DataError
@@ -152,8 +154,15 @@ def test_invalid_export_fails_immediately(undisturbed: Path, tmp_path: Path) -> 
 
 @pytest.mark.all
 def test_exported_checkpoint_equals_the_final_model(undisturbed: Path, root: Path) -> None:
-    done = quorum("export", str(undisturbed), str(root / "exported"), env=environment(root / "peace"))
-    assert done.code == 0, done.output[-3000:]
+    """The copy of the run claims a GPU cluster that has ended, so one local rank converts and exports it."""
+    run = shutil.copytree(undisturbed, root / "ended")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        settings = yaml.safe_load((run / "config.yaml").read_text())
+        settings["cluster"] |= {"address": f"127.0.0.1:{closed.getsockname()[1]}", "device": "cuda"}
+        (run / "config.yaml").write_text(yaml.safe_dump(settings))
+        done = quorum("export", str(run), str(root / "exported"), env=environment(root / "peace"))
+    assert done.code == 0 and "uses this machine" in done.output, done.output[-3000:]
     for name in ("model.safetensors", "config.json", "tokenizer.json"):
         assert (root / "exported" / name).read_bytes() == (undisturbed / "model" / name).read_bytes(), name
 

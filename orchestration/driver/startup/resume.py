@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +12,9 @@ from pydantic_core import to_json
 from quorum.configs.choices import Choice
 from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, SINGLE_FORMAT_VERSION
+from quorum.configs.load import read_places, read_tree
+from quorum.configs.places import moved_paths
+from quorum.configs.saved_functions import without_copy_folders
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.sources.source_names import with_distinct_names
@@ -21,9 +24,11 @@ from quorum.types import GroupKey, Role
 from quorum.utils.terminal import counted, shell_quote
 
 from ...cluster.actors import RunActors
+from ...cluster.stored_address import with_reachable_cluster
 from ...config_loader import load_run_config, registries
 from ...planning.auto_defaults import with_auto_defaults, with_defaults_of_run
 from ...records.checkpoint import LoopState, latest_checkpoint, read_labels
+from ...records.code_record import code_changes
 from ...records.guard_record import GuardRecord
 from ...records.jsonl import quarantined_groups
 from ...records.label_history import LabelHistory
@@ -45,13 +50,13 @@ def config_of_run(
     resume: str | Path | None,
     choices: list[Choice] | None = None,
 ) -> tuple[RunConfig, Path | None]:
-    """Load the configuration of a new or resumed run.
+    """Load the configuration of a new or resumed run, and warn about code that has changed since the run started.
 
     Args:
         config: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
         overrides: settings in the form `section.field=value`.
         resume: the name, directory or URL of the run to resume, or None for a new run.
-        choices: collects the hardware-dependent defaults of a new run.
+        choices: collects the hardware-dependent defaults of a new run, or the new cluster address of a resumed one.
 
     Returns:
         (the configuration, the directory of the resumed run). The directory is None for a new run.
@@ -67,6 +72,7 @@ def config_of_run(
     given = stored_config(path, overrides, registries(), source=config)
     _refuse_another_place(path, given, overrides)
     new = with_moved_evaluation_data(with_defaults_of_run(given, old), old, overrides)
+    new = read_places(path).with_prompt_ids(new)
     different = identity_differences(old, new)
     if different:
         source = "the configuration" if isinstance(config, RunConfig) else config
@@ -77,7 +83,13 @@ def config_of_run(
         )
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = changed(new, {"run.dir": str(path)})
-    return new, path
+    # Warn before the checks, which can fail because of the change. `resume_notes` repeats this for the run's log.
+    for warning in code_changes(path, old, new, read_info(path).started_at):
+        _LOG.warning(warning)
+    placed = with_reachable_cluster(new, overrides, config)
+    if choices is not None and placed.cluster != new.cluster:
+        choices.append(Choice("cluster.address", placed.cluster.address, "the run's earlier cluster was unreachable"))
+    return placed, path
 
 
 def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]) -> None:
@@ -128,11 +140,17 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
                 f"{counted(new.learner.num_ranks, 'rank')} at stage {new.learner.stage}. "
                 "Later updates will round differently."
             )
-    return notes + [
-        f"This resume changes {change.name} from {to_json(change.old).decode()} to {to_json(change.new).decode()}."
-        for change in setting_changes(old, new)
-        if change.name != "run.dir"
-    ]
+    return [*notes, *_describe_changes(path, old, new), *code_changes(path, old, new, read_info(path).started_at)]
+
+
+def _describe_changes(path: Path, old: RunConfig, new: RunConfig) -> Iterator[str]:
+    """Yield a note for each file that was found at a new path, and for each setting that the resume changes."""
+    for before, after in moved_paths(read_tree(path / "config.yaml")[0], old).items():
+        yield f"The run's input {before} is now at {after}."
+    for change in setting_changes(old, new):
+        before, after = to_json(change.old).decode(), to_json(change.new).decode()
+        if change.name != "run.dir" and without_copy_folders(before) != without_copy_folders(after):
+            yield f"This resume changes {change.name} from {before} to {after}."
 
 
 def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]:

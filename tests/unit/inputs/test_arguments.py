@@ -13,15 +13,16 @@ import pytest
 
 import quorum
 from quorum.configs import trust
+from quorum.configs.saved_functions import without_copy_folders
 from quorum.data.sources.rows import read_rows
 from quorum.errors import ConfigError, DataError
 from quorum.inputs.arguments import resolve_arguments
-from quorum.inputs.fingerprint import fingerprint
 from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.rollout.tools.execution import execute
 from quorum.tools import calc
+from quorum.utils.fingerprint import fingerprint
 from quorum.voting.rewards.reward_functions import load_functions
 
 ROWS = [{"prompt": "x \neq y\times \\neq \U0001f600", "answer": "1"}, {"prompt": "2+2", "answer": "4"}]
@@ -207,7 +208,7 @@ def test_function_from_a_script_loads_elsewhere_and_its_hash_ignores_only_the_la
         environment = os.environ | {"PYTHONHASHSEED": str(seed)}
         outputs.append(subprocess.check_output([sys.executable, f"script{seed}.py"], env=environment, timeout=120))
     first, changed = outputs[0].decode().splitlines()
-    assert outputs[0] == outputs[1] and first != changed
+    assert outputs[0].decode() == without_copy_folders(outputs[1].decode()) and first != changed
     [loaded] = load_functions(quorum.load_config("demo", [first]).voting)
     assert (loaded.name, loaded.target(["yes!", "perhaps"])) == ("score", [2, 0])
 

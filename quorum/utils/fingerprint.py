@@ -9,7 +9,7 @@ import dis
 import hashlib
 import random
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -26,11 +26,38 @@ def fingerprint(function: Any) -> str:
     """Return a hash of 16 hex digits that is equal in every process that defines the same function.
 
     For a function from an imported module, the hash does not cover that module's other functions and variables.
+    The hash is part of the file names that stored runs refer to, so it must stay the same in every release.
     """
-    return hashlib.blake2b(repr(_describe(function, ())).encode(), digest_size=8).hexdigest()
+    return _hash(_describe(function, (), _parts))
 
 
-def _describe(value: Any, parents: tuple[int, ...]) -> Any:
+def saved_fingerprint(function: Any, imported: Mapping[int, str]) -> str:
+    """Hash an unpickled function like `fingerprint`, but include attributes, docstrings and type hints.
+
+    `imported` maps the IDs of the objects that the pickle does not contain to their names. Only these names count.
+    """
+
+    def parts(value: Any) -> list[Any] | None:
+        if id(value) in imported:
+            return [imported[id(value)]]
+        if isinstance(getattr(value, "__self__", None), random.Random | np.random.RandomState):
+            return [value.__name__]
+        if isinstance(value, FunctionType):
+            used = {name: value.__globals__.get(name) for name in set(_global_names(value.__code__)) - {"__file__"}}
+            extra = [vars(value), value.__doc__, repr(value.__annotations__)]
+            return [*_function_parts(value), used, *extra]
+        if isinstance(value, partial) or (not isinstance(value, type | MethodType) and hasattr(value, "__wrapped__")):
+            return [_parts(value), getattr(value, "__dict__", None)]
+        return _parts(value)
+
+    return _hash(_describe(function, (), parts))
+
+
+def _hash(description: Any) -> str:
+    return hashlib.blake2b(repr(description).encode(), digest_size=8).hexdigest()
+
+
+def _describe(value: Any, parents: tuple[int, ...], parts_of: Callable[[Any], list[Any] | None]) -> Any:
     """Convert a value to nested lists of strings. `parents` holds the IDs of the objects that contain the value."""
     if value is None or isinstance(value, str | bytes | int | float):
         return repr(value)
@@ -38,11 +65,11 @@ def _describe(value: Any, parents: tuple[int, ...]) -> Any:
         return _RANDOM[id(value)]
     if id(value) in parents:
         return "cycle"
-    if (parts := _parts(value)) is None:
+    if (parts := parts_of(value)) is None:
         from datasets.fingerprint import Hasher  # It knows tensors, tokenizers and compiled patterns.
 
         return Hasher.hash(value)
-    described = [_describe(part, (*parents, id(value))) for part in parts]
+    described = [_describe(part, (*parents, id(value)), parts_of) for part in parts]
     return sorted(described, key=repr) if isinstance(value, set | frozenset | dict) else described
 
 
@@ -60,8 +87,7 @@ def _parts(value: Any) -> list[Any] | None:
         case FunctionType():
             names = set(_global_names(value.__code__)) if value.__globals__.get("__name__") == "__main__" else set()
             used = {name: value.__globals__.get(name) for name in names - {"__file__"}}
-            captured = [cell.cell_contents for cell in value.__closure__ or ()]
-            return [value.__code__, value.__defaults__, value.__kwdefaults__, captured, used]
+            return [*_function_parts(value), used]
         case MethodType():
             return [value.__func__, value.__self__]
         case partial():
@@ -69,6 +95,11 @@ def _parts(value: Any) -> list[Any] | None:
         case property():
             return [value.fget]
     return _object_parts(value)
+
+
+def _function_parts(function: FunctionType) -> list[Any]:
+    captured = [cell.cell_contents for cell in function.__closure__ or ()]
+    return [function.__code__, function.__defaults__, function.__kwdefaults__, captured]
 
 
 def _object_parts(value: Any) -> list[Any] | None:

@@ -1,0 +1,187 @@
+"""Records hashes of the user's functions, tools and plug-ins in a run, and describes how they have changed since."""
+
+from __future__ import annotations
+
+import dis
+import logging
+import pickle
+import sys
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import IO, Any
+
+from pydantic import BaseModel, TypeAdapter, ValidationError
+
+from quorum.configs.functions import load_function
+from quorum.configs.reward_sections import VERIFIER, is_file_source
+from quorum.configs.saved_functions import is_saved_function
+from quorum.configs.schema import RunConfig
+from quorum.configs.tool_sections import tool_name
+from quorum.configs.trust import with_working_directory
+from quorum.errors import DataError, QuorumError, one_line
+from quorum.utils.fingerprint import saved_fingerprint
+from quorum.utils.source_hashes import ALL_NAMES, SourceHash, SourceReader
+from quorum.utils.storage import write_atomic
+
+_LOG = logging.getLogger(__name__)
+
+CODE_FILE = "code.json"
+_SAVED = "saved object"
+
+
+class _Version(BaseModel):
+    """The code that a run has used from the attempt `incarnation` onwards."""
+
+    incarnation: int
+    code: dict[str, dict[str, str]]
+    """Maps a title, such as "tool search", to the hash of each module that the function uses."""
+
+
+_VERSIONS = TypeAdapter(list[_Version])
+
+
+def record_code(path: Path, config: RunConfig, incarnation: int) -> None:
+    """Add the current hashes to the record of the run in `path`, unless they equal the latest ones."""
+    code = {title: _digests(_hashes(address)) for title, address in _addresses(config).items()}
+    versions = _read(path)
+    if code and (not versions or versions[-1].code != code):
+        versions.append(_Version(incarnation=incarnation, code=code))
+        write_atomic(path / CODE_FILE, _VERSIONS.dump_json(versions, indent=2).decode() + "\n")
+
+
+def code_changes(path: Path, old: RunConfig, new: RunConfig, started_at: str) -> Iterator[str]:
+    """Yield a warning for each function, tool or plug-in whose code differs from code that the run has used.
+
+    Args:
+        path: the run's directory.
+        old: the run's stored configuration.
+        new: the configuration of the resume.
+        started_at: the time of the run's latest start or resume, in ISO format.
+    """
+    versions = _read(path)
+    for title, address in _addresses(new).items():
+        if not (hashes := _hashes(address)):
+            continue
+        current, recorded = _digests(hashes), [one.code[title] for one in versions if one.code.get(title)]
+        earlier = recorded or [_digests(_hashes(_addresses(old).get(title, address))) or current]
+        if current != earlier[0]:
+            yield (
+                f"The {title} has changed since the run started, in {_differences(earlier[0], hashes)}. The run "
+                "continues with the changed version, so its steps may not be comparable. If you did not intend this, "
+                "stop the run and undo the change."
+            )
+        elif current != earlier[-1]:
+            yield f"The {title} has changed back to its first version, in {_differences(earlier[-1], hashes)}."
+        elif not recorded and (newer := _modified_after(started_at, hashes)):
+            yield (
+                f"The {title} may have changed, because {newer} was modified after the run last started. The run has "
+                "no record of its earlier code, and continues with the current version."
+            )
+
+
+def _addresses(config: RunConfig) -> dict[str, str]:
+    """Return the address of each piece of the user's code by its title."""
+    found = {
+        VERIFIER if name == VERIFIER else f"reward function {name}": one.function
+        for name, one in config.voting.functions.items()
+    }
+    if function := config.voting.similarity_function:
+        found["similarity function"] = function
+    found |= {f"tool {tool_name(tool)}": tool for tool in config.rollout.tools}
+    return found | {f"plug-in module {module}": f"{module}:{ALL_NAMES}" for module in config.run.plugins}
+
+
+def _hashes(address: str) -> dict[str, SourceHash]:
+    """Return the hash of each module that a function uses. The result is empty if the function cannot be read."""
+    source, _, name = address.rpartition(":")
+    try:
+        path, folders = Path(source).expanduser().absolute(), with_working_directory(sys.path)
+        if is_saved_function(source):
+            return _hashes_of_saved(address, path.with_suffix(".pickle"))
+        if is_file_source(source):
+            reader = SourceReader(name.split("."), [*folders, str(path.resolve().parent)])
+            reader.add_file(path)
+        else:
+            reader = SourceReader(name.split("."), folders)
+            reader.add_module(source, even_if_installed=True)
+        return reader.hashes()
+    except (QuorumError, OSError, SyntaxError):  # The checks before a run report a function that cannot be loaded.
+        return {}
+    except Exception as error:  # noqa: BLE001 - a user's object can raise anything
+        _LOG.warning(f"Cannot hash {address} ({one_line(error)}), so a resume will not notice changes to it.")
+        return {}
+
+
+class _ListingUnpickler(pickle.Unpickler):
+    """Lists the functions and classes of which a pickle holds only the names, as (module, name, object)."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        super().__init__(file)
+        self.imported: list[tuple[str, str, Any]] = []
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        self.imported.append((module, name, found))
+        return found
+
+
+def _hashes_of_saved(address: str, path: Path) -> dict[str, SourceHash]:
+    """Hash the object in the pickle `path`, and the modules that it imports."""
+    load_function(address, "quorum.train")  # This checks the user's approval and extends sys.path.
+    with path.open("rb") as file:
+        unpickler = _ListingUnpickler(file)
+        function = unpickler.load()
+    names = {part for module, name, _ in unpickler.imported if module != "builtins" for part in name.split(".")}
+    modules = {module for module, _, _ in unpickler.imported}
+    for value in unpickler.memo.copy().values():
+        if isinstance(value, ModuleType):
+            modules.add(value.__name__)
+        elif isinstance(value, CodeType):
+            names.update(value.co_names)
+            modules.update(_imports_in(value))
+    reader = SourceReader(names, sys.path)
+    for module in sorted(modules):
+        reader.add_module(module, even_if_installed=module == getattr(function, "__module__", None))
+    imported = {id(value): name for _, name, value in unpickler.imported}
+    return reader.hashes() | {_SAVED: SourceHash(path, saved_fingerprint(function, imported))}
+
+
+def _imports_in(code: CodeType) -> Iterator[str]:
+    """Yield the dotted names that the import statements inside a function refer to."""
+    module = ""
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "IMPORT_NAME":
+            module = instruction.argval
+            yield module
+        elif instruction.opname == "IMPORT_FROM":
+            yield f"{module}.{instruction.argval}"
+
+
+def _digests(hashes: Mapping[str, SourceHash]) -> dict[str, str]:
+    return {name: one.digest for name, one in hashes.items()}
+
+
+def _differences(earlier: Mapping[str, str], hashes: Mapping[str, SourceHash]) -> str:
+    places = [
+        "the object that was passed to quorum.train" if name == _SAVED else str(one.path)
+        for name, one in hashes.items()
+        if earlier.get(name) != one.digest
+    ]
+    return ", ".join(places) or "the modules that it imports"
+
+
+def _modified_after(started_at: str, hashes: Mapping[str, SourceHash]) -> Path | None:
+    """Return a source file that is newer than the time `started_at`, which is rounded down to seconds."""
+    limit = datetime.fromisoformat(started_at).timestamp() + 1
+    return next((one.path for name, one in hashes.items() if name != _SAVED and one.path.stat().st_mtime > limit), None)
+
+
+def _read(path: Path) -> list[_Version]:
+    try:
+        return _VERSIONS.validate_json((path / CODE_FILE).read_bytes())
+    except FileNotFoundError:
+        return []
+    except (OSError, ValidationError) as error:
+        raise DataError(f"Cannot read {path / CODE_FILE} ({one_line(error)}). Restore or delete it.") from error

@@ -1,0 +1,83 @@
+"""Tests of the commands that reuse a run's cluster address after the cluster has ended."""
+
+import socket
+
+import pytest
+
+from quorum.cli.train import _job_overrides
+from quorum.configs.load import load_config
+from quorum.offline.evaluate_model import config_for
+from quorum.offline.replay import replay_config
+from quorum.orchestration.cluster import resources
+from quorum.orchestration.driver import export_model
+from quorum.orchestration.driver.startup.resume import config_of_run
+from quorum.orchestration.records.run_dir import RunDir
+from quorum.utils.ray_job import JOB_CONFIG
+from tests.support.kinds import others
+
+
+@pytest.fixture
+def head():
+    """Yield a port that refuses connections until the test calls `listen`."""
+    with socket.socket() as port:
+        port.bind(("127.0.0.1", 0))
+        yield port
+
+
+@pytest.fixture
+def address(head, monkeypatch):
+    address = f"127.0.0.1:{head.getsockname()[1]}"
+    monkeypatch.setenv("RAY_ADDRESS", address)
+    return address
+
+
+def start(folder, address, *overrides):
+    words = [f"run.dir={folder / 'run'}", f"cluster.address={address}", *overrides]
+    RunDir.create(load_config("demo", words), "hash", words).close()
+    return folder / "run"
+
+
+def addresses(run, *overrides):
+    configs = [config_of_run(source, overrides, run)[0] for source in (None, "demo", run / "config.yaml")]
+    configs.append(replay_config(run, overrides)[0])
+    configs.append(
+        config_for(model="./m", data="p.csv", out=run / "e", preset=run / "config.yaml", overrides=overrides)
+    )
+    return {config.cluster.address for config in configs}
+
+
+@pytest.mark.parametrize("is_auto", [True, *others(False)])
+def test_only_a_stored_address_without_a_cluster_is_replaced(tmp_path, head, address, is_auto, caplog):
+    stored = "auto" if is_auto else address
+    run = start(tmp_path, stored)
+    assert addresses(run) == {"local"} and "uses this machine" in caplog.text
+    assert addresses(run, f"cluster.address={stored}") == {stored}
+    head.listen()
+    assert addresses(run) == {stored}
+
+
+@pytest.mark.all
+def test_job_uses_its_own_cluster_even_after_a_local_resume(tmp_path, head, address, monkeypatch):
+    run = start(tmp_path, address)
+    local, _ = config_of_run(None, [], run, choices := [])
+    assert [choice.override for choice in choices] == ["cluster.address=local"]
+    monkeypatch.setenv(JOB_CONFIG, "{}")
+    assert addresses(run) == {"auto"}
+    head.listen()
+    assert addresses(run, *_job_overrides(str(run), has_config=False)) == {address}
+    RunDir.resume(run, local).close()
+    assert _job_overrides(str(run), has_config=False) == ["cluster.address=auto"]
+
+
+@pytest.mark.parametrize(("num_gpus", "layout"), [(0, "1 on cpu"), *others((2, "1 on cpu"), (8, "8 on cuda"))])
+def test_export_of_a_gpu_run_fits_this_machine(tmp_path, address, monkeypatch, num_gpus, layout):
+    def report_plan(config, purpose):
+        plan = resources.make_plan(config, with_samplers=False, with_voters=False)
+        raise InterruptedError(f"{config.cluster.address}: {plan.num_ranks} on {plan.device}")
+
+    run = start(tmp_path, "auto", "cluster.device=cuda", "learner.num_ranks=8")
+    monkeypatch.setattr(resources, "_num_local_gpus", lambda: num_gpus)
+    monkeypatch.setattr(export_model, "latest_checkpoint", lambda path: (path, None))
+    monkeypatch.setattr(export_model, "reserve_learner_only", report_plan)
+    with pytest.raises(InterruptedError, match=f"local: {layout}"):
+        export_model.export(str(run), tmp_path / "out")
