@@ -29,13 +29,15 @@ from typing import Any
 from quorum.errors import ConfigError, DataError
 from quorum.utils.terminal import shell_quote
 
-from .reward_sections import is_file_source, source_of
+from .reward_sections import is_file_source
 from .saved_functions import content_hash, is_saved_function
 from .schema import RunConfig
 
 TRUSTED = "QUORUM_TRUSTED"
 """Environment variable that lists the user's approvals as space-separated hashes. `all` approves everything."""
 EVERYTHING = "all"
+_PINNED = "pinned"
+"""Stands for the content of a saved function in the record that one of its versions has been approved."""
 _RUN_FILES = ("run.json", "config.yaml")
 _FILE_SUFFIX = re.compile(r"\.[A-Za-z]\w*$")
 """Matches a file extension, to tell file names from Hub names.
@@ -89,7 +91,7 @@ class ApprovalRequest:
     @property
     def _pinned_key(self) -> str:
         """The key that records that some content has been approved for this function."""
-        return replace(self, content="pinned").key
+        return replace(self, content=_PINNED).key
 
     def keys_to_store(self) -> list[str]:
         """Return all the hashes that approving this action adds."""
@@ -153,12 +155,11 @@ def _function_needs(config: RunConfig) -> Iterator[ApprovalRequest]:
 
 
 def _call_needs(action: str, address: str, options: str = "") -> Iterator[ApprovalRequest]:
-    source = source_of(address)
-    file, is_saved = Path(os.path.expanduser(source)), is_saved_function(source)
-    if is_saved and not os.path.exists(file):  # There is no content to approve, and loading reports the missing file.
-        return
-    relative = f"{action} {Path(address).relative_to(Path.cwd())}" if Path.cwd() in file.parents else ""
-    content = content_hash(file) if is_saved else ""
+    source, _, name = address.rpartition(":")
+    file, content = Path(os.path.expanduser(source)), ""
+    if is_saved_function(file):  # If an approved file is gone, loading it gives the better message.
+        content = content_hash(file) if os.path.exists(file) else _PINNED
+    relative = f"{action} {file.relative_to(Path.cwd())}:{name}" if Path.cwd() in file.parents else ""
     yield ApprovalRequest(address, f"{action} {address}", options, content=content, relative_text=relative)
     yield from module_files_in_runs(source)
 

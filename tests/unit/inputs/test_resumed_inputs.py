@@ -91,6 +91,7 @@ class Project:
 def project(tmp_path, monkeypatch):
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setenv(trust.TRUSTED, "")
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -136,6 +137,7 @@ SCORE = "reward function score"
         (BY_FILE, [], SCORE),
         *others(
             (IMPORTED, [], SCORE),
+            ("rewards = ['~/project/my_code.py:score']", [], SCORE),
             ("rewards = ['my_code:score']", [], SCORE),
             ("import my_code, functools; rewards = [functools.partial(my_code.score, x=1)]", [], SCORE),
             ("import my_code; rewards = [my_code.Scorer()]", [], "reward function Scorer"),
