@@ -76,6 +76,7 @@ _OPERATIONAL = (
 # the hashes of older runs do not change. "SOURCE" stands for any entry of data.train or evaluation.data.
 _ADDED_DEFAULTS: dict[str, Any] = {
     "voting.keep_stop_string": False,
+    "voting.ineligible": "block",
     "voting.columns": [],
     "voting.rewards": [],
     "voting.verifier": None,

@@ -257,6 +257,10 @@ class VotingSection(Section):
     """
     truncated: Literal["abstain", "vote"] = "abstain"
     """Whether a completion that was truncated at the token limit abstains or votes."""
+    ineligible: Literal["block", "abstain"] = "block"
+    """Whether answers that cannot win, such as an empty list or a reply without a tool call, can block a label. With
+    `abstain`, they count as unparsed, and so do failing SQL queries. A single other answer can then win.
+    """
     equivalence: Plugin = Plugin(name="exact")
     """The check that decides whether two answers are equivalent."""
     labels: Plugin = Plugin(name="vote")
@@ -290,7 +294,7 @@ class VotingSection(Section):
     """Number of voting workers and their time limits."""
     alarms: AlarmSection = AlarmSection()
     """Alarm thresholds for failed answer extraction."""
-    _counts_ineligible: bool = PrivateAttr(default=True)
+    _predates_version_6: bool = PrivateAttr(default=False)
     _predates_version_7: bool = PrivateAttr(default=False)
     _stop: tuple[str, ...] | None = PrivateAttr(default=())
     _has_tools: bool = PrivateAttr(default=False)
@@ -316,16 +320,18 @@ class VotingSection(Section):
 
     @property
     def counts_ineligible(self) -> bool:
-        """Whether answers that cannot win, such as an empty list, can stop another answer from winning.
+        """Whether answers that cannot win, such as an empty list, can stop another answer from winning."""
+        return self.ineligible == "block" and not self._predates_version_6
 
-        This is not a setting, and is never stored. It is False only for a run that an earlier release started.
-        """
-        return self._counts_ineligible
+    @property
+    def predates_version_6(self) -> bool:
+        """Whether a stored run keeps its old reading of ineligible answers, `<solution>` tags and class numbers."""
+        return self._predates_version_6
 
-    def ignoring_ineligible(self) -> VotingSection:
-        """Return a copy of these settings in which a completion with an ineligible answer simply abstains."""
+    def before_version_6(self) -> VotingSection:
+        """Return a copy of these settings for which `predates_version_6` is True."""
         copy = self.model_copy()
-        copy._counts_ineligible = False
+        copy._predates_version_6 = True
         return copy
 
     @property

@@ -53,7 +53,7 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-READING = ("extractor", "equivalence", "truncated")
+READING = ("extractor", "equivalence", "truncated", "ineligible")
 """The voting settings that affect how answers are extracted and compared.
 
 Every other voting setting can be changed without extracting and clustering the answers again.

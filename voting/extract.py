@@ -317,8 +317,7 @@ def extractor_of(section: VotingSection, name: str | None = None) -> BoundExtrac
     """Build the extractor of the voting settings, or the extractor `name` that a data source selects instead."""
     plugin = Plugin(name=name) if name and name != section.extractor.name else section.extractor
     stop = () if section.keep_stop_string else section.hidden_stop
-    is_earlier_run = not section.counts_ineligible
-    extractor = make_extractor(without_solution_tags(plugin) if is_earlier_run else plugin, stop)
+    extractor = make_extractor(without_solution_tags(plugin) if section.predates_version_6 else plugin, stop)
     return extractor.before_version_7() if section.predates_version_7 else extractor
 
 

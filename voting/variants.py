@@ -7,6 +7,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from quorum.configs.legacy import without_solution_tags
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import describe, unknown_name
 from quorum.errors import ConfigError, nearest
@@ -34,7 +35,7 @@ def variant(section: VotingSection, rule: str | None = None, options: Mapping[st
     of the following that has this name:
 
     - An option of the vote rule.
-    - One of the settings `extractor`, `equivalence`, `labels` and `truncated`.
+    - One of the settings `extractor`, `equivalence`, `labels`, `truncated` and `ineligible`.
     - A field of `voting.elect`, `voting.batch` or `voting.train`.
 
     Args:
@@ -86,14 +87,16 @@ def with_options(
         raise ConfigError(describe(error, prefix=("voting",))) from error
     if problems := check(made):
         raise ConfigError(problems)
-    return made if "extractor" in (options or {}) else _with_rules_of(base, made)
+    return made if "extractor" in (options or {}) else _with_rules_of(base, made, options or {})
 
 
-def _with_rules_of(base: VotingSection, made: VotingSection) -> VotingSection:
-    """Return `made` with the rules of an earlier release that `base` keeps."""
+def _with_rules_of(base: VotingSection, made: VotingSection, options: Mapping[str, Any]) -> VotingSection:
+    """Return `made` with the rules of an earlier release that `base` keeps and `options` does not replace."""
     if base.predates_version_7:
         made = made.before_version_7()
-    return made if base.counts_ineligible else made.ignoring_ineligible()
+    if base.predates_version_6 and options.get("ineligible") == "block":
+        return made.model_copy(update={"extractor": without_solution_tags(made.extractor)})
+    return made.before_version_6() if base.predates_version_6 else made
 
 
 def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
@@ -106,7 +109,7 @@ def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
     return {
         **{f"{section}.{name}": (section, name) for section, name in fields},
         **{name: (section, name) for section, name in fields if section in SECTIONS},
-        **{name: (name,) for name in (*PLUGINS, "truncated")},
+        **{name: (name,) for name in (*PLUGINS, "truncated", "ineligible")},
         **{name: ("rule", "options", name) for name in own},
     }
 

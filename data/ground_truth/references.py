@@ -240,7 +240,7 @@ def _spelled_out(
     answers: dict[str, tuple[str, ...]], kind: AnswerKind, voting: VotingSection, path: str
 ) -> dict[str, tuple[str, ...]]:
     """Replace class numbers with class names, and BFCL's lists of allowed values with the calls that they allow."""
-    if not voting.counts_ineligible:  # A run of an earlier release keeps its labels.
+    if voting.predates_version_6:  # A run of an earlier release keeps its labels.
         return answers
     if kind is AnswerKind.TOOL_CALL:
         return {key: tuple(chain.from_iterable(map(allowed_calls, given))) for key, given in answers.items()}

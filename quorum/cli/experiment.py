@@ -48,7 +48,7 @@ _Publish = Annotated[
     bool,
     typer.Option(
         "--publish",
-        help="Write the metrics to docs/results after every run, and skip runs that are already published there.",
+        help="Write the report and metrics to docs/results after every run, and skip runs that are already there.",
     ),
 ]
 _DryRun = Annotated[

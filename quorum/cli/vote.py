@@ -75,13 +75,14 @@ def vote(
     resampled, restrain, scrl, novelty, random, format_only, inverted, srt_compat and ttrl_compat.
 
     You can override the rule's own options and any field of voting.elect, voting.batch or voting.train. You can also
-    override the settings `extractor`, `equivalence` and `truncated`. Use a dot for nested settings, as in
+    override the settings `extractor`, `equivalence`, `truncated` and `ineligible`. Use a dot for nested settings, as in
     elect.denominator, gate.max_agreement or equivalence.float_rounding. Values are YAML, and a comma inside brackets or
     quotes is part of the value.
 
     All other settings come from the run, or from the defaults if the input is not a run. Add preset=NAME to take them
     from a preset or configuration file instead. A run's own voting.rewards and voting.verifier are ignored. To apply
-    them, pass a configuration that sets them with preset=.
+    them, pass a configuration that sets them with preset=. With preset=RUN/config.yaml, answers are read as in
+    that run.
 
     \b
     Examples:

@@ -44,7 +44,7 @@ from .runner import ArmRun
 VOTE = "vote"
 """The name of the arm that trains with the user's unchanged configuration."""
 
-_KEPT_VOTING = ("extractor", "truncated", "equivalence", "columns", "train", "service", "alarms")
+_KEPT_VOTING = ("extractor", "truncated", "ineligible", "equivalence", "columns", "train", "service", "alarms")
 """The `voting` settings that a control keeps, because they do not decide which completions are reinforced.
 
 A control resets every other `voting` setting to its default, including any setting that is added later.

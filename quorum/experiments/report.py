@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import re
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -515,8 +516,9 @@ def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) ->
     return "\n".join([*parts, "</svg>", ""])
 
 
-# ---- Publishing an experiment's curves and its entry in docs/results/summary.json.
+# ---- Publishing an experiment's report, curves and entry in docs/results/summary.json.
 
+_LOG = logging.getLogger(__name__)
 RESULTS = Path("docs") / "results"
 SUMMARY = "summary.json"
 
@@ -530,9 +532,9 @@ def config_hash(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> str:
 
 
 def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Path]:
-    """Write an experiment's curves and its entry in `summary.json` to `folder`, and return the written paths.
+    """Write an experiment's report, curves and entry in `summary.json` to `folder`, and return the written paths.
 
-    Earlier releases also published the report. If `folder` has such a report, it is updated to match the curves.
+    A page with the report's name but without its plot belongs to the user, and is not overwritten.
 
     Raises:
         ConfigError: fewer than `num_runs` runs have finished.
@@ -544,8 +546,11 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
             "publishing it."
         )
     folder.mkdir(parents=True, exist_ok=True)
-    has_report = (folder / f"{results.origin.name}.svg").is_file()
-    written = write(results, folder, with_page=False) if has_report else []
+    page = folder / f"{results.origin.name}.md"
+    is_taken = page.is_file() and not page.with_suffix(".svg").is_file()
+    if is_taken:
+        _LOG.warning(f"The report was not published, because it would overwrite {page}. Rename or remove that page.")
+    written = [] if is_taken else write(results, folder, with_page=False)
     written.append(folder / f"{results.origin.name}.parquet")
     with replacing(written[-1]) as beside:
         pq.write_table(curves_table(results.runs), beside, compression="zstd")

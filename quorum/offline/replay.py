@@ -35,7 +35,7 @@ from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
-from quorum.voting.api import VotedGroup, Voting
+from quorum.voting.api import READING, VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
 from quorum.voting.rewards.rewards import summarize_scores
 
@@ -407,7 +407,7 @@ def _check_votes(old: VotingSection, new: VotingSection) -> None:
             f"A replay cannot switch to voting.labels={new.labels.name}, because the run did not store labels from "
             "that source. Remove the override, or set voting.labels=vote to use each group's own majority."
         )
-    read = [name for name in ("extractor", "equivalence", "truncated") if getattr(old, name) != getattr(new, name)]
+    read = [name for name in READING if getattr(old, name) != getattr(new, name)]
     if read and not new.uses_own_vote:
         raise ConfigError(
             f"A replay cannot change voting.{read[0]} with voting.labels={new.labels.name}. With that label source, "

@@ -418,20 +418,27 @@ def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
             "a teacher's. Remove the `labels` option."
         )
     preset = options.pop("preset", None)
+    has_extractor = "extractor" in options
     if preset is not None:
-        base = _preset(str(preset), base)
+        base, replaces_extractors = _preset(str(preset), base)
+        has_extractor |= replaces_extractors
     is_preset_rule = preset is not None and base.rule.name == name
     section = variant(base, None if is_preset_rule else name, options)
-    return RuleChoice(text, section, has_extractor=preset is not None or "extractor" in options)
+    return RuleChoice(text, section, has_extractor)
 
 
-def _preset(name: str, base: VotingSection) -> VotingSection:
-    """Return the voting settings of a preset or YAML file.
+def _preset(name: str, base: VotingSection) -> tuple[VotingSection, bool]:
+    """Return the voting settings of a preset or YAML file, and whether they replace the data sources' extractors.
 
-    The settings `voting.labels` and `voting.service` are taken from `base` instead.
+    A run's `config.yaml` keeps the rules of that run's release. The settings `voting.labels` and `voting.service` are
+    always taken from `base`.
     """
-    voting = load_config(name).voting
-    return voting.model_copy(update={"labels": base.labels, "service": base.service})
+    file = Path(name)
+    is_run = file.name == "config.yaml" and file.with_name("run.json").is_file()
+    config = stored_config(file.parent) if is_run else load_config(name)
+    names_extractors = any(source.extractor for source in (*config.data.train, *config.evaluation.data))
+    keeps_extractors = is_run and names_extractors and config.voting.extractor == base.extractor
+    return config.voting.model_copy(update={"labels": base.labels, "service": base.service}), not keeps_extractors
 
 
 def _split_at_commas(text: str) -> Iterator[str]:

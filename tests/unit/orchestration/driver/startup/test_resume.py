@@ -81,8 +81,23 @@ def test_only_runs_of_earlier_releases_keep_rewarding_an_outnumbered_answer(tmp_
     with Voting(replay_config(run, [])[0].voting) as voting:
         [again] = vote_on(stored, voting, {})
     assert (again.rewards.tolist(), again.outcomes[0]) == expected and stored.tallies == (made.tally,) == (again.tally,)
-    choices = parse_rules(["majority", "majority,extractor=auto"], find_rollouts([run]).section)
-    assert [vote(groups, one.section)[0].rewards.tolist() for one in choices] == [expected[0], [0, 0, 0]]
+    rewards = {
+        "majority": expected[0],
+        f"majority,preset={run}/config.yaml": expected[0],
+        f"majority,preset={file}": [0, 0, 0],
+        "majority,extractor=auto": [0, 0, 0],
+        "majority,ineligible=block": [0, 0, 0],
+        "majority,ineligible=abstain": [0, 0, 1],
+    }
+    choices = parse_rules(list(rewards), find_rollouts([run]).section)
+    assert {one.text: vote(groups, one.section)[0].rewards.tolist() for one in choices} == rewards
+
+
+@pytest.mark.parametrize("readers", [1, 6])
+def test_a_runs_own_file_as_preset_keeps_its_extractors(tmp_path: Path, readers: int) -> None:
+    _, run = start(tmp_path, readers, "voting.extractor=boxed", "data.train.0.extractor=choice")
+    own, named = parse_rules(["majority", f"majority,preset={run}/config.yaml"], stored_config(run).voting)
+    assert named.section == own.section and not named.has_extractor
 
 
 @pytest.mark.ci
