@@ -83,6 +83,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "rollout.adaptive": None,
     "rollout.tools": [],
     "rollout.tool_calls.format": "auto",
+    "rollout.tool_calls.result_tag": "result",
     "rollout.tool_calls.max_turns": 4,
     "rollout.tool_calls.timeout_seconds": 30,
     "rollout.tool_calls.max_concurrent": 64,

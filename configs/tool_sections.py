@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from typing import Annotated, Literal
 
@@ -29,6 +30,12 @@ def _check_tools(addresses: tuple[str, ...]) -> tuple[str, ...]:
     return addresses
 
 
+def _check_tag(name: str) -> str:
+    if not re.fullmatch(r"[^\s<>/]+", name):
+        raise ValueError(f"{name!r} is not a tag's name. Leave out brackets and spaces, as in result_tag=information.")
+    return name
+
+
 ToolAddresses = Annotated[
     tuple[str, ...],
     BeforeValidator(lambda value: (value,) if isinstance(value, str) else value),
@@ -44,6 +51,8 @@ class ToolCallSection(Section):
     `<result>OUTPUT</result>`, which the prompt must explain. `auto` uses the chat template's own format, or tags if the
     prompts use no chat template.
     """
+    result_tag: Annotated[str, AfterValidator(_check_tag)] = "result"
+    """Name of the tag around a tool's output if calls use tags. `information` gives `<information>`."""
     max_turns: PositiveInt = 4
     """Maximum number of turns with tool calls in one completion. A completion that calls a tool after that many turns
     counts as truncated.

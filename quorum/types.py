@@ -407,14 +407,20 @@ class ToolUse(NamedTuple):
     """Number of tokens of tool output."""
     status_counts: Mapping[CallStatus, int]
     """Number of calls with each status."""
+    failures: tuple[tuple[CallStatus, str], ...] = ()
+    """One example for each status of failure: the tool's name and the start of its error message."""
 
     @classmethod
     def of(cls, completions: Sequence[Completion]) -> ToolUse | None:
         """Count the calls in `completions`. Return None if there is none."""
         if not (callers := [one for one in completions if one.observations]):
             return None
-        statuses = Counter(result.status for one in callers for seen in one.observations for result in seen.results)
-        return cls(len(callers), sum(one.num_observation_tokens for one in callers), dict(statuses))
+        results = [result for one in callers for seen in one.observations for result in seen.results]
+        statuses = Counter(result.status for result in results)
+        failed = (one for one in results if one.status != CallStatus.OK)
+        failures = {one.status: f"{one.name[:50] or 'unreadable call'}: {one.output[:200]}" for one in failed}
+        num_tokens = sum(one.num_observation_tokens for one in callers)
+        return cls(len(callers), num_tokens, dict(statuses), tuple(failures.items()))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,9 +6,11 @@ import math
 from collections.abc import Mapping, Sequence
 from statistics import median
 
+from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.configs.voting_sections import AlarmSection
 
 from .metrics import METRICS, check_names, format_value
+from .tool_metrics import CALL_SHARE, FAILURE_SHARE
 
 GAP = "sync/logprob_gap_mean"
 MAX_GAP_LIMIT = 0.1
@@ -23,6 +25,9 @@ A smaller mismatch never raises an alarm. It does not affect updates, and float3
 """
 UPDATE_LIMITS = {"learn/update_kl": 0.05, "learn/update_lost_share": 0.8}
 """The alarm limits for updates that are too large, and for updates that are too small to survive rounding."""
+TOOL_LIMITS = {FAILURE_SHARE: 0.5}
+CALLS_REARMED_AT = 0.1
+"""After an alarm for a step without tool calls, this fraction of completions must call a tool before the next one."""
 GAP_FACTOR = 5.0
 NUM_CALIBRATION_STEPS = 10
 REARMED_AT = 0.5
@@ -77,6 +82,15 @@ ADVICE = {
         "The model lags behind its training until many updates have added up. Start a new run with "
         "`extends: stable`, or with learner.dither=true and learner.precision=bfloat16"
     ),
+    FAILURE_SHARE: (
+        "Fix this first, because failed calls can also cause truncation and look like a collapse. The file run.log has "
+        "each tool's first traceback, and `quorum inspect` shows the calls"
+    ),
+    CALL_SHARE: (
+        "Read the completions with `quorum inspect`. If they write calls in plain tags, set "
+        "rollout.tool_calls.format=tags. If they are cut off, increase rollout.max_completion_tokens. Otherwise ask "
+        "for a call in the prompts"
+    ),
     GAP: (
         "Check rollout.dtype, learner.precision and rollout.engine.options. Set sync.verify_every=1 to verify that "
         "the samplers receive the correct weights. A mismatch is expected with rollout.top_p, top_k or min_p, which "
@@ -95,12 +109,21 @@ class Alarms:
             display.event(sentence)
     """
 
-    def __init__(self, limits: Mapping[str, float], raised: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        limits: Mapping[str, float],
+        raised: Sequence[str] = (),
+        *,
+        advice: Mapping[str, str] = ADVICE,
+        expects_calls: bool = False,
+    ) -> None:
         """Create an alarm checker with the given limits.
 
         Args:
             limits: the upper limit of each metric, by registered name.
             raised: the metrics whose alarm was already active before a resume. They are not reported a second time.
+            advice: the advice for each metric, without the final period.
+            expects_calls: whether a step in which no completion calls a tool raises an alarm.
 
         Raises:
             ValueError: a metric is not registered, or a limit is NaN.
@@ -109,7 +132,8 @@ class Alarms:
         if wrong := [name for name, limit in limits.items() if math.isnan(limit)]:
             raise ValueError(f"The alarm limit for {wrong[0]} must be a number, got NaN.")
         self._limits = dict(limits)
-        self._raised = set(raised) & limits.keys()
+        self._advice, self._expects_calls = advice, expects_calls
+        self._raised = set(raised) & {*limits, CALL_SHARE}
 
     @property
     def raised(self) -> tuple[str, ...]:
@@ -120,23 +144,59 @@ class Alarms:
         """Change a metric's limit for all later checks."""
         self._limits[name] = limit
 
-    def check(self, values: Mapping[str, float | None]) -> list[str]:
+    def check(self, values: Mapping[str, float | None], examples: Mapping[str, str] | None = None) -> list[str]:
         """Return a message for each metric that crossed its limit in this step.
 
         A message gives the metric, its value, its limit and advice. A metric is reported again only after it has fallen
         to half its limit or below, so a value that oscillates around the limit raises one alarm.
+
+        `examples` maps a metric to a text that its message quotes, such as a tool's error.
         """
-        messages = []
+        messages = self._check_calls(values.get(CALL_SHARE)) if self._expects_calls else []
         for name, limit in self._limits.items():
             value = values.get(name)
             if value is None:
                 continue
             if value > limit and name not in self._raised:
-                messages.append(_alarm_message(name, value, limit))
+                advice = self._advice.get(name, "Check its curve in report.html")
+                if examples and name in examples:
+                    advice = f"One example is {examples[name]!r}. {advice}"
+                messages.append(_alarm_message(name, value, limit, advice))
                 self._raised.add(name)
             elif value <= REARMED_AT * limit:
                 self._raised.discard(name)
         return messages
+
+    def _check_calls(self, share: float | None) -> list[str]:
+        if share == 0 and CALL_SHARE not in self._raised:
+            self._raised.add(CALL_SHARE)
+            return [f"No completion of this step called a tool ({CALL_SHARE} is 0). {ADVICE[CALL_SHARE]}."]
+        if share is not None and share >= CALLS_REARMED_AT:
+            self._raised.discard(CALL_SHARE)
+        return []
+
+
+def run_alarms(config: RunConfig, raised: Sequence[str] = ()) -> Alarms:
+    """Return the alarms of a training run. `raised` names those that were active before a resume."""
+    limits = {**TOOL_LIMITS, **alarm_limits(config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
+    return Alarms(limits, raised, advice=ADVICE | _update_advice(config.learner), expects_calls=True)
+
+
+def _update_advice(section: LearnerSection) -> dict[str, str]:
+    """Return advice on the update size for a run that already has settings of the preset `stable`."""
+    advice = {}
+    if (ceiling := section.max_update_kl) is not None:
+        advice["learn/update_kl"] = (
+            f"The learner lowers its rate to meet learner.max_update_kl={ceiling:g}. If the value stays high, start a "
+            "new run with a lower learner.learning_rate"
+            if ceiling <= UPDATE_LIMITS["learn/update_kl"]
+            else f"The setting learner.max_update_kl={ceiling:g} allows updates that make the result depend on the "
+            "seed. Start a new run with a lower value, such as 0.01"
+        )
+    if section.dither:
+        fix = "a higher learner.learning_rate" if section.precision == "bfloat16" else "learner.precision=bfloat16"
+        advice["learn/update_lost_share"] = f"The model lags behind its training. Start a new run with {fix}"
+    return advice
 
 
 def alarms(values: Mapping[str, float | None], limits: Mapping[str, float]) -> list[str]:
@@ -144,10 +204,9 @@ def alarms(values: Mapping[str, float | None], limits: Mapping[str, float]) -> l
     return Alarms(limits).check(values)
 
 
-def _alarm_message(name: str, value: float, limit: float) -> str:
+def _alarm_message(name: str, value: float, limit: float, advice: str) -> str:
     shown, bound = format_value(name, value), format_value(name, limit)
     description = METRICS[name].help.partition(";")[0]
-    advice = ADVICE.get(name, "Check its curve in report.html")
     return f"{name} is {shown}, above its limit of {bound} ({description[0].lower()}{description[1:]}). {advice}."
 
 

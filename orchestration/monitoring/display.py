@@ -41,12 +41,15 @@ SHOWN = {
     "sync/logprob_gap_mean": "logprob gap",
     "rollout/completion_tokens_mean": "length",
     "rollout/truncated_share": "truncated",
+    "rollout/tool_call_share": "called a tool",
+    "rollout/tool_failure_share": "failed calls",
     "rollout/tokens_per_second": "tokens/s",
     "time/step_seconds": "step seconds",
 }
 """Maps each metric in the live table to its label. The rewards come before these metrics."""
 PLAIN = (
     *("vote/agreement_mean", "audit/label_accuracy", "learn/entropy_mean", "learn/kl_mean"),
+    *("rollout/tool_call_share", "rollout/tool_failure_share"),
     *("rollout/completion_tokens_mean", "rollout/tokens_per_second", "time/step_seconds"),
 )
 """The metrics in each step's progress line when the output is plain text instead of a live panel."""

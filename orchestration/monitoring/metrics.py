@@ -39,6 +39,7 @@ only once
 rollout/tool_call_share | share | Fraction of completions that call a tool
 rollout/tool_calls_mean | count | Mean number of tool calls per completion
 rollout/tool_tokens_mean | tokens | Mean number of tokens of tool output per completion
+rollout/tool_failure_share | share | Fraction of tool calls that were malformed, raised an error or timed out
 rollout/tool_malformed_share | share | Fraction of tool calls that were malformed and did not run
 rollout/tool_error_share | share | Fraction of tool calls that raised an exception or crashed
 rollout/tool_timeout_share | share | Fraction of tool calls that exceeded their time limit
@@ -179,6 +180,7 @@ eval/completion_tokens_mean | tokens | Mean length of an evaluation completion
 eval/tool_call_share | share | Fraction of evaluation completions that call a tool
 eval/tool_calls_mean | count | Mean number of tool calls per evaluation completion
 eval/tool_tokens_mean | tokens | Mean number of tokens of tool output per evaluation completion
+eval/tool_failure_share | share | Fraction of evaluation tool calls that were malformed, raised an error or timed out
 eval/tool_malformed_share | share | Fraction of evaluation tool calls that were malformed and did not run
 eval/tool_error_share | share | Fraction of evaluation tool calls that raised an exception or crashed
 eval/tool_timeout_share | share | Fraction of evaluation tool calls that exceeded their time limit

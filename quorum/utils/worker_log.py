@@ -11,6 +11,8 @@ Message = tuple[int, str]
 """A logging level and a text."""
 KEPT_MESSAGES = 100
 """The most messages that a worker keeps until the driver fetches them."""
+EXAMPLE = "\nFirst occurrence: "
+"""Starts the part of a message that may differ between workers without making it a new message."""
 
 _RELAYED = logging.getLogger("quorum.workers")
 
@@ -51,7 +53,7 @@ def relaying_once() -> Iterator[None]:
     seen: set[object] = set()
 
     def is_new(record: logging.LogRecord) -> bool:
-        text = tuple(record.args or ())[-1:]
+        text = tuple(str(one).partition(EXAMPLE)[0] for one in tuple(record.args or ())[-1:])
         was_seen = text in seen
         seen.add(text)
         return not was_seen

@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
+from traceback import format_exception
 from typing import Any, NamedTuple, get_type_hints
 
 from pydantic import TypeAdapter, ValidationError
@@ -20,14 +21,19 @@ CUT_NOTE = "[output cut]"
 MAX_VALUE_CHARACTERS = 100_000
 """The limit for a result that is stored for reward functions. A longer list loses its last items."""
 _MAX_DEPTH = 16
+_MAX_FRAMES = 20
+_MAX_ENTRY_CHARACTERS = 1000
 
 
 class Execution(NamedTuple):
-    """The outcome of one call. `ToolResult` describes the fields."""
+    """The outcome of one call. `ToolResult` describes the first three fields."""
 
     status: CallStatus
     output: str
     value: str | None = None
+    exception: str = ""
+    """The class name of the exception that the tool raised, if any."""
+    traceback: str = ""
 
 
 def execute(address: str, arguments: str, max_characters: int) -> Execution:
@@ -46,7 +52,15 @@ def execute(address: str, arguments: str, max_characters: int) -> Execution:
         return Execution(CallStatus.OK, output, None if value == repr(output) else value)
     except BaseException as error:  # noqa: BLE001 - a user's function can raise anything, including SystemExit
         output = limited(f"Error: {type(error).__name__}: {error}", max_characters)
-        return Execution(CallStatus.ERROR, output, _as_literal({"error": str(error)}))
+        return Execution(
+            CallStatus.ERROR, output, _as_literal({"error": str(error)}), type(error).__name__, _traceback(error)
+        )
+
+
+def _traceback(error: BaseException) -> str:
+    """Format the innermost frames of a tool's exception and of its causes. A long message is cut."""
+    entries = format_exception(error, limit=-_MAX_FRAMES)
+    return "\n".join(limited(entry.rstrip(), _MAX_ENTRY_CHARACTERS) for entry in entries)
 
 
 def limited(text: str, max_characters: int) -> str:
@@ -65,9 +79,13 @@ def argument_validators(function: Callable[..., Any]) -> dict[str, TypeAdapter[A
 
 
 def _checked_arguments(function: Callable[..., Any], given: dict[str, Any]) -> dict[str, Any]:
-    inspect.signature(function).bind(**given)
-    values = {}
+    signature = inspect.signature(function)
+    signature.bind(**given)
+    values: dict[str, Any] = {}
     for name, value in given.items():
+        if value is None and signature.parameters[name].default is None:  # As in `limit: int = None`.
+            values[name] = None
+            continue
         try:
             values[name] = argument_validators(function)[name].validate_python(value)
         except ValidationError as error:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -19,6 +20,7 @@ from quorum.errors import ResourceError, RolloutError
 from quorum.types import CallStatus, ToolResult
 from quorum.utils.fork_server import DONE, encode_line
 from quorum.utils.forked_workers import START_SECONDS, Server, Worker
+from quorum.utils.worker_log import EXAMPLE
 
 from .execution import Execution, execute, limited
 from .interface import ToolCall, ToolSettings
@@ -27,6 +29,7 @@ from .interface import ToolCall, ToolSettings
 _NO_CPU_LIMIT, _NO_MEMORY_LIMIT = 0, 1 << 46
 _FORK_SECONDS = 2 * START_SECONDS
 _STOP_SECONDS = 5.0
+_LOG = logging.getLogger(__name__)
 
 
 class ToolRunner:
@@ -41,6 +44,7 @@ class ToolRunner:
         self._server: Server | None = None
         self._idle: list[Worker] = []
         self._is_stopped = False
+        self._logged: set[str] = set()
         self._num_running = 0
         """The number of calls that are running or waiting for a process."""
 
@@ -83,9 +87,21 @@ class ToolRunner:
                         done = await self._run_in_worker(call)
             finally:
                 self._num_running -= 1
+            if done.status in (CallStatus.ERROR, CallStatus.TIMED_OUT):
+                self._log_first_failure(call, done)
         texts = (call.name, call.arguments, limited(done.output, self._limits.max_output_characters))
         name, arguments, output = (text.encode(errors="replace").decode() for text in texts)  # Replaces surrogates.
         return ToolResult(name=name, arguments=arguments, output=output, status=done.status, value=done.value)
+
+    def _log_first_failure(self, call: ToolCall, done: Execution) -> None:
+        """Log a tool's first failure of each kind, so that a harmless exception cannot hide a later, serious one."""
+        kind = "timed out" if done.status is CallStatus.TIMED_OUT else "crashed"
+        kind = f"raised {done.exception}" if done.exception else kind
+        headline = f"The tool {call.name} {kind}. The model gets an error message. Repeats are only counted."
+        if headline not in self._logged:
+            self._logged.add(headline)
+            details = f"{call.name}({limited(call.arguments, 200)})\n{done.traceback or done.output}"
+            _LOG.warning("%s%s%s", headline, EXAMPLE, details.encode(errors="replace").decode())
 
     async def _run_in_worker(self, call: ToolCall) -> Execution:
         limits, loop = self._limits, asyncio.get_running_loop()

@@ -15,16 +15,19 @@ from ..stop_strings import first_stop
 from .interface import ToolCall, ToolSettings, Turn
 from .tokens import EpisodeTokenizer
 
-_OPEN, _CLOSE = "<result>", "</result>"
-
 
 class TagFormat:
     """A `ToolFormat` with one call per turn. The tags hold a JSON object of arguments, or the first argument alone."""
 
     def __init__(self, settings: ToolSettings, tokenizer: Any) -> None:
         self._tokens, self._parameters = EpisodeTokenizer(tokenizer), parameter_schemas(settings.schemas)
-        if "result" in self._parameters:
-            raise ConfigError(f"rollout.tools: the tag {_OPEN} is reserved for output. Rename the tool `result`.")
+        tag = settings.calls.result_tag
+        self._open, self._close = f"<{tag}>", f"</{tag}>"
+        if tag in self._parameters:
+            raise ConfigError(
+                f"rollout.tools: the tag <{tag}> is reserved for output. Rename the tool `{tag}`, or change "
+                "rollout.tool_calls.result_tag."
+            )
         self.stop = tuple(f"</{name}>" for name in self._parameters)
         self.end_token_ids: tuple[int, ...] = ()
         self.example_calls = tuple(f"<{name}>ARGUMENTS</{name}>" for name in self._parameters)
@@ -56,4 +59,4 @@ class TagFormat:
     def encode(self, turn: Turn, results: Sequence[ToolResult]) -> tuple[Int32Array, str]:
         # The closing tag can end inside a token such as "><". That token then already begins the result's tag.
         overhang = turn.text.partition(f"</{turn.calls[0].name}>")[2]
-        return self._tokens.encode([_OPEN.removeprefix(overhang), _CLOSE], [results[0].output])
+        return self._tokens.encode([self._open.removeprefix(overhang), self._close], [results[0].output])

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
+from quorum.analysis.report.summary import story
 from quorum.api import train
 from quorum.benchmarks.run import measure
 from quorum.configs.load import load_config
@@ -126,3 +128,22 @@ def test_adaptive_sampling_joins_waves_of_episodes(colocated, tmp_path):
 @pytest.mark.all
 def test_stored_episodes_can_be_trained_on_again(colocated, tmp_path):
     assert hashes(run(tmp_path, "run.mode=train_only", f"data.groups={colocated}")) == hashes(colocated)
+
+
+@pytest.mark.all
+@pytest.mark.parametrize(
+    ("tool", "logged", "shown", "summary"),
+    [
+        ("calc", r"(?s)Traceback.*in calc.*alarm: [^\n]*no database", "failed calls 100.0%", "most tool calls failed"),
+        ("other", "alarm: No completion of this step", "called a tool 0.0%", "no training completion called a tool"),
+    ],
+)
+def test_failing_and_unused_tools_are_reported(tmp_path, capsys, tool, logged, shown, summary):
+    docstring = "Fail.\n\nArgs:\n    text: Any text."
+    (file := tmp_path / f"broken_{tool}.py").write_text(
+        f"def {tool}(text: str):\n    {docstring!r}\n    raise OSError('no database')\n"
+    )
+    path = run(tmp_path, f"rollout.tools=[{file}:{tool}]")
+    terminal = capsys.readouterr().err
+    assert re.search(logged, (path / "run.log").read_text()) and re.search(logged, terminal) and shown in terminal
+    assert summary in " ".join(story(path).split())

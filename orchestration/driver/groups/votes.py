@@ -19,7 +19,8 @@ from quorum.voting.extractors.structure import suggest_extractor
 from quorum.voting.resolve import PromptPast, uses_past_votes
 from quorum.voting.rewards.rewards import earns_without_label
 
-from ...monitoring.alarms import ADVICE
+from ...monitoring.alarms import ADVICE, run_alarms
+from ...monitoring.tool_metrics import failure_examples, tool_metrics
 from ...monitoring.vote_metrics import OUTCOME_METRICS
 from ...records.label_history import LabelHistory
 from ...records.log_client import WriteAheadLog
@@ -191,6 +192,9 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
         )
     if is_unread:
         advice = next((tally.advice for tally in vote.tallies if tally.advice), advice)
+    if config.rollout.tools:  # The run ends before this step can raise its alarms.
+        drawn = [group.receipt for group in vote.groups]
+        advice = "\n".join([advice, *run_alarms(config).check(tool_metrics("rollout", drawn), failure_examples(drawn))])
     return NothingToLearn(
         f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. "
         f"Examples of completions without a usable answer:{shown}\n"

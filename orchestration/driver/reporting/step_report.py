@@ -14,9 +14,9 @@ from quorum.voting.rewards.reward_checks import LabelCheck
 from quorum.voting.tally import MAX_COMPARED
 
 from ...cluster.forecast import StepLoad
-from ...monitoring.alarms import GAP, MAX_GAP_LIMIT, UPDATE_LIMITS, Alarms, GapLimit, alarm_limits
+from ...monitoring.alarms import GAP, GapLimit, run_alarms
 from ...monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
-from ...monitoring.tool_metrics import tool_metrics
+from ...monitoring.tool_metrics import failure_examples, tool_metrics
 from ...monitoring.trace import StepSpan, Tracer
 from ...monitoring.trackers.fan_out import MetricsWriter
 from ...monitoring.trackers.sink import StepFacts
@@ -64,8 +64,7 @@ class StepReporter:
         self._label_check = LabelCheck(run.config.voting)
         accelerators = utilization.find_rank_accelerators(run.actors)
         self._peak_seconds_per_token = utilization.peak_seconds_per_token(run.config, accelerators)
-        limits = {**alarm_limits(run.config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
-        self.alarms = Alarms(limits, state.alarms)
+        self.alarms = run_alarms(run.config, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
     def close(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -121,7 +120,7 @@ class StepReporter:
         values |= utilization.utilization_metrics(self._run.actors.plan, values, needed) | synced
         values |= utilization.device_throughput(self._run.actors.plan, values, generating)
         self.alarms.move_limit(GAP, self.gaps.update(values.get(GAP)))
-        sentences = self.alarms.check(values)
+        sentences = self.alarms.check(values, failure_examples(drawn))
         values["vote/num_alarms"] = float(len(sentences))
         values["vote/num_rounds"] = float(vote.num_rounds)
         values["vote/num_replicas"] = float(self._run.actors.voting.num_replicas)

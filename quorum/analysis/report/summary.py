@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 import textwrap
+from collections import defaultdict
 from pathlib import Path
+from statistics import fmean
 
-from quorum.orchestration.monitoring.alarms import MAX_GAP_LIMIT
+from quorum.orchestration.monitoring.alarms import ADVICE, MAX_GAP_LIMIT, TOOL_LIMITS
+from quorum.orchestration.monitoring.tool_metrics import CALL_SHARE, FAILURE_PARTS, FAILURE_SHARE
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
 
@@ -52,7 +55,7 @@ def sentences(view: RunView) -> list[str]:
             f"The label-free estimate (eval/health) {describe_change(health[0], health[-1])}. It cannot detect errors "
             "that the base model already makes, so it can rise while the true accuracy falls."
         )
-    return [*parts, *_describe_warnings(view), *label_warnings(view)]
+    return [*parts, *_describe_tools(view), *_describe_warnings(view), *label_warnings(view)]
 
 
 def ending(view: RunView) -> str:
@@ -104,6 +107,30 @@ def _describe_training(view: RunView) -> str:
         f"{config.rollout.prompts_per_step} prompts x {size} completions per step. "
         f"{completions}.{status}"
     )
+
+
+def _describe_tools(view: RunView) -> list[str]:
+    """Give the rates of tool calls and of their failures, and warn if the tools were unused or mostly failed."""
+    if (calls := view.ends(CALL_SHARE)) is None:
+        return []
+    if not any(view.series(CALL_SHARE).values()):
+        return [f"Warning: no training completion called a tool. {ADVICE[CALL_SHARE]}."]
+    failures: defaultdict[int, float] = defaultdict(float)
+    for name in FAILURE_PARTS:  # Older runs did not store the sum.
+        for step, value in view.series(name).items():
+            failures[step] += value
+    parts = [
+        f"The fraction of completions that called a tool {describe_change(*calls)}.",
+        f"In an average step, {share(fmean(failures.values()))} of the calls failed.",
+    ]
+    if bad := [step for step, value in failures.items() if value > TOOL_LIMITS[FAILURE_SHARE]]:
+        parts.append(
+            f"Warning: most tool calls failed in {counted(len(bad), 'step')}, starting with step {min(bad) + 1}. "
+            f"Read the errors with `quorum inspect {shell_quote(view.path)}`."
+        )
+    if not calls[1]:
+        parts.append("Warning: no completion called a tool in the last steps.")
+    return parts
 
 
 def _describe_warnings(view: RunView) -> list[str]:

@@ -242,9 +242,9 @@ def script():
 
 def test_tool_of_a_script_is_saved_with_its_values_and_type_hints(script, monkeypatch):
     tools = start(tools=[script["scaled_by"](3), calc]).rollout.tools
-    assert execute(tools[0], '{"number": 2}', 99) == ("ok", "6", None)
+    assert execute(tools[0], '{"number": 2}', 99)[:3] == ("ok", "6", None)
     assert execute(tools[0], '{"number": 5}', 99)[0] == "malformed"
-    assert execute(tools[1], '{"expression": "1+1"}', 99) == ("ok", "2", None)
+    assert execute(tools[1], '{"expression": "1+1"}', 99)[:3] == ("ok", "2", None)
     monkeypatch.setattr(sys.modules["__main__"], "scale", script["scaled_by"](3), raising=False)
     assert configure(tools=["__main__:scale", calc], resume=True).rollout.tools == tools
     with pytest.raises(ConfigError, match="changed since it started: the function scale"):

@@ -15,7 +15,7 @@ from quorum.analysis.inspect.index import RoleIndex
 from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import load_config
 from quorum.configs.schema import VotingSection
-from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS, describe_tool_use, tool_metrics
+from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS, describe_tool_use, failure_examples, tool_metrics
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import (
     StepRecord,
@@ -91,6 +91,7 @@ def test_metrics_count_completions_and_calls():
     values = tool_metrics("eval", groups)
     assert {*values, *tool_metrics("rollout", groups)} == TOOL_METRICS
     assert (values["eval/tool_calls_mean"], values["eval/tool_tokens_mean"]) == (4 / 6, 2)
+    assert values["eval/tool_failure_share"] == 0.25 and failure_examples(groups) and not failure_examples(groups[:1])
     assert describe_tool_use(values) == (
         "50.0% of the completions called a tool. Of the calls, 0.0% were malformed, 0.0% failed and 25.0% timed out."
     )

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import sys
 from contextlib import asynccontextmanager
@@ -10,6 +11,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from quorum.errors import ResourceError, RolloutError
+from quorum.rollout.tools.execution import execute
 from quorum.rollout.tools.interface import ToolCall
 from quorum.rollout.tools.runner import ToolRunner
 from tests.support.tool_formats import settings_of
@@ -69,10 +71,11 @@ def pids(folder, how):
     return [int(path.name.partition("-")[2]) for path in folder.glob(f"{how}-*")]
 
 
-def test_failures_become_results_and_no_call_is_repeated(running, tmp_path):
+def test_failures_become_results_and_no_call_is_repeated(running, tmp_path, caplog):
     async def scenario():
         async with running(max_output_characters=60) as call:
             assert await call("act", how="other") == ("error", "Error: KeyError: 'other'")
+            assert await call("act", how="again") == ("error", "Error: KeyError: 'again'")
             assert await call("act", how="exit") == ("error", "Error: SystemExit: 2")
             assert await call("act", how="crash") == ("error", "Error: the tool's process ended without a result.")
             assert await call("act", how="long") == ("ok", "x" * 48 + "[output cut]")
@@ -84,6 +87,16 @@ def test_failures_become_results_and_no_call_is_repeated(running, tmp_path):
 
     asyncio.run(scenario())
     assert len(pids(tmp_path, "crash")) == 1
+    kinds = [text.partition(".")[0].removeprefix("The tool act ") for text in caplog.messages]
+    assert kinds == ["raised KeyError", "raised SystemExit", "crashed"]
+    assert re.search(r'(?s)"how": "other".*Traceback.*own.py", line \d+, in act.*KeyError', caplog.messages[0])
+
+
+def test_null_is_accepted_only_where_the_default_is_none(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    (file := tmp_path / "nullable.py").write_text("def find(limit: int = None, page: int = 1): return limit")
+    given = ('{"limit": null}', '{"limit": "many"}', '{"page": null}')
+    assert [execute(f"{file}:find", one, 99).status for one in given] == ["ok", "malformed", "malformed"]
 
 
 @pytest.mark.ci
@@ -101,11 +114,12 @@ def test_blocked_calls_delay_no_other_and_die_when_cancelled(running, tmp_path):
     asyncio.run(scenario())
 
 
-def test_timeout_kills_the_call_and_excludes_the_wait_in_the_queue(running, tmp_path):
+def test_timeout_kills_the_call_and_excludes_the_wait_in_the_queue(running, tmp_path, caplog):
     async def scenario():
         async with running(max_concurrent=1, timeout_seconds=1.5) as call:
             late, queued = await asyncio.gather(call("act", how="hang"), call("pid"))
             assert (late[0], queued[0]) == ("timed_out", "ok") and left_after(pids(tmp_path, "hang")) == []
+            assert "The tool act timed out" in caplog.text
 
     asyncio.run(scenario())
 

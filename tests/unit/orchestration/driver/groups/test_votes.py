@@ -248,3 +248,8 @@ def test_steps_that_the_guard_changed_are_not_replayed(tmp_path: Path) -> None:
     switch(tmp_path / "run")
     with pytest.raises(DataError, match="--steps 0..4"):
         check_steps(tmp_path / "run", Span(2, 5, has_end=False))
+
+
+def test_error_mentions_tools_that_were_never_called() -> None:
+    config = load_config("demo", ["rollout.tools=[quorum.tools:calc]"])
+    assert "called a tool" in str(unread(config, voted(config, [PLAIN]), Log()))  # type: ignore[arg-type]

@@ -17,6 +17,9 @@ from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.driver.startup.tool_checks import check_tools, tool_notes
 from quorum.orchestration.jobs.upload_checks import check_needed_files
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.rollout.tools.formats import make_format
+from quorum.rollout.tools.interface import ToolCall, Turn
+from quorum.types import CallStatus, ToolResult
 from quorum.voting.rewards.function_loader import with_absolute_function_paths
 from tests.support.tool_formats import CALC, byte_tokenizer
 
@@ -44,6 +47,8 @@ def configured(*words):
         (f"rollout.tools=[{CALC},own.py:calc]", "2 tools have the name"),
         ("rollout.tools=own.py:never", "does not define"),
         ("rollout.autoscale={max_samplers: 4}", "use `quorum scale`"),
+        ("rollout.tool_calls.result_tag=<information>", "Leave out brackets"),
+        ("rollout.tool_calls={format: tags, result_tag: calc}", "reserved for output"),
         ("rollout.speculate=true", "speculate=false"),
         ("data.train.0.columns.tools=tools", "cannot run"),
         ('rollout.stop=["\\n"]', "inside a tool call"),
@@ -103,3 +108,15 @@ def test_submitted_job_needs_the_file_of_its_tool(tool):
     check_needed_files(config, "demo", Path.cwd())
     with pytest.raises(ConfigError, match=f"The tool {tool} needs own.py"):
         check_needed_files(config, "demo", Path.cwd(), ["own.py"])
+
+
+def test_notes_lead_to_the_tags_that_the_prompts_teach():
+    Path("p.jsonl").write_text('{"prompt": "Write <calc>2*3</calc>, then read <information></information>."}\n')
+    tokenizer, notes = byte_tokenizer("qwen3"), []
+    for calls in ("{}", "{format: tags}", "{format: tags, result_tag: information}"):
+        config = configured(f"rollout.tool_calls={calls}")
+        notes.append(" ".join(tool_notes(config, tokenizer, [load_run_prompts(config, config.data.train, tokenizer)])))
+    assert "format=tags" in notes[0] and "result_tag" in notes[1] and not notes[2]
+    turn = Turn("<calc>2*3</calc>", (ToolCall("calc", "{}"),))
+    result = ToolResult(name="calc", arguments="{}", output="6", status=CallStatus.OK)
+    assert make_format(tool_settings(config), tokenizer).encode(turn, [result])[1] == "<information>6</information>"
