@@ -255,7 +255,7 @@ class Voting:
         Args:
             groups: The groups that were passed to `tally`.
             tallies: The result of `tally`.
-            section: Settings with another rule or other thresholds. `extractor`, `equivalence` and `truncated` must be
+            section: Settings with another rule or other thresholds. The settings in `READING` must be
                 unchanged, and so must `rewards` and `verifier`.
             context: The training step and the earlier votes on each group's prompt. The step determines the value of
                 any setting that follows a schedule.
@@ -422,8 +422,8 @@ def vote(
         columns: Data about the prompts, such as `{"unit": ["km", "kg"]}`. Each column has one value per group.
             The column `data_source` also supplies verl's argument of that name.
         options: Other voting settings as keyword arguments, such as `min_agreement=0.5`. Use a plain name for an option
-            of the rule and for `truncated`. Plain names also work for the fields of `voting.elect`, `voting.batch` and
-            `voting.train`. Pass a dotted name in a dictionary: `**{"equivalence.strict": False}`.
+            of the rule, for `truncated` and `ineligible`, and for the fields of `voting.elect`, `voting.batch`
+            and `voting.train`. Pass a dotted name in a dictionary: `**{"equivalence.strict": False}`.
 
     Returns:
         One result per group, in input order.

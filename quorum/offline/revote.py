@@ -541,8 +541,10 @@ class Votes:
         }
         by_reading: dict[str, list[RuleChoice]] = {}
         for choice in choices:
-            reading = choice.section.model_dump_json(include={*READING, "rewards", "verifier"})
-            by_reading.setdefault(f"{choice.has_extractor} {reading}", []).append(choice)
+            section = choice.section
+            reading = section.model_dump_json(include={*READING, "rewards", "verifier", "keep_stop_string"})
+            unstored = section.predates_version_6, section.predates_version_7, section.hidden_stop, section.has_tools
+            by_reading.setdefault(f"{choice.has_extractor} {unstored} {reading}", []).append(choice)
         self._alike = [(self._open.enter_context(_make_voting(alike, plugins)), alike) for alike in by_reading.values()]
 
     def add(self, part: Sequence[Rollout]) -> None:

@@ -113,11 +113,12 @@ def test_published_curves_keep_the_measured_values(tmp_path: Path) -> None:
     assert rows[2]["vote/reward_mean"] == pytest.approx(0.7)
 
 
-def test_publishing_updates_an_existing_report_but_no_handwritten_page(tmp_path: Path) -> None:
+def test_publishing_writes_and_updates_the_report_but_no_handwritten_page(tmp_path: Path, caplog) -> None:
     (tmp_path / "mine.md").write_text("Earlier text")
     publish(results(), 3, tmp_path)
-    assert (tmp_path / "mine.md").read_text() == "Earlier text"
-    write(results(figures={}), tmp_path, with_page=False)
+    assert (tmp_path / "mine.md").read_text() == "Earlier text" and "would overwrite" in caplog.text
+    (tmp_path / "mine.md").unlink()
+    assert {"mine.md", "mine.svg"} <= {path.name for path in publish(results(figures={}), 3, tmp_path)}
     publish(results(), 3, tmp_path)
     assert (tmp_path / "mine.md").read_text() == markdown(results())
 

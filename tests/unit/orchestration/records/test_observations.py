@@ -163,7 +163,7 @@ def messages_of(completion, readers=7):
 )
 def test_result_has_the_type_that_trl_gives(key, content):
     done = execute(f"{__file__}:look_up", json.dumps({"key": key}), max_characters=40)
-    result = ToolResult(name="look_up", arguments="{}", **done._asdict())
+    result = ToolResult(name="look_up", arguments="{}", status=done.status, output=done.output, value=done.value)
     episode = make_episode(0, done.output)
     episode = replace(episode, observations=(replace(episode.observations[0], results=(result,)),))
     assert messages_of(episode)[1]["content"] == content
