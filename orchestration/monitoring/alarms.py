@@ -109,21 +109,12 @@ class Alarms:
             display.event(sentence)
     """
 
-    def __init__(
-        self,
-        limits: Mapping[str, float],
-        raised: Sequence[str] = (),
-        *,
-        advice: Mapping[str, str] = ADVICE,
-        expects_calls: bool = False,
-    ) -> None:
+    def __init__(self, limits: Mapping[str, float], raised: Sequence[str] = ()) -> None:
         """Create an alarm checker with the given limits.
 
         Args:
             limits: the upper limit of each metric, by registered name.
             raised: the metrics whose alarm was already active before a resume. They are not reported a second time.
-            advice: the advice for each metric, without the final period.
-            expects_calls: whether a step in which no completion calls a tool raises an alarm.
 
         Raises:
             ValueError: a metric is not registered, or a limit is NaN.
@@ -132,8 +123,7 @@ class Alarms:
         if wrong := [name for name, limit in limits.items() if math.isnan(limit)]:
             raise ValueError(f"The alarm limit for {wrong[0]} must be a number, got NaN.")
         self._limits = dict(limits)
-        self._advice, self._expects_calls = advice, expects_calls
-        self._raised = set(raised) & {*limits, CALL_SHARE}
+        self._raised = set(raised) & limits.keys()
 
     @property
     def raised(self) -> tuple[str, ...]:
@@ -144,28 +134,46 @@ class Alarms:
         """Change a metric's limit for all later checks."""
         self._limits[name] = limit
 
-    def check(self, values: Mapping[str, float | None], examples: Mapping[str, str] | None = None) -> list[str]:
+    def check(self, values: Mapping[str, float | None]) -> list[str]:
         """Return a message for each metric that crossed its limit in this step.
 
         A message gives the metric, its value, its limit and advice. A metric is reported again only after it has fallen
         to half its limit or below, so a value that oscillates around the limit raises one alarm.
-
-        `examples` maps a metric to a text that its message quotes, such as a tool's error.
         """
-        messages = self._check_calls(values.get(CALL_SHARE)) if self._expects_calls else []
+        messages = []
         for name, limit in self._limits.items():
             value = values.get(name)
             if value is None:
                 continue
             if value > limit and name not in self._raised:
-                advice = self._advice.get(name, "Check its curve in report.html")
-                if examples and name in examples:
-                    advice = f"One example is {examples[name]!r}. {advice}"
-                messages.append(_alarm_message(name, value, limit, advice))
+                messages.append(_alarm_message(name, value, limit, self._advice(name)))
                 self._raised.add(name)
             elif value <= REARMED_AT * limit:
                 self._raised.discard(name)
         return messages
+
+    def _advice(self, name: str) -> str:
+        return ADVICE.get(name, "Check its curve in report.html")
+
+
+class RunAlarms(Alarms):
+    """All alarms of a training run, with advice that suits its settings. One is for a step without any tool call."""
+
+    def __init__(self, config: RunConfig, raised: Sequence[str] = ()) -> None:
+        limits = {**TOOL_LIMITS, **alarm_limits(config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
+        super().__init__(limits, raised)
+        self._raised |= {CALL_SHARE} & set(raised)
+        self._own_advice = _update_advice(config.learner)
+        self._examples: Mapping[str, str] = {}
+
+    def check(self, values: Mapping[str, float | None], examples: Mapping[str, str] | None = None) -> list[str]:
+        """Return a step's new alarms. `examples` maps a metric to a text to quote, such as a tool's error."""
+        self._examples = examples or {}
+        return self._check_calls(values.get(CALL_SHARE)) + super().check(values)
+
+    def _advice(self, name: str) -> str:
+        advice = self._own_advice.get(name) or super()._advice(name)
+        return f"One example is {self._examples[name]!r}. {advice}" if name in self._examples else advice
 
     def _check_calls(self, share: float | None) -> list[str]:
         if share == 0 and CALL_SHARE not in self._raised:
@@ -174,12 +182,6 @@ class Alarms:
         if share is not None and share >= CALLS_REARMED_AT:
             self._raised.discard(CALL_SHARE)
         return []
-
-
-def run_alarms(config: RunConfig, raised: Sequence[str] = ()) -> Alarms:
-    """Return the alarms of a training run. `raised` names those that were active before a resume."""
-    limits = {**TOOL_LIMITS, **alarm_limits(config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
-    return Alarms(limits, raised, advice=ADVICE | _update_advice(config.learner), expects_calls=True)
 
 
 def _update_advice(section: LearnerSection) -> dict[str, str]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from quorum.orchestration.guard.greedy_runs import COMPLETIONS, HEALTH, began_with_greedy_baseline
-from quorum.orchestration.monitoring.alarms import run_alarms
+from quorum.orchestration.monitoring.alarms import RunAlarms
 from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, format_value
 from quorum.orchestration.monitoring.reward_metrics import reward_labels
@@ -154,7 +154,7 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     if values:
         shown = {name: title for name, title in (reward_labels(values) | SHOWN | MORE).items() if name in values}
         parts.append(two_columns([(title, format_value(name, values[name])) for name, title in shown.items()]))
-    parts += [Text(f"alarm: {line}", style="red") for line in run_alarms(config).check(values)]
+    parts += [Text(f"alarm: {line}", style="red") for line in RunAlarms(config).check(values)]
     parts += [Text(escape_control_characters(event), style="dim") for event in status.get("events", [])[-EVENTS_SHOWN:]]
     return Panel(Group(*parts), title=Text(escape_control_characters(f"quorum top  {path.name}")), title_align="left")
 

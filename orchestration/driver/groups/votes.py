@@ -19,7 +19,7 @@ from quorum.voting.extractors.structure import suggest_extractor
 from quorum.voting.resolve import PromptPast, uses_past_votes
 from quorum.voting.rewards.rewards import earns_without_label
 
-from ...monitoring.alarms import ADVICE, run_alarms
+from ...monitoring.alarms import ADVICE, RunAlarms
 from ...monitoring.tool_metrics import failure_examples, tool_metrics
 from ...monitoring.vote_metrics import OUTCOME_METRICS
 from ...records.label_history import LabelHistory
@@ -194,7 +194,7 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
         advice = next((tally.advice for tally in vote.tallies if tally.advice), advice)
     if config.rollout.tools:  # The run ends before this step can raise its alarms.
         drawn = [group.receipt for group in vote.groups]
-        advice = "\n".join([advice, *run_alarms(config).check(tool_metrics("rollout", drawn), failure_examples(drawn))])
+        advice = "\n".join([advice, *RunAlarms(config).check(tool_metrics("rollout", drawn), failure_examples(drawn))])
     return NothingToLearn(
         f"Only {num_read:,} of {num_drawn:,} completions have an answer to learn from. "
         f"Examples of completions without a usable answer:{shown}\n"

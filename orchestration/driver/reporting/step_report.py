@@ -14,7 +14,7 @@ from quorum.voting.rewards.reward_checks import LabelCheck
 from quorum.voting.tally import MAX_COMPARED
 
 from ...cluster.forecast import StepLoad
-from ...monitoring.alarms import GAP, GapLimit, run_alarms
+from ...monitoring.alarms import GAP, GapLimit, RunAlarms
 from ...monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
 from ...monitoring.tool_metrics import failure_examples, tool_metrics
 from ...monitoring.trace import StepSpan, Tracer
@@ -64,7 +64,7 @@ class StepReporter:
         self._label_check = LabelCheck(run.config.voting)
         accelerators = utilization.find_rank_accelerators(run.actors)
         self._peak_seconds_per_token = utilization.peak_seconds_per_token(run.config, accelerators)
-        self.alarms = run_alarms(run.config, state.alarms)
+        self.alarms = RunAlarms(run.config, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
     def close(self, kind: object, error: BaseException | None, trace: object) -> None:

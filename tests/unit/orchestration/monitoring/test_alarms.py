@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from quorum.orchestration.monitoring.alarms import UPDATE_LIMITS, run_alarms
+from quorum.orchestration.monitoring.alarms import UPDATE_LIMITS, RunAlarms
 from quorum.orchestration.monitoring.tool_metrics import CALL_SHARE, FAILURE_SHARE
 from quorum.utils.worker_log import EXAMPLE, relay, relaying_once
 from tests.support.builders import run_config
@@ -16,15 +16,21 @@ from tests.support.builders import run_config
 def test_a_tool_alarm_repeats_after_a_recovery_but_not_after_a_resume(name, values):
     config, raised, counts = run_config(), (), []
     for value in values:
-        alarms = run_alarms(config, raised)
+        alarms = RunAlarms(config, raised)
         counts.append(len(alarms.check({name: value})))
         raised = alarms.raised
     assert counts == [0, 1, 0, 0, 0, 1]
 
 
+def test_the_failure_alarm_quotes_an_error_and_precedes_its_symptoms():
+    values = {"vote/truncated_share": 1, FAILURE_SHARE: 1}
+    failure, truncation = RunAlarms(run_config()).check(values, {FAILURE_SHARE: "no database"})
+    assert "One example is 'no database'" in failure and "no database" not in truncation
+
+
 def test_only_a_run_without_the_stable_settings_is_advised_to_use_them():
     def advice(**learner):
-        return " ".join(run_alarms(run_config(learner=learner)).check(dict.fromkeys(UPDATE_LIMITS, 0.9)))
+        return " ".join(RunAlarms(run_config(learner=learner)).check(dict.fromkeys(UPDATE_LIMITS, 0.9)))
 
     assert advice().count("extends: stable") == 2
     stable = advice(max_update_kl=0.01, dither=True)
