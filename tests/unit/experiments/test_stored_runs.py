@@ -74,7 +74,8 @@ def test_experiment_resumes_from_published_curves_with_identical_results(trainer
     whole = {path.name: path.read_bytes() for path in RESULTS.iterdir()}
     assert figures() == {"lead": pytest.approx(0.1 / 0.375), "won": 0.125}
     report = REPORT.read_text()
-    assert whole.keys() == {"mine.parquet", "summary.json"} and "evaluation: 1 hours\n" in report
+    assert whole.keys() == {"mine.md", "mine.svg", "mine.parquet", "summary.json"}
+    assert whole["mine.md"].decode() == report and "evaluation: 1 hours\n" in report
     shutil.rmtree("runs")
     shutil.rmtree(RESULTS)
 
