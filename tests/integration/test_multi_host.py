@@ -22,7 +22,6 @@ from quorum.errors import DataError
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.telemetry import RAY_START_ENVIRONMENT
-from tests.support.integration import update_gate
 from tests.support.integration.hosts import Host, Network, child_of, network, why_unavailable
 from tests.support.integration.run_helpers import ROOT, history, quorum
 
@@ -105,7 +104,7 @@ def cluster(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         "RAY_AUTH_TOKEN": os.urandom(16).hex(),
         **RAY_START_ENVIRONMENT,
         "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "1800",
-        update_gate.VARIABLE: str(tmp_path),
+        "UPDATE_GATE": str(tmp_path),
     }
     with network(tmp_path, env) as hosts:
         yield HostCluster(tmp_path, hosts)
@@ -139,7 +138,7 @@ def train_arguments(task: list[str], run: Path, num_samplers: int) -> list[str]:
         *task,
         f"run.dir={run}",
         f"run.num_steps={STEPS}",
-        f"run.plugins=[{update_gate.__name__}]",
+        "run.plugins=[tests.support.integration.update_gate]",  # Importing it here would register it for all tests.
         f"rollout.num_samplers={num_samplers}",
         f"rollout.prompts_per_step={PROMPTS}",
         f"rollout.completions_per_prompt={COMPLETIONS}",
