@@ -1,4 +1,7 @@
-"""Replaces the cluster address of a stored run when that cluster has ended."""
+"""Replaces the cluster address of a stored run when that cluster has ended.
+
+A resume does not use this module. A brief outage would otherwise move the rest of a run to another machine.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,6 @@ from quorum.types import GroupKey, Role
 from quorum.utils.terminal import counted, shell_quote
 
 from ...cluster.actors import RunActors
-from ...cluster.stored_address import with_reachable_cluster
 from ...config_loader import load_run_config, registries
 from ...planning.auto_defaults import with_auto_defaults, with_defaults_of_run
 from ...records.checkpoint import LoopState, latest_checkpoint, read_labels
@@ -56,7 +55,7 @@ def config_of_run(
         config: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
         overrides: settings in the form `section.field=value`.
         resume: the name, directory or URL of the run to resume, or None for a new run.
-        choices: collects the hardware-dependent defaults of a new run, or the new cluster address of a resumed one.
+        choices: collects the hardware-dependent defaults of a new run.
 
     Returns:
         (the configuration, the directory of the resumed run). The directory is None for a new run.
@@ -86,10 +85,7 @@ def config_of_run(
     # Warn before the checks, which can fail because of the change. `resume_notes` repeats this for the run's log.
     for warning in code_changes(path, old, new, read_info(path).started_at):
         _LOG.warning(warning)
-    placed = with_reachable_cluster(new, overrides, config)
-    if choices is not None and placed.cluster != new.cluster:
-        choices.append(Choice("cluster.address", placed.cluster.address, "the run's earlier cluster was unreachable"))
-    return placed, path
+    return new, path
 
 
 def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]) -> None:

@@ -38,8 +38,7 @@ def start(folder, address, *overrides):
 
 
 def addresses(run, *overrides):
-    configs = [config_of_run(source, overrides, run)[0] for source in (None, "demo", run / "config.yaml")]
-    configs.append(replay_config(run, overrides)[0])
+    configs = [replay_config(run, overrides)[0]]
     configs.append(
         config_for(model="./m", data="p.csv", out=run / "e", preset=run / "config.yaml", overrides=overrides)
     )
@@ -51,6 +50,7 @@ def test_only_a_stored_address_without_a_cluster_is_replaced(tmp_path, head, add
     stored = "auto" if is_auto else address
     run = start(tmp_path, stored)
     assert addresses(run) == {"local"} and "uses this machine" in caplog.text
+    assert config_of_run(None, [], run)[0].cluster.address == stored, "a resume waits for its cluster"
     assert addresses(run, f"cluster.address={stored}") == {stored}
     head.listen()
     assert addresses(run) == {stored}
@@ -59,8 +59,7 @@ def test_only_a_stored_address_without_a_cluster_is_replaced(tmp_path, head, add
 @pytest.mark.all
 def test_job_uses_its_own_cluster_even_after_a_local_resume(tmp_path, head, address, monkeypatch):
     run = start(tmp_path, address)
-    local, _ = config_of_run(None, [], run, choices := [])
-    assert [choice.override for choice in choices] == ["cluster.address=local"]
+    local, _ = config_of_run(None, ["cluster.address=local"], run)
     monkeypatch.setenv(JOB_CONFIG, "{}")
     assert addresses(run) == {"auto"}
     head.listen()

@@ -47,7 +47,9 @@ def test_job_uses_its_cluster_unless_the_address_is_set(upload: Path, tmp_path: 
     assert os.environ[JOB_CONFIG] == "{}"
 
 
-@pytest.mark.parametrize(("first", "address"), [([], "auto"), (["cluster.address=local"], "local")])
+@pytest.mark.parametrize(
+    ("first", "address"), [([], "auto"), (["cluster.address=local"], "local"), (["cluster.address=h:1"], "h:1")]
+)
 @pytest.mark.parametrize("config", [None, "demo"])
 def test_resumed_run_moves_to_the_job_cluster_unless_the_address_was_set(
     upload: Path, tmp_path: Path, config: str | None, first: list[str], address: str
