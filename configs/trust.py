@@ -278,7 +278,8 @@ def _require(home: Path, wanted: Sequence[ApprovalRequest], words: Sequence[str]
 
 def renew(approved: Sequence[ApprovalRequest]) -> None:
     """Store the approvals of functions again, with their current paths and content."""
-    agree([need for need in approved if need.content or need.relative_text])
+    readable = [need for need in approved if need.content != _PINNED]  # A missing file keeps its earlier approval.
+    agree([need for need in readable if need.content or need.relative_text])
 
 
 def _refuse(home: Path, refused: Sequence[ApprovalRequest]) -> None:

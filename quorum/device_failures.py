@@ -15,7 +15,7 @@ from .errors import FailureKind
 
 _DEVICE_WORDS = re.compile(
     r"\bcuda\b|\bcu(blas|dnn|mem)|\bnccl|\b(_|torch)?(triton|inductor|dynamo)(Error)?\b"
-    r"|\b_?(vllm_)?flash[_ ]?(attention|attn|infer)"
+    r"|\btriton_(poi|red|per|tem)_|torchdynamo_|\b_?(vllm_)?flash[_ ]?(attention|attn|infer)"
     r"|\b(torch\.OutOfMemory|Accelerator)Error|No available memory for the cache",
     re.IGNORECASE,
 )

@@ -330,9 +330,9 @@ class SamplerSupervisor:
         Raises:
             ResourceError: a sampler failed by itself, the start timeout expired, or `is_cancelled()` became true.
         """
-        deadline = time.monotonic() + self._deadlines.start_seconds
         while (starting := self.in_state(SamplerState.STARTING)) or self._due:
-            if starting and time.monotonic() >= deadline:
+            # The newest sampler sets the deadline, so that a replacement has the full time.
+            if starting and time.monotonic() >= starting[-1].since + self._deadlines.start_seconds:
                 late = [self._timeout_error(sampler) for sampler in starting]
                 kind = next((one.kind for one in late if one.kind.is_start_timeout), FailureKind.OTHER)
                 raise ResourceError(" ".join(map(str, late))).of_kind(kind)

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from itertools import count
 from pathlib import Path
 
+from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts.loading import load_prompts
@@ -58,7 +59,7 @@ def run(root: Path, repeats: int, seed: int, samplers: Sequence[int], model: str
 def _steps(config: RunConfig, repeats: int) -> list[Step]:
     # The preflight checks are skipped. They require weight files, which an engine with random weights does not have.
     plan, order = make_plan(config, with_learner=False), load_prompt_order(config)
-    actors = RunActors.start(ActorsRequest(config, plan, f"quorum-bench-{uuid.uuid4().hex[:12]}"))
+    actors = RunActors.start(ActorsRequest(with_safe_mode(config), plan, f"quorum-bench-{uuid.uuid4().hex[:12]}"))
     firsts = count(0, config.rollout.prompts_per_step)
 
     def step() -> Step:

@@ -25,6 +25,7 @@ from quorum.errors import FailureKind, QuorumError, RankFailure, ResourceError
 from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
+from quorum.rollout.supervisor import MAX_FAILED_STARTS
 from quorum.types import Role
 from quorum.utils.machine import gc_reduced
 from quorum.utils.signals import StopSignals
@@ -129,7 +130,7 @@ class RunActors:
             if plan.num_ranks:
                 # vLLM measures the GPU's free memory while it starts, so colocated ranks load afterwards.
                 before = parts.get("samplers") if plan.colocate else None
-                asleep = partial(_wait_until_asleep, before, config.deadlines.start_seconds)
+                asleep = partial(_wait_until_asleep, before, _start_timeout(request))
                 first_start = partial(start_learner, config, request.namespace, request.checkpoint, asleep)
                 parts["learner"] = executor.submit(_learner_or_failure, first_start, cluster)
             for name, future in parts.items():
@@ -275,7 +276,8 @@ def _reserve(
 def _start_timeout(request: ActorsRequest) -> float:
     """Return the seconds within which all actors must have started and the ranks must have loaded any checkpoint."""
     deadlines, plan = request.config.deadlines, request.plan
-    turns = 2 if plan.colocate and plan.num_ranks else 1  # Each turn may take deadlines.start_seconds.
+    # A sampler, each of its replacements and then colocated ranks may each take deadlines.start_seconds.
+    turns = 1 + MAX_FAILED_STARTS + (1 if plan.colocate and plan.num_ranks else 0)
     loading = deadlines.save_seconds + checkpoint_read_timeout(request.checkpoint) if request.checkpoint else 0.0
     return turns * deadlines.start_seconds + loading
 
@@ -327,7 +329,11 @@ def _start_learner(
         wait_for_devices=wait_for_devices,
     )
     if checkpoint is not None:
-        learner.load(str(checkpoint))
+        try:
+            learner.load(str(checkpoint))
+        except QuorumError:
+            learner.stop()  # New ranks may follow, and they need the memory of these.
+            raise
     return learner
 
 

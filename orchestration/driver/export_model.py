@@ -99,13 +99,16 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
 def _fitted_to_machine(stored: RunConfig, overrides: Sequence[str]) -> RunConfig:
     """Choose where the export runs. Without the run's cluster and enough local GPUs, one rank runs on the CPU."""
     config = with_reachable_cluster(stored, overrides)
-    is_chosen = any(given_value(None, overrides, name) for name in ("cluster.device", "learner.num_ranks"))
-    if is_chosen or config.cluster.address != "local" or config.cluster.device == "cpu":
+    if config.cluster.address != "local" or given_value(None, overrides, "cluster.device") == "cuda":
         return config
-    _, num_gpus = resolve_device(changed(config, {"cluster.device": "auto"}))
-    is_local_cpu_run = not num_gpus and (stored.cluster.address, stored.cluster.device) == ("local", "auto")
+    device = config.cluster.device
+    num_gpus = 0 if device == "cpu" else resolve_device(changed(config, {"cluster.device": "auto"}))[1]
+    is_local_cpu_run = not num_gpus and stored.cluster.address == "local" and device != "cuda"
     if is_local_cpu_run or num_gpus >= config.learner.num_ranks:
         return config
-    _LOG.warning("This machine has fewer GPUs than the run has learner ranks, so the export uses one rank on the CPU.")
-    one_rank = {"learner.num_ranks": 1, "learner.sequence_parallel_size": 1, "learner.offload": "none"}
-    return changed(config, {"cluster.device": "cpu", **one_rank})
+    values: dict[str, object] = {"cluster.device": "cpu", "learner.offload": "none"}
+    if not given_value(None, overrides, "learner.num_ranks"):
+        values |= {"learner.num_ranks": 1, "learner.sequence_parallel_size": 1}
+    config = changed(config, values)
+    _LOG.warning(f"The export runs on this machine's CPU, with learner.num_ranks={config.learner.num_ranks}.")
+    return config

@@ -142,7 +142,7 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
     No override is returned if the user may have chosen the address:
 
     - The stored address is not `local`.
-    - An earlier command line set the address to `local`.
+    - An earlier command line set the address.
     - This command was given a CONFIG file (`has_config`).
 
     Raises:
@@ -150,7 +150,6 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
     """
     if not is_ray_job():
         return []
-    from quorum.configs.load import given_value
     from quorum.orchestration.records.remote_copy import is_url
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
@@ -158,7 +157,7 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
     if not is_url(resume):
         path = resolve_run(resume)
         refuse_run_dir_in_upload(path)
-        was_set = given_value(None, read_info(path).overrides, "cluster.address") == "local"
+        was_set = any(word.partition("=")[0].strip() == "cluster.address" for word in read_info(path).overrides)
         if was_set or stored_config(path).cluster.address != "local":
             return []
     return [] if has_config else ["cluster.address=auto"]

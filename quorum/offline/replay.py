@@ -391,7 +391,8 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
         )
     new = stored_config(path, overrides, registries(), votes_again=True)
     _check_votes(old.voting, new.voting)
-    new = with_reachable_cluster(new, overrides)
+    if new.cluster.device != "auto":  # Otherwise, the device could change unnoticed, and with it the weights.
+        new = with_reachable_cluster(new, overrides)
     return new, tuple(sorted({*identity_differences(old, new), *bit_differences(old, new)}))
 
 

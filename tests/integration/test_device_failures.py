@@ -83,5 +83,5 @@ def test_a_warning_of_all_ranks_and_one_of_all_samplers_are_each_shown_once(tmp_
     warnings = train(tmp_path / "run", {"warn": "The engine is hot."}, *words)
     assert len(warnings) == 2, warnings
     of_ranks, of_samplers = warnings
-    assert of_ranks.startswith("learner rank 0: This model transforms its logits")
+    assert of_ranks.startswith("learner rank 0: Gemma2ForCausalLM transforms its logits")
     assert of_samplers.startswith("sampler sampler-") and of_samplers.endswith(": The engine is hot.")

@@ -133,6 +133,18 @@ def test_a_delayed_first_start_is_repeated_with_cuda_graphs(tmp_path, event):
     assert trial.node.events.count(event) == 2 and trial.has_cuda_graphs and not trial.is_safe
 
 
+@pytest.mark.all
+def test_the_replacement_of_a_starting_sampler_has_the_full_timeout(tmp_path):
+    def fault(trial, name, **_):
+        if name == "engine start":
+            time.sleep(4)
+            kill_at_start(name, times=1)(trial, name)
+
+    trial = Trial(tmp_path, fault)
+    trial.train("deadlines.start_seconds=7")
+    assert trial.node.events.count("engine start") == 2 and read_info(trial.path).incarnation == 0
+
+
 def kill_at_start(event, times):
     """Return a fault that kills the worker in each of the first `times` starts of an engine or a rank."""
 

@@ -2,7 +2,7 @@
 
 - "rank": "raises" or "crashes". The last rank fails in its backward pass unless overlapped communication is off.
 - "kernels": the faults of `fast_kernels.py`, by kernel name. Only the last rank has them.
-- "warn": each sampler logs this warning for each request.
+- "warn": each sampler logs this warning for each request. Each rank warns about any transform of the logits.
 """
 
 from __future__ import annotations
@@ -43,6 +43,11 @@ if "rank" in FAULTS and IS_LAST_RANK:
         real(self, loss, is_last=is_last)
 
     ZeroEngine.backward = backward
+
+if "warn" in FAULTS and IS_RANK:
+    from quorum.learner.model import logit_transform
+
+    logit_transform._candidates = lambda config: [logit_transform.IDENTITY]
 
 if "warn" in FAULTS:
 

@@ -17,6 +17,7 @@ from quorum.errors import FailureKind, RankFailure
         "RuntimeError: FlashAttention only supports Ampere GPUs or newer.",
         "torch._inductor.exc.InductorError: CalledProcessError: Command '['/usr/bin/gcc']' returned 1.",
         "DistBackendError: NCCL error in: /pytorch/ProcessGroupNCCL.cpp:3356, unhandled system error",
+        "RuntimeError: failed to launch triton_poi_fused_0",
         "torch._dynamo.exc.Unsupported: call_function",
         "ValueError: No available memory for the cache blocks.",
     ],

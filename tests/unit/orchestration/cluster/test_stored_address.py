@@ -48,7 +48,7 @@ def addresses(run, *overrides):
 @pytest.mark.parametrize("is_auto", [True, *others(False)])
 def test_only_a_stored_address_without_a_cluster_is_replaced(tmp_path, head, address, is_auto, caplog):
     stored = "auto" if is_auto else address
-    run = start(tmp_path, stored)
+    run = start(tmp_path, stored, "cluster.device=cpu")
     assert addresses(run) == {"local"} and "uses this machine" in caplog.text
     assert config_of_run(None, [], run)[0].cluster.address == stored, "a resume waits for its cluster"
     assert addresses(run, f"cluster.address={stored}") == {stored}
@@ -57,19 +57,25 @@ def test_only_a_stored_address_without_a_cluster_is_replaced(tmp_path, head, add
 
 
 @pytest.mark.all
-def test_job_uses_its_own_cluster_even_after_a_local_resume(tmp_path, head, address, monkeypatch):
-    run = start(tmp_path, address)
-    local, _ = config_of_run(None, ["cluster.address=local"], run)
+def test_job_uses_its_own_cluster_if_the_stored_one_has_ended(tmp_path, head, address, monkeypatch):
+    run = start(tmp_path, address, "cluster.device=cpu")
     monkeypatch.setenv(JOB_CONFIG, "{}")
     assert addresses(run) == {"auto"}
     head.listen()
     assert addresses(run, *_job_overrides(str(run), has_config=False)) == {address}
-    RunDir.resume(run, local).close()
-    assert _job_overrides(str(run), has_config=False) == ["cluster.address=auto"]
 
 
-@pytest.mark.parametrize(("num_gpus", "layout"), [(0, "1 on cpu"), *others((2, "1 on cpu"), (8, "8 on cuda"))])
-def test_export_of_a_gpu_run_fits_this_machine(tmp_path, address, monkeypatch, num_gpus, layout):
+@pytest.mark.parametrize(
+    ("num_gpus", "overrides", "layout"),
+    [
+        (0, [], "1 on cpu"),
+        (0, ["learner.num_ranks=2"], "2 on cpu"),
+        (8, ["cluster.device=cpu"], "1 on cpu"),
+        (2, [], "1 on cpu"),
+        (8, [], "8 on cuda"),
+    ],
+)
+def test_export_of_a_gpu_run_fits_this_machine(tmp_path, address, monkeypatch, num_gpus, overrides, layout):
     def report_plan(config, purpose):
         plan = resources.make_plan(config, with_samplers=False, with_voters=False)
         raise InterruptedError(f"{config.cluster.address}: {plan.num_ranks} on {plan.device}")
@@ -79,4 +85,4 @@ def test_export_of_a_gpu_run_fits_this_machine(tmp_path, address, monkeypatch, n
     monkeypatch.setattr(export_model, "latest_checkpoint", lambda path: (path, None))
     monkeypatch.setattr(export_model, "reserve_learner_only", report_plan)
     with pytest.raises(InterruptedError, match=f"local: {layout}"):
-        export_model.export(str(run), tmp_path / "out")
+        export_model.export(str(run), tmp_path / "out", overrides=overrides)
