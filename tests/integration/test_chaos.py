@@ -116,7 +116,7 @@ def test_kills_of_a_starting_sampler_engine_and_rank_do_not_change_the_results(
     done = finish(process, began, MOST_SECONDS)
     assert done.code == 0, done.output[-4000:]
     assert "while starting, is gone" in done.output and "engine did not start" in done.output, done.output[-4000:]
-    assert done.output.index("Restarting the learner") < done.output.index("sending the initial weights")
+    assert "Restarting the learner" in done.output and "The saved completions of 0 prompts" in done.output
     assert_same(tmp_path / "run", undisturbed)
 
 
