@@ -69,7 +69,7 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
     if readers < SKIPPING_VERSION and not config.learner.skip.model_fields_set:
         config = changed(config, {"learner.skip.enabled": False})
     if readers < INELIGIBLE_VERSION:
-        config = changed(config, {"voting": config.voting.before_version_6()})
+        config = changed(config, {"voting": config.voting.ignoring_ineligible()})
     if readers < SHARED_REASONING_VERSION:
         config = changed(config, {"voting": config.voting.before_version_7()})
     if readers == VISIBLE_STOP_VERSION and config.rollout.stop:

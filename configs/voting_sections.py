@@ -328,7 +328,7 @@ class VotingSection(Section):
         """Whether a stored run keeps its old reading of ineligible answers, `<solution>` tags and class numbers."""
         return self._predates_version_6
 
-    def before_version_6(self) -> VotingSection:
+    def ignoring_ineligible(self) -> VotingSection:
         """Return a copy of these settings for which `predates_version_6` is True."""
         copy = self.model_copy()
         copy._predates_version_6 = True

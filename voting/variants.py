@@ -96,7 +96,7 @@ def _with_rules_of(base: VotingSection, made: VotingSection, options: Mapping[st
         made = made.before_version_7()
     if base.predates_version_6 and options.get("ineligible") == "block":
         return made.model_copy(update={"extractor": without_solution_tags(made.extractor)})
-    return made.before_version_6() if base.predates_version_6 else made
+    return made.ignoring_ineligible() if base.predates_version_6 else made
 
 
 def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:
