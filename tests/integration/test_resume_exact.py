@@ -128,7 +128,7 @@ def check_recovered(run: Path, incarnation: int, owed: Counter[int]) -> None:
     assert steps == {step: owed[step] for step in steps}
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_a_replay_of_several_steps_equals_the_next_checkpoint_bit_for_bit(
     undisturbed: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
