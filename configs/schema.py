@@ -11,7 +11,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
-from pydantic import Field, PrivateAttr, ValidationInfo, field_validator, model_validator
+from pydantic import (
+    Field,
+    PrivateAttr,
+    ValidationError,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_validator,
+)
 
 from quorum.registry import built_in_name
 
@@ -57,6 +65,16 @@ class RunSection(Section):
     of GPU memory. With `auto`, a device failure during the start or the first 5 steps turns on the part that may avoid
     it. A list, such as `[engine]`, starts with those parts and otherwise acts like `auto`. `always` uses all parts.
     """
+
+    @field_validator("safe_mode", mode="wrap")
+    @classmethod
+    def _name_all_safe_modes(cls, value: object, validate: ValidatorFunctionWrapHandler) -> object:
+        """Report a wrong value once, instead of once for each form that the setting accepts."""
+        try:
+            return validate(value)
+        except ValidationError as error:
+            parts = ", ".join(get_args(SafePart))
+            raise ValueError(f"expected auto, always, never or a list with any of [{parts}], got {value!r}") from error
 
 
 class ModelSection(Section):

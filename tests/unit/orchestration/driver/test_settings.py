@@ -7,7 +7,7 @@ import pytest
 from quorum.configs.choices import Choice, describe_choices
 from quorum.configs.load import load_config
 from quorum.configs.sections import changed
-from quorum.errors import DataError, LearnerOutOfMemory
+from quorum.errors import ConfigError, DataError, LearnerOutOfMemory
 from quorum.orchestration.driver.settings import RunSettings, choices_in_force, effective_config
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.records.choice_files import CHOICES, LEARNED_BUDGETS
@@ -63,3 +63,9 @@ def test_the_error_for_a_damaged_file_suggests_a_fix(tmp_path, name):
     (tmp_path / name).write_text('{"configured": 20}\n')
     with pytest.raises(DataError, match="Delete it"):
         choices_in_force(run_config(), tmp_path)
+
+
+@pytest.mark.parametrize("value", ["engine", "[gpu]", "true"])
+def test_a_wrong_safe_mode_gets_one_message_with_all_values(value):
+    with pytest.raises(ConfigError, match=r"run.safe_mode: expected auto, always, never or .*learner, engine, memory"):
+        load_config("demo", [f"run.safe_mode={value}"])
