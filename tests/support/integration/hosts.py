@@ -8,7 +8,6 @@ their processes end.
 from __future__ import annotations
 
 import os
-import select
 import shlex
 import signal
 import subprocess
@@ -16,6 +15,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from multiprocessing.connection import wait
 from pathlib import Path
 
 from tests.support.integration.run_helpers import ROOT
@@ -117,7 +117,7 @@ class Network:
         holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         self._holders.append(holder)
         assert holder.stdout is not None
-        answer = holder.stdout.readline() if select.select([holder.stdout], [], [], COMMAND_SECONDS)[0] else b"timeout"
+        answer = holder.stdout.readline() if wait([holder.stdout], COMMAND_SECONDS) else b"timeout"
         if answer != b"ready\n":
             holder.kill()
             raise OSError(answer.decode(errors="replace").strip())
