@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import select
 import shutil
 import signal
 import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
 
@@ -65,7 +65,7 @@ class Tab:
         self._browser.stdin.write(json.dumps(request).encode() + b"\0")
         while True:
             while b"\0" not in self._received:
-                assert select.select([self._browser.stdout], [], [], _SECONDS)[0], f"no reply to {method}"
+                assert wait([self._browser.stdout], _SECONDS), f"no reply to {method}"
                 assert (data := self._browser.stdout.read(1 << 16)), "the browser has exited"
                 self._received += data
             message, _, self._received = self._received.partition(b"\0")
