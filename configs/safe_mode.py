@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from .schema import RunConfig, SafePart
+from .run_sections import SafePart
+from .schema import RunConfig
 from .sections import changed, merged
 
 EFFECTS: dict[SafePart, str] = {

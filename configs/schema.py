@@ -14,9 +14,7 @@ from typing import Annotated, Any, Literal, get_args
 from pydantic import (
     Field,
     PrivateAttr,
-    ValidationError,
     ValidationInfo,
-    ValidatorFunctionWrapHandler,
     field_validator,
     model_validator,
 )
@@ -27,54 +25,9 @@ from . import learner_sections, rollout_sections, sections, voting_sections
 from .learner_sections import LearnerSection
 from .node_labels import LabelSelector
 from .rollout_sections import RolloutSection
+from .run_sections import RunSection, SafePart
 from .sections import EvalTemperature, MinP, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, TopK, UserPath
 from .voting_sections import VotingSection
-
-SafePart = Literal["learner", "engine", "memory"]
-
-
-class RunSection(Section):
-    """General settings of the run."""
-
-    dir: UserPath
-    """Local directory for the run's output. It must not exist yet, unless the run is resumed."""
-    mode: Literal["train", "rollout_only", "train_only"] = "train"
-    """Which parts of training the run performs. `train` generates completions, votes and updates the weights.
-    `rollout_only` only generates and votes, and records each prompt's outcome as `dropped:vote_only`. `train_only`
-    starts no samplers. It votes and trains on the stored completions of the run that `data.groups` names.
-    """
-    seed: NonNegativeInt = 0
-    """Random seed for the prompt order and for all sampling."""
-    num_steps: PositiveInt = 100
-    """Number of training steps. Each step trains the policy on the completions of one batch of prompts."""
-    plugins: tuple[str, ...] = ()
-    """Python modules that register custom plug-ins. Quorum imports them in the driver, the samplers, the voting
-    workers, the learner ranks and the process that measures accuracy.
-    """
-    max_empty_steps: PositiveInt = 5
-    """End the run with an error after this many consecutive steps that have no completions to train on. A value above
-    `num_steps` disables the check.
-    """
-    copy_to: str = ""
-    """Object store URL, such as `s3://BUCKET/PREFIX`, to which the run directory is uploaded during training. `quorum
-    train --resume URL` resumes from that copy. Empty disables uploading.
-    """
-    safe_mode: Literal["auto", "always", "never"] | tuple[SafePart, ...] = "auto"
-    """When to trade speed for robustness. Safe mode has three parts. `learner` uses plain kernels, full activation
-    checkpointing and no overlapped communication. `engine` runs vLLM eagerly. `memory` gives the engine a smaller share
-    of GPU memory. With `auto`, a device failure during the start or the first 5 steps turns on the part that may avoid
-    it. A list, such as `[engine]`, starts with those parts and otherwise acts like `auto`. `always` uses all parts.
-    """
-
-    @field_validator("safe_mode", mode="wrap")
-    @classmethod
-    def _name_all_safe_modes(cls, value: object, validate: ValidatorFunctionWrapHandler) -> object:
-        """Report a wrong value once, instead of once for each form that the setting accepts."""
-        try:
-            return validate(value)
-        except ValidationError as error:
-            parts = ", ".join(get_args(SafePart))
-            raise ValueError(f"expected auto, always, never or a list with any of [{parts}], got {value!r}") from error
 
 
 class ModelSection(Section):

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from quorum.configs.choices import Choice, describe_choices
+from quorum.configs.run_sections import SafePart
 from quorum.configs.safe_mode import EFFECTS
-from quorum.configs.schema import SafePart
 from quorum.errors import LearnerOutOfMemory, QuorumError, first_line
 from quorum.utils.signals import StopSignals
 from quorum.utils.terminal import counted

@@ -8,7 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from quorum.configs.schema import RunConfig, SafePart
+from quorum.configs.run_sections import SafePart
+from quorum.configs.schema import RunConfig
 from quorum.errors import (
     FailureKind,
     LearnerError,
