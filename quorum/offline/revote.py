@@ -24,6 +24,7 @@ import pyarrow.parquet as pq
 from quorum.configs.load import YamlError, load_config, read_yaml
 from quorum.configs.schema import ColumnNames, DataSource, RunConfig, VotingSection
 from quorum.configs.sections import changed
+from quorum.configs.trust import run_of_config
 from quorum.data.ground_truth.references import References, load_references
 from quorum.data.sources.columns import Row, row_key
 from quorum.data.sources.identity import extractors_by_prompt, source_identities
@@ -433,11 +434,10 @@ def _preset(name: str, base: VotingSection) -> tuple[VotingSection, bool]:
     A run's `config.yaml` keeps the rules of that run's release. The settings `voting.labels` and `voting.service` are
     always taken from `base`.
     """
-    file = Path(name)
-    is_run = file.name == "config.yaml" and file.with_name("run.json").is_file()
-    config = stored_config(file.parent) if is_run else load_config(name)
+    run = run_of_config(name)
+    config = load_config(name) if run is None else stored_config(run)
     names_extractors = any(source.extractor for source in (*config.data.train, *config.evaluation.data))
-    keeps_extractors = is_run and names_extractors and config.voting.extractor == base.extractor
+    keeps_extractors = run is not None and names_extractors and config.voting.extractor == base.extractor
     return config.voting.model_copy(update={"labels": base.labels, "service": base.service}), not keeps_extractors
 
 
