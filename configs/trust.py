@@ -37,7 +37,7 @@ TRUSTED = "QUORUM_TRUSTED"
 """Environment variable that lists the user's approvals as space-separated hashes. `all` approves everything."""
 EVERYTHING = "all"
 _PINNED = "pinned"
-"""Stands for the content of a saved function in the record that one of its versions has been approved."""
+"""A placeholder for a content hash. Its key records that an approval by name no longer covers a saved function."""
 _RUN_FILES = ("run.json", "config.yaml")
 _FILE_SUFFIX = re.compile(r"\.[A-Za-z]\w*$")
 """Matches a file extension, to tell file names from Hub names.
@@ -74,9 +74,9 @@ class ApprovalRequest:
     cache: str = ""
     """For a download, the name of its folder in the Hugging Face cache. If the folder exists, no approval is needed."""
     content: str = ""
-    """For a function that `quorum.train` saved, the hash of its loader and its pickle."""
+    """The hash of a saved function's loader and pickle. It is empty for all other actions."""
     relative_text: str = ""
-    """For a function in a file below the working directory, `text` with the file's relative path."""
+    """The same as `text`, but with a relative path. It is set only for a function below the working directory."""
 
     @property
     def key(self) -> str:

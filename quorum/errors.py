@@ -103,7 +103,7 @@ class FailureKind(Enum):
     GPU_START_TIMEOUT = auto()
     """A worker on a GPU did not start in time. The cause may be slow storage, or a hang in GPU code."""
     KILLED = auto()
-    """A worker's process or node vanished without an error of its own."""
+    """A worker's process or node ended without reporting an error."""
     OTHER = auto()
 
     @classmethod

@@ -46,8 +46,8 @@ def built_in_name(kind: Kind, name: str) -> str:
     An entry counts as a built-in one if it has the same target, and the same options class or a subclass of it.
 
     Prefer a property of the entry, such as `needs_critic`. This function is for code that serves one implementation,
-    such as vLLM, and for packages that may not import the registry. It imports nothing, because nobody can have added a
-    name to a registry that has not been imported.
+    such as vLLM, and for packages that may not import the registry. It imports nothing, because a plug-in must import a
+    registry before it can add a name.
     """
     registry, built_ins = _REGISTRIES.get(kind, ({}, {}))
     if name in built_ins or (entry := registry.get(name)) is None:

@@ -273,7 +273,7 @@ class SamplerSupervisor:
         self.failure: QuorumError | None = None
         """The error that prevents the pool from continuing, if there is one."""
         self.escalates: Callable[[QuorumError], bool] = lambda error: False
-        """Says whether a sampler's error must stop the pool, because the owner has a better remedy than replacement."""
+        """Says whether a sampler's error must stop the pool, so that the run can restart in safe mode."""
         self.num_lost = 0
         self._lost_at: deque[float] = deque()
         # By slot, the time at which the sampler was last killed for lack of memory.
@@ -683,7 +683,7 @@ class SamplerSupervisor:
         if sampler.placed_ref is None or _is_resolved(sampler.placed_ref):
             return ResourceError(
                 f"sampler {name}: its engine was not ready within {seconds:g} s (deadlines.start_seconds). Raise that "
-                f"timeout if the model needs longer to load."
+                "timeout if the model needs longer to load."
             ).of_kind(FailureKind.start_timeout(sampler.settings.device))
         return ResourceError(
             f"sampler {name} could not be placed within {seconds:g} s: {self._placements.why_unplaced(sampler.slot)}. "

@@ -18,7 +18,7 @@ class Handover:
     """Puts colocated engines to sleep for the learner, and wakes them with weights. Dedicated GPUs need neither."""
 
     def __init__(self, actors: RunActors, escalates: Callable[[QuorumError], bool]) -> None:
-        """Take over from the start of `actors`. `escalates` says whether the run has a remedy for an error."""
+        """Manage the GPUs of newly started `actors`. `escalates` says whether an error leads to safe mode."""
         self._actors = actors
         self._escalates = escalates
         self._pool = actors.pool if actors.plan.colocate and actors.plan.num_ranks else None
@@ -58,7 +58,7 @@ class Handover:
             The weight sync metrics of a new version, or else an empty dict.
 
         Raises:
-            ResourceError: the GPUs have too little free memory, and the run has a remedy for that.
+            ResourceError: the GPUs have too little free memory, and the run can restart in safe mode.
         """
         self.wake_engines()
         is_new = version != weights.version
@@ -67,7 +67,7 @@ class Handover:
         return metrics if is_new else {}
 
     def wake_engines(self) -> None:
-        """Do the first half of `to_samplers`, for a caller that times the two halves separately."""
+        """Wake sleeping engines without sending weights. `to_samplers` must follow before they generate."""
         if self._pool is not None and self._pool.is_asleep and self._actors.learner is not None:
             self._make_room_for_engines(self._actors.learner)
             self._pool.wake_up()

@@ -89,7 +89,7 @@ class Situation:
 
 
 def choose_action(error: QuorumError, situation: Situation) -> Action:
-    """Return the least response that may get the run past `error`."""
+    """Return the least disruptive action that may let the run continue after `error`."""
     if isinstance(error, LearnerError):
         return _after_learner_failure(error, situation)
     if error.kind.is_start_timeout and Response(error.kind, Action.RESTART_ALL) not in situation.earlier:
@@ -120,24 +120,24 @@ def _safer_mode(error: QuorumError, situation: Situation) -> Action | None:
     """Return the action that turns on a further part of safe mode, if one may help and is allowed."""
     if situation.phase is Phase.LATER or situation.config.run.safe_mode == "never":
         return None
-    return next(iter(_untried_remedies(error, situation.config)), None)
+    return next(iter(_untried_mitigations(error, situation.config)), None)
 
 
-def _untried_remedies(error: QuorumError, config: RunConfig) -> list[Action]:
+def _untried_mitigations(error: QuorumError, config: RunConfig) -> list[Action]:
     """Return the safe-mode actions that may avoid `error` and are not in use, with the most promising one first."""
     if isinstance(error, LearnerError):
-        remedies = {
+        mitigations = {
             FailureKind.DEVICE: [Action.SAFE_LEARNER],
             FailureKind.GPU_START_TIMEOUT: [Action.SAFE_LEARNER],
             FailureKind.ENGINE_MEMORY: [Action.SAFE_MEMORY],
         }
     else:
-        remedies = {
+        mitigations = {
             FailureKind.DEVICE: [Action.SAFE_ENGINE, Action.SAFE_MEMORY],
             FailureKind.GPU_START_TIMEOUT: [Action.SAFE_ENGINE],
             FailureKind.ENGINE_MEMORY: [Action.SAFE_MEMORY, Action.SAFE_ENGINE],  # CUDA graphs take memory too.
         }
-    return [action for action in remedies.get(error.kind, []) if SAFE_PARTS[action] not in config.safe_parts]
+    return [action for action in mitigations.get(error.kind, []) if SAFE_PARTS[action] not in config.safe_parts]
 
 
 def can_reduce_memory(error: QuorumError, situation: Situation) -> bool:
@@ -161,6 +161,6 @@ def advice(error: QuorumError, situation: Situation) -> list[str]:
         )
     elif isinstance(error, RESTARTABLE) and situation.num_learner_restarts >= learner.max_restarts:
         notes.append(f"The learner has no restarts left (learner.max_restarts={learner.max_restarts}).")
-    if _untried_remedies(error, situation.config):
+    if _untried_mitigations(error, situation.config):
         notes.append("Resuming with run.safe_mode=always may avoid this failure.")
     return notes

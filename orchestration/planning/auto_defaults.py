@@ -189,7 +189,7 @@ def _cpu_choices(config: RunConfig) -> list[Choice]:
     if (types := _unset_settings(config, _TYPES)) and _emulates_bfloat16(config):
         choices += choices_of(dict.fromkeys(types, "float32"), "the CPUs have no native bfloat16")
     cores = {name: _cores_per_actor(config)[name] for name in _unset_settings(config, _CORES)}
-    choices += choices_of(cores, "the samplers and the learner take turns on this machine's cores")
+    choices += choices_of(cores, "the samplers and the learner never need the cores at the same time")
     small = {name: _CPU_DEFAULTS[name] for name in _unset_settings(config, _CPU_DEFAULTS)}
     is_on_cpus = config.cluster.address == "local" or config.cluster.device == "cpu"
     if is_on_cpus and not changed(config, small).problems():
