@@ -75,6 +75,7 @@ _OPERATIONAL = (
 # These settings were added after the first releases. Hashes omit them while they have these default values, so that
 # the hashes of older runs do not change. "SOURCE" stands for any entry of data.train or evaluation.data.
 _ADDED_DEFAULTS: dict[str, Any] = {
+    "run.auto": False,
     "voting.keep_stop_string": False,
     "voting.ineligible": "block",
     "voting.columns": [],

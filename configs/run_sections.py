@@ -25,6 +25,10 @@ class RunSection(Section):
     """Random seed for the prompt order and for all sampling."""
     num_steps: PositiveInt = 100
     """Number of training steps. Each step trains the policy on the completions of one batch of prompts."""
+    auto: bool = False
+    """Choose the unset settings for the model, the data and the hardware when the run starts. The preset `auto` turns
+    this on. Later releases may choose differently. The run's `config.yaml` stores the chosen values.
+    """
     plugins: tuple[str, ...] = ()
     """Python modules that register custom plug-ins. Quorum imports them in the driver, the samplers, the voting
     workers, the learner ranks and the process that measures accuracy.
