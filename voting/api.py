@@ -34,6 +34,7 @@ from quorum.types import (
 from quorum.utils.coroutines import map_concurrently, run_in_thread
 
 from .answers.split_numbers import SplitNumberWarning
+from .balance import check_batch_size
 from .decide import decide_step
 from .inputs import Group, as_groups, check_tokens, with_columns, with_prompts
 from .phases import Phases
@@ -150,7 +151,7 @@ class Voting:
     from only one thread at a time.
 
     The groups of one call form one batch. Filters that rank groups, such as `voting.batch.keep_fraction`, compare only
-    the groups of that call.
+    the groups of that call. So does the rule `balanced`.
 
     Example:
         >>> groups = [[r"\boxed{7}", r"\boxed{7}", r"\boxed{3}"]]
@@ -281,6 +282,8 @@ class Voting:
         made = as_groups(groups)
         rule, options = make_rule(section.rule)
         check_tokens(made, section.rule.name, options)
+        if made and not context.rounds:  # A training step can be short, because samplers failed on some prompts.
+            check_batch_size(section, len(made), "Pass more groups in one call")
         if section.train.entropy_iqr is not None and not all(tally.entropies for tally in tallies):
             raise ConfigError(
                 "voting.train.entropy_iqr needs completion entropies from the learner, which are available only "

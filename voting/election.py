@@ -17,6 +17,8 @@ from quorum.configs.voting_sections import ElectionSection
 from quorum.types import EndState, Outcome, Resolution, Tally
 
 NOBODY = -1
+_ROUNDING = 1e-9
+"""Corrected vote shares that differ by at most this amount are tied."""
 MAJORITY = "majority"
 """The origin that is recorded for a pseudo-label if the prompt's own completions chose it by vote."""
 Electorate = Literal["own", "jury", "pooled", "backed"]
@@ -50,6 +52,14 @@ class Ballots:
     """
     ineligible: Mapping[str, float] = field(default_factory=dict, repr=False, compare=False)
     """The total weight of the votes for each ineligible answer. These votes are not part of `votes`."""
+    offsets: tuple[float, ...] = field(default=(), repr=False)
+    """For each cluster, the share of the parsed votes that is subtracted to select the winner. Empty subtracts none."""
+
+    @property
+    def scores(self) -> dict[int, float]:
+        """The votes minus the offset of each cluster that has votes, by cluster. The highest score wins."""
+        total, offsets = self.num_parsed, self.offsets or (0.0,) * len(self.votes)
+        return {number: votes - offsets[number] * total for number, votes in enumerate(self.votes) if votes > 0}
 
     @property
     def num_parsed(self) -> float:
@@ -124,6 +134,9 @@ def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: obj
     the total, so agreement falls when the policy stops answering. By default a tie gives no label, because breaking it
     by order would reward noise.
 
+    With `ballots.offsets`, a minority can win. Its agreement still counts its actual votes. Its margin is its corrected
+    lead, and is at most its agreement.
+
     Returns:
         The vote result. If all completions abstain or a tie is not broken, its `end_state` is NO_LABEL and its
             agreement is 0. If the leading answer misses `min_agreement` or `min_margin`, its `end_state` is
@@ -138,9 +151,11 @@ def elect(tally: Tally, ballots: Ballots, section: ElectionSection, options: obj
     if winner == NOBODY:
         return no_label(tally)
     denominator = ballots.denominator(section)
-    runner_up = max((votes for number, votes in enumerate(ballots.votes) if number != winner), default=0.0)
+    scores = ballots.scores
+    runner_up = max((score for number, score in scores.items() if number != winner), default=-math.inf)
+    lead = min(scores[winner] - runner_up, ballots.votes[winner])
     agreement = ballots.votes[winner] / denominator
-    margin = max(0.0, ballots.votes[winner] - runner_up - ballots.num_stopped) / denominator
+    margin = max(0.0, lead - ballots.num_stopped) / denominator
     if agreement < section.min_agreement or margin < section.min_margin:
         return resolution(tally, NOBODY, agreement, margin, EndState.BELOW_THRESHOLD)
     return resolution(tally, winner, agreement, margin, None)
@@ -207,8 +222,10 @@ def no_label(tally: Tally) -> Resolution:
 
 
 def _winner(tally: Tally, ballots: Ballots, section: ElectionSection) -> int:
-    best = max(ballots.votes, default=0.0)
-    leaders = [number for number, votes in enumerate(ballots.votes) if votes == best and votes > 0]
+    scores = ballots.scores
+    tolerance = _ROUNDING * ballots.num_parsed if ballots.offsets else 0.0
+    best = max(scores.values(), default=0.0)
+    leaders = [number for number, score in scores.items() if score >= best - tolerance]
     if len(leaders) == 1:
         return leaders[0]
     if leaders and section.tie == "first":

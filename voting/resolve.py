@@ -27,6 +27,7 @@ from quorum.configs.voting_sections import FlipSection, GateSection, PromptSecti
 from quorum.types import EndState, Resolution, Tally
 
 from .answers.sql_execution import RESULT
+from .balance import with_label_weights, with_offsets
 from .election import MAJORITY, NOBODY, Ballots, lot, no_label
 from .equivalence import EQUIVALENCES, make_equivalence
 from .extract import EXTRACTORS
@@ -115,6 +116,8 @@ class StepContext:
     """The earlier votes on each group's prompt, in group order. An empty sequence means that none are known."""
     short: Collection[int] = ()
     """The positions of the groups that adaptive sampling stopped after their first wave. They get no rewards."""
+    rounds: Sequence[int] = ()
+    """Each group's round of generation within its training step, from 0. Only the rule `balanced` reads it."""
 
     def past(self, position: int) -> PromptPast:
         """Return the earlier votes on the prompt at index `position` in the batch."""
@@ -246,9 +249,10 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
             "context.pasts, or none at all."
         )
     pasts = [context.past(position) for position in range(len(tallies))]
+    counted = [source.ballots(tally) for tally in tallies]
+    counted = with_offsets(tallies, counted, context.rounds) if rule.is_balanced else counted
 
-    def decide(tally: Tally, past: PromptPast) -> Resolution:
-        ballots = source.ballots(tally)
+    def decide(tally: Tally, ballots: Ballots, past: PromptPast) -> Resolution:
         decided = _block_outvoted(rule.elect(tally, ballots, section.elect, options), tally, ballots, rule)
         if tally.jury_provenance and source.voters(tally) != "own":
             decided = replace(decided, provenance=tally.jury_provenance)
@@ -267,16 +271,18 @@ def resolve(tallies: Sequence[Tally], section: VotingSection, context: StepConte
                 return replace(decided, end_state=EndState.NO_SIGNAL)
         return decided
 
-    decided = [decide(tally, past) for tally, past in zip(tallies, pasts, strict=True)]
+    decided = [decide(*group) for group in zip(tallies, counted, pasts, strict=True)]
     if section.prompts.flips is not None:
         decided = _drop_relocked(decided, tallies, pasts, section.prompts.flips)
-    return _keep_fraction(decided, section.batch.keep_fraction)
+    decided = _keep_fraction(decided, section.batch.keep_fraction)
+    return with_label_weights(decided) if rule.is_balanced else decided
 
 
 def _block_outvoted(decided: Resolution, tally: Tally, ballots: Ballots, rule: VoteRule) -> Resolution:
     """Return a vote result without a label or rewards if ineligible answers block the winner, and else `decided`.
 
     Some rules reward a group without selecting a label. All answers with the most votes then count as winners.
+    The same holds for a corrected vote, because a single ineligible answer could otherwise block a minority label.
     """
     if not ballots.ineligible:
         return decided
@@ -284,7 +290,7 @@ def _block_outvoted(decided: Resolution, tally: Tally, ballots: Ballots, rule: V
     voted = [number for number, count in enumerate(ballots.votes) if count]
     most = max((votes[number] for number in voted), default=0.0)
     tied = [number for number in voted if votes[number] == most]
-    leaders = tied if decided.label_cluster == NOBODY else [decided.label_cluster]
+    leaders = tied if decided.label_cluster == NOBODY or ballots.offsets else [decided.label_cluster]
     if is_blocked(leaders, votes, tally.representatives, ballots.ineligible):
         return no_label(tally)
     return decided

@@ -116,6 +116,8 @@ class VoteRule:
     """
     is_random: bool = False
     """Whether completions with the same answer can get different rewards by chance."""
+    is_balanced: bool = False
+    """Whether votes are corrected by those of the batch's other groups, and all labels get the same total weight."""
 
 
 def rewards_by_cluster(tally: Tally, worth: Sequence[float], abstained: float = 0.0) -> Float32Array:
@@ -725,6 +727,7 @@ VOTE_RULES: Registry = {
     "majority": Entry(
         VoteRule(pay_members, weigh, needs_scores=needs_scores, decided=_early_stop_if_unweighted), WeightOptions
     ),
+    "balanced": Entry(VoteRule(pay_members, is_balanced=True)),
     "soft": Entry(VoteRule(soft_rewards, weigh, elect_shared, needs_scores=needs_scores), SoftOptions),
     "resampled": Entry(VoteRule(resampled_rewards, elect=elect_shared), ResampledOptions),
     "restrain": Entry(VoteRule(restrain_rewards, elect=elect_restrained), RestrainOptions),

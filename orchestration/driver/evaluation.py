@@ -129,7 +129,7 @@ class Evaluator:
         compared = probe_metrics(found, names, replace(anchor, given={}) if health_role is None else anchor, before)
         compared.pop("eval/abstain_share", None)  # It must describe the completions on which accuracy is measured.
         values |= compared
-        values |= class_metrics(self._prompts, self._config.voting.extractor.name, now.majorities, anchor.majorities)
+        values |= class_metrics(self._prompts, self._config.voting, now.majorities, anchor.majorities)
         if (again := drawn.get(Role.PROBE)) is not None:
             both = [index for index in tallies if index in again]
             share = consistency([tallies[index] for index in both], [again[index] for index in both])

@@ -120,6 +120,7 @@ GROUP_SCHEMA = pa.schema(
         ("loss_weight", pa.float64()),
         ("observations", _list_of(_list_of(OBSERVATION))),
         ("tool_values", _list_of(pa.string())),
+        ("round", pa.int32()),
     ],
     metadata={"quorum.groups": "2"},
 )
@@ -137,6 +138,8 @@ class StepRecord:
     """The group's rewards, or None if it received none."""
     loss_weight: float | None = None
     """The factor that adaptive sampling put on the group's loss, or None if adaptive sampling is off."""
+    round: int | None = None
+    """The step's round of generation that took the group, from 0, or None if the vote rule does not depend on it."""
 
 
 class GroupFile(NamedTuple):
@@ -344,7 +347,7 @@ def _row(step: int, incarnation: int, record: StepRecord) -> dict[str, Any]:
     `incarnation` is the number of times that the run has been restarted.
     """
     row: dict[str, Any] = {"step": step, "incarnation": incarnation, **record.key._asdict()}
-    row |= {"end_state": record.end_state, "loss_weight": record.loss_weight}
+    row |= {"end_state": record.end_state, "loss_weight": record.loss_weight, "round": record.round}
     parts = (record.tally, _TALLY_FIELDS), (record.resolution, _RESOLUTION_FIELDS), (record.receipt, _REWARD_FIELDS)
     row |= {name: getattr(part, name) for part, names in parts if part is not None for name in names}
     return row if record.receipt is None else row | {"train_mask": record.receipt.trained}

@@ -72,7 +72,7 @@ def vote(
     """Rerun voting on stored rollouts and compare vote rules. Generates nothing and needs no Ray, torch or vLLM.
 
     Each --rule is a rule name, optionally followed by settings to override. The built-in rules are majority, soft,
-    resampled, restrain, scrl, novelty, random, format_only, inverted, srt_compat and ttrl_compat.
+    balanced, resampled, restrain, scrl, novelty, random, format_only, inverted, srt_compat and ttrl_compat.
 
     You can override the rule's own options and any field of voting.elect, voting.batch or voting.train. You can also
     override the settings `extractor`, `equivalence`, `truncated` and `ineligible`. Use a dot for nested settings, as in
@@ -131,6 +131,7 @@ def _vote(
     from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
     from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
     from quorum.orchestration.monitoring.audit.grader import Grader
+    from quorum.voting.balance import is_balanced
 
     from ..offline.revote import Votes, find_rollouts, needs_tokens, parse_rules
 
@@ -145,7 +146,7 @@ def _vote(
     sections = (base, *(choice.section for choice in choices))
     judged = next((one for one in sections if answer_kind(one) is not AnswerKind.SHORT), base)
     judged = judged if grader is None else judged.model_copy(update={"equivalence": Plugin(name=grader)})
-    is_one_batch = any(choice.section.batch.keep_fraction < 1 for choice in choices)
+    is_one_batch = any(choice.section.batch.keep_fraction < 1 or is_balanced(choice.section) for choice in choices)
     columns = stored.columns(choices)
     with Grader(judged, plugins, stored.config, columns) as judge, Votes(choices, plugins) as votes:
         for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch, columns=columns):
@@ -153,6 +154,8 @@ def _vote(
         if not votes.num_groups:
             raise DataError(f"{paths[0]} contains no groups to vote on. Pass a run or file that has completions.")
         print_escaped(_describe_input(paths, votes.num_groups, sorted(votes.sizes), base), flush=True)
+        if stored.config and not stored.config.data.shuffle and any(is_balanced(one.section) for one in choices):
+            print_escaped("Note: the run was not shuffled. The rule balanced fails on prompts sorted by class.")
         if stored.config is not None and not stored.config.voting.uses_own_vote:
             name = stored.config.voting.labels.name
             print_escaped(

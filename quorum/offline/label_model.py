@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.driver.sampling import train_sampling
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
+from quorum.voting.balance import is_balanced
 from quorum.voting.resolve import needs_scores, resolve
 
 from .. import __version__
@@ -82,6 +83,11 @@ def label(
         raise ConfigError(
             f"voting.rule={config.voting.rule.name} needs scores from a learner (the policy's confidence in each "
             "completion), but `quorum label` does not start a learner. Choose another rule."
+        )
+    if is_balanced(config.voting):
+        raise ConfigError(
+            f"voting.rule={config.voting.rule.name} needs shuffled batches, but `quorum label` takes the prompts in "
+            "file order. Set voting.rule=majority."
         )
     rows: list[dict[str, Any]] = []
     with open_session(config, live) as session:

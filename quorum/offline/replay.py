@@ -29,6 +29,7 @@ from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.groups.votes import kept_states, label_history, load_base_agreements, prompt_histories
 from quorum.orchestration.driver.reporting.step_metrics import learn_metrics
 from quorum.orchestration.driver.settings import budget_choices
+from quorum.orchestration.driver.startup.balance_checks import check_balance
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
 from quorum.orchestration.records.group_table import VOTE_FIELDS, closed_files, groups_of, read_file, tally_at, to_batch
 from quorum.orchestration.records.guard_record import GuardRecord
@@ -138,7 +139,8 @@ def vote_on(
             for tally, score in zip(tallies, scores, strict=True)
         ]
     short = {index for index, weight in enumerate(stored.rows["loss_weight"].to_pylist()) if weight == 0}
-    return voting.decide(groups, tallies, context=StepContext(stored.step, pasts, short))
+    rounds = stored.rows["round"].fill_null(0).to_pylist()
+    return voting.decide(groups, tallies, context=StepContext(stored.step, pasts, short, rounds))
 
 
 def batch_of(stored: StoredStep, votes: Sequence[VotedGroup]) -> TrainingBatch:
@@ -391,6 +393,7 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
         )
     new = stored_config(path, overrides, registries(), votes_again=True)
     _check_votes(old.voting, new.voting)
+    check_balance(new)
     if new.cluster.device != "auto":  # Otherwise, the device could change unnoticed, and with it the weights.
         new = with_reachable_cluster(new, overrides)
     return new, tuple(sorted({*identity_differences(old, new), *bit_differences(old, new)}))

@@ -42,6 +42,7 @@ from quorum.orchestration.records.group_table import (
 )
 from quorum.orchestration.records.run_config import stored_config
 from quorum.voting.api import READING, VotedGroup, Voting, default_section
+from quorum.voting.balance import check_batch_size
 from quorum.voting.equivalence import make_equivalence
 from quorum.voting.extract import extractor_of
 from quorum.voting.extractors.tool_call import ToolCallOptions
@@ -62,7 +63,7 @@ ID_COLUMN, TEXTS_COLUMN = "prompt_id", "completions"
 """The column names in a user's table of completions. An optional `answer` column holds the ground truth."""
 # Only these stored columns, and `_TOKENS` for some rules, can affect a vote.
 _COLUMNS = (
-    *("step", "branch", "role", "group_id", "prompt_id", "data_source", "prompt_text"),
+    *("step", "branch", "role", "group_id", "prompt_id", "data_source", "prompt_text", "round"),
     *("completions.index", "completions.text", "completions.finish_reason", "observations", "tool_values"),
 )
 _TOKENS = ("completions.token_ids", "completions.rollout_logprobs")
@@ -92,6 +93,8 @@ class Rollout(NamedTuple):
     group: RolloutGroup
     extractor: str | None = None
     """The extractor that the dataset specifies for this prompt, or None to use the configured one."""
+    round: int = 0
+    """The step's round of generation that took the prompt, or 0 if the run did not store it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,9 +150,9 @@ class StoredRollouts:
         own, columns = extractors_by_prompt(self.config), self.columns() if columns is None else columns
         part, size = list[Rollout](), 0
         for batch in self._batches(with_tokens, is_one_batch):
-            for step, group in batch:
+            for step, number, group in batch:
                 with_data = replace(group, columns=columns.get(group.prompt_id, {})) if columns else group
-                part.append(Rollout(step, with_data, own.get(group.prompt_id)))
+                part.append(Rollout(step, with_data, own.get(group.prompt_id), number))
                 size += sum(len(completion.text) + COMPLETION_CHARACTERS for completion in group.completions)
             if size >= PART_CHARACTERS:
                 yield part
@@ -157,15 +160,18 @@ class StoredRollouts:
         if part:
             yield part
 
-    def _batches(self, with_tokens: bool, is_one_batch: bool) -> Iterator[Iterable[tuple[int, RolloutGroup]]]:
+    def _batches(self, with_tokens: bool, is_one_batch: bool) -> Iterator[Iterable[tuple[int, int, RolloutGroup]]]:
+        """Yield each batch as the step, round and completions of its prompts."""
         if self.is_table:
-            rows = ((0, group) for group in _table_groups(self.paths[0]))
+            rows = ((0, 0, group) for group in _table_groups(self.paths[0]))
             yield from [rows] if is_one_batch else ([row] for row in rows)
         for path in () if self.is_table else self.paths:
             yield (
-                (step, group)
+                (step, number or 0, group)
                 for rows in row_groups(path, (*_COLUMNS, *(_TOKENS if with_tokens else ())))
-                for step, group in zip(rows["step"].to_pylist(), groups_of(rows), strict=True)
+                for step, number, group in zip(
+                    rows["step"].to_pylist(), rows["round"].to_pylist(), groups_of(rows), strict=True
+                )
             )
 
     def references(
@@ -523,6 +529,7 @@ class Votes:
 
     def __init__(self, choices: Sequence[RuleChoice], plugins: Sequence[str] = ()) -> None:
         self.num_groups = 0
+        self._largest_batch = 0
         self.sizes: set[int] = set()
         """The distinct numbers of completions per prompt seen so far."""
         self.asked: dict[PromptKey, None] = {}
@@ -551,13 +558,15 @@ class Votes:
         """Apply every rule to a chunk of rollouts. Consecutive groups of the same step form one batch.
 
         Raises:
-            ConfigError: A rule needs token data that the groups do not have.
+            ConfigError: A rule needs token data that the groups do not have, or larger batches.
             StorageError: The temporary files cannot be written.
         """
         groups = [one.group for one in part]
+        self._largest_batch = max([self._largest_batch, *Counter(one.step for one in part).values()])
         for _, alike in self._alike:
             for choice in alike:
                 check_tokens(groups, choice.section.rule.name, make_rule(choice.section.rule)[1])
+                check_batch_size(choice.section, self._largest_batch, "Pass a larger table or a run with larger steps")
         self.num_groups += len(part)
         self.sizes |= {len(group.completions) for group in groups}
         self.asked |= dict.fromkeys(PromptKey(group.prompt_id, group.role) for group in groups)
@@ -674,5 +683,8 @@ def _decide_by_step(
 
     for (step, _, role), places in groupby(range(len(part)), key=batch_of):
         own = list(places)
-        context = StepContext(step if role is Role.TRAIN else 0)  # Only training steps advance schedules.
+        rounds = [part[i].round for i in own]
+        context = StepContext(
+            step if role is Role.TRAIN else 0, rounds=rounds
+        )  # Only training steps advance schedules.
         yield from voting.decide([part[i].group for i in own], [tallies[i] for i in own], section, context)

@@ -332,3 +332,30 @@ def test_distill_first_tells_that_the_run_lacks_completions(tmp_path, simulation
     run = simulation.run(tmp_path / "adaptive", "run.num_steps=1")
     with pytest.raises(LookupError, match="the run used adaptive sampling"):
         distill(run, tmp_path / "out", DistillOptions(method="sft"), say=stop)
+
+
+@pytest.mark.all
+def test_balanced_vote_with_refills_resumes_and_replays_exactly(tmp_path, simulation):
+    settings = ("rollout.adaptive=null", "voting.rule=balanced", "rollout.prompts_per_step=8", "data.shuffle=true")
+    settings += ("voting.batch={unlabeled: drop, no_signal: drop, max_rounds: 3}", "run.num_steps=4")
+    calm = simulation.run(tmp_path / "calm", *settings)
+    columns = ["round", "pseudo_label", "weight"]
+    assert set(read_groups(calm)["round"].to_pylist()) == {0, 1, 2}
+    with Voting(stored_config(calm).voting) as voting:
+        for step in range(4):
+            stored = read_step(calm, step)
+            votes = vote_on(stored, voting, {})
+            assert [one.margin for one in votes] == stored.rows["margin"].to_pylist()
+            assert [one.scored and one.scored.weight for one in votes] == stored.rows["weight"].to_pylist()
+
+    async def stop_once(request):
+        if request.key.group_id >= 24:
+            simulation.before_generating = None
+            os.kill(os.getpid(), signal.SIGTERM)
+            await asyncio.sleep(100)
+
+    simulation.before_generating = stop_once
+    with pytest.raises(Interrupted):
+        simulation.run(tmp_path / "stopped", *settings)
+    simulation.train(resume=tmp_path / "stopped/run")
+    assert read_groups(tmp_path / "stopped/run").select(columns) == read_groups(calm).select(columns)

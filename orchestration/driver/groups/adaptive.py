@@ -74,6 +74,9 @@ def settings_that_need_full_groups(config: RunConfig) -> list[str]:
         f"voting.rule={voting.rule.name} rewards {has_signal}. Use another rule": (
             rule.refine is not None or rule.is_random
         ),
+        f"voting.rule={voting.rule.name} compares all completions of a step's prompts. Use another rule": (
+            rule.is_balanced
+        ),
         f"voting.labels={voting.labels.name} needs all completions of each prompt's paraphrase. Use another label "
         "source": make_source(voting.labels)[0].supply == "views",
         f"voting.batch.keep_fraction={voting.batch.keep_fraction} ranks a step's prompts by the agreement of all their "

@@ -7,6 +7,7 @@ from functools import partial
 
 from quorum.configs.schema import RunConfig
 from quorum.types import EndState, GroupKey, Resolution, Role, ScoreReceipt, Tally
+from quorum.voting.balance import is_balanced
 from quorum.voting.decide import decide_step
 from quorum.voting.resolve import StepContext, add_past_votes, uses_past_votes
 
@@ -75,7 +76,7 @@ class Batches:
             skipped = [group for group in groups if group.end_state is EndState.SKIPPED]
             with clock.phase("vote"):
                 self._run.display.phase("vote", "selecting pseudo-labels and computing rewards")
-                self._vote(generated, step)
+                self._vote(generated, vote, step)
                 for group in generated + skipped:
                     self._adaptive.weigh(group, step)
             vote.groups += generated
@@ -90,16 +91,28 @@ class Batches:
     def _show_rollout(self, step: int, count: int, num_pending: int) -> None:
         self._run.display.phase("rollout", f"step {step}: {max(0, count - num_pending)}/{count} groups")
 
-    def _vote(self, groups: Sequence[Group], step: int) -> None:
-        """Give each group its pseudo-label and rewards. Raise `VotingError` or `StorageError` on a failure."""
-        section, tallies = self._config.voting, self.rollout.collect_tallies(groups, step)
+    def _vote(self, new: Sequence[Group], vote: StepVote, step: int) -> None:
+        """Give each new group its pseudo-label and rewards. Raise `VotingError` or `StorageError` on a failure.
+
+        A balanced vote includes the step's earlier rounds, which `vote` holds. Only their weights change.
+        """
+        section, earlier = self._config.voting, list[Group]()
+        if is_balanced(section):
+            earlier = vote.groups
+            for group in new:
+                group.set_round(vote.num_rounds - 1)
+        groups, tallies = [*earlier, *new], self.rollout.collect_tallies(new, step)
         prompt_ids = [group.prompt.prompt_id for group in groups]
         pasts = prompt_histories(prompt_ids, section, self._history, self._run.checked.base_agreements)
         if uses_past_votes(section):
-            tallies = [add_past_votes(tally, past) for tally, past in zip(tallies, pasts, strict=True)]
-        context = StepContext(step, pasts, {i for i, group in enumerate(groups) if self._adaptive.is_short(group)})
+            tallies = [add_past_votes(tally, past) for tally, past in zip(tallies, pasts[len(earlier) :], strict=True)]
+        tallies = [*(group.collected_tally for group in earlier), *tallies]
+        short = {i for i, group in enumerate(groups) if self._adaptive.is_short(group)}
+        context = StepContext(step, pasts, short, [group.round or 0 for group in groups])
         decisions = decide_step(groups, tallies, section, context, partial(self._score, step), self._reward)
-        for group, decision in zip(groups, decisions, strict=True):
+        for group, decision in zip(earlier, decisions, strict=False):
+            group.reweigh(decision)
+        for group, decision in zip(new, decisions[len(earlier) :], strict=True):
             group.decide(decision)
         self._log.flush()  # Tallies must be on disk before the policy is trained on them.
 

@@ -94,6 +94,8 @@ class Group:
     """The factor that adaptive sampling puts on the group's loss. None without adaptive sampling or before the vote."""
     fills_batch: bool = False
     """Whether the group counts towards its step's batch size, so that no other prompt replaces it."""
+    round: int | None = None
+    """The step's round of generation that took the group, from 0, or None if the vote rule does not depend on it."""
 
     @property
     def prompt(self) -> Prompt:
@@ -123,7 +125,9 @@ class Group:
 
     def record(self) -> StepRecord:
         """Return the vote and the outcome that are stored with the completions."""
-        return StepRecord(self.key, self.tally, self.resolution, self.end_state, self.rewards, self.loss_weight)
+        return StepRecord(
+            self.key, self.tally, self.resolution, self.end_state, self.rewards, self.loss_weight, self.round
+        )
 
     def _enter(self, state: GroupState) -> None:
         assert state in TRANSITIONS.get(self.state, ()), f"{self.key} cannot go from {self.state.name} to {state.name}."
@@ -168,6 +172,14 @@ class Group:
         self._enter(GroupState.REWARDED if decision.end_state is None else GroupState.ENDED)
         self.tally, self.resolution, self.end_state, self.rewards = decision
         self.fills_batch = self.end_state is None
+
+    def set_round(self, number: int) -> None:
+        self.round = number
+
+    def reweigh(self, decision: Decision[ScoreReceipt]) -> None:
+        """Accept the weight that the group's label has after a later round of its step."""
+        assert decision.end_state == self.end_state, f"A later round changed the outcome of {self.key}."
+        self.resolution, self.rewards = decision.resolution, decision.rewards
 
     def end(self, outcome: EndState) -> None:
         self._enter(GroupState.ENDED)

@@ -13,6 +13,7 @@ from quorum.data.sources.rows import read_rows
 from quorum.learner.model.lora_lag import rounding_warning
 
 from ..evaluation_passes import health_notes
+from .balance_checks import balance_notes
 from .prompt_notes import instruction_notes
 
 _LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
@@ -36,7 +37,7 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
         notes.append(f"learner.learning_rate {rate:g} is likely to destroy the model. Use 1e-6 to 1e-3.")
     if (warning := rounding_warning(config)) is not None:
         notes.append(warning)
-    notes += _text_notes(config) + instruction_notes(config)
+    notes += _text_notes(config) + instruction_notes(config) + balance_notes(config)
     if config.rollout.adaptive and config.run.mode != "train_only":
         notes.append(
             "Adaptive sampling is on. The planned numbers of completions and tokens assume that every prompt gets all "

@@ -37,6 +37,7 @@ from ..evaluation_passes import evaluation_sources
 from ..groups.adaptive import adaptive_problems
 from ..groups.stored_groups import GroupSource
 from ..groups.votes import load_base_agreements
+from .balance_checks import check_balance
 from .database_checks import check_databases, sql_notes
 from .engine_checks import check_sampling, early_stop_notes
 from .inputs import choose_teacher, load_run_prompts, load_training_prompts, with_teacher_prompts
@@ -145,6 +146,7 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     if model is not None and tokenizer is not None:
         if with_learner:
             train, source = attempt(load_training_prompts, config, tokenizer) or (train, None)
+            attempt(check_balance, config, source)
             teacher = attempt(with_teacher_prompts, config, teacher)
         if train.prompts:
             dispenser = attempt(make_label_provider, config, train)

@@ -159,3 +159,16 @@ def test_verifier_applies_only_from_a_preset(tmp_path: Path, capsys: pytest.Capt
     output = capsys.readouterr().out
     assert "voting.verifier are not applied by default" in output
     assert [result(output)["rules"][rule]["label_accuracy"] for rule in ("majority", verified)] == [0, 1]
+
+
+def test_balanced_votes_on_a_whole_table_and_refuses_small_steps(
+    finished: Path, tmp_path: Path, monkeypatch, capsys
+) -> None:
+    monkeypatch.setattr("quorum.offline.revote.PART_CHARACTERS", 1)
+    rows = [{"completions": list(votes), "answer": votes[-1]} for votes in ["111"] * 4 + ["112"] * 4]
+    table, out = tmp_path / "table.jsonl", tmp_path / "votes.parquet"
+    table.write_text("\n".join(map(json.dumps, rows)))
+    assert not called(table, "--rule", "balanced", "--out", out)
+    assert pq.read_table(out)["pseudo_label"].to_pylist() == list("11112222")
+    assert called(finished, "--rule", "balanced")
+    assert "at least 8 prompts per batch, but got 2" in capsys.readouterr().err

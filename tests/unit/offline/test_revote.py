@@ -69,7 +69,7 @@ def test_run_is_read_in_step_order_without_superseded_files(tmp_path: Path) -> N
     whole = read(stored, with_tokens=True)
     assert [(one.step, one.extractor) for one in whole] == [(0, None), (0, None), (1, None)]
     rows = read_groups(run)
-    for index, (_, group, _) in enumerate(whole):
+    for index, (_, group, *_) in enumerate(whole):
         stood = group_at(rows, index)
         assert (group.key, group.prompt_id, group.prompt_text) == (stood.key, stood.prompt_id, stood.prompt_text)
         assert group.content_hash() == stood.content_hash()

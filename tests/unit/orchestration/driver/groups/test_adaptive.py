@@ -219,7 +219,7 @@ def test_guard_raises_an_alarm_within_two_steps_if_skipped_prompts_collapse():
     assert num_skipped[20] == 12 and alarms[-1] and not any(alarms[:20])
 
 
-@pytest.mark.parametrize("rule", sorted(VOTE_RULES.keys() - {"novelty", "random"}))
+@pytest.mark.parametrize("rule", sorted(VOTE_RULES.keys() - {"balanced", "novelty", "random"}))
 def test_every_allowed_rule_can_score_an_expected_vote(rule):
     voting = config_of().voting.model_copy(update={"rule": Plugin(name=rule)})
     assert len(set(unanimous_vote(0, "a", K, voting).receipt.rewards)) == 1
