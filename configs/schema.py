@@ -601,7 +601,9 @@ class RunConfig(Section):
             )
         setting, completion = self.longest_completion
         needed = self.data.max_prompt_tokens + completion
-        if self.rollout.max_model_len is not None and self.rollout.max_model_len < needed:
+        given = self.data.model_fields_set | self.rollout.model_fields_set
+        is_decided = not self.run.auto or {"max_prompt_tokens", "max_completion_tokens"} <= given
+        if is_decided and self.rollout.max_model_len is not None and self.rollout.max_model_len < needed:
             yield (
                 f"the context length is too short: prompt {self.data.max_prompt_tokens:,} + completion "
                 f"{completion:,} tokens = {needed:,} exceed rollout.max_model_len "

@@ -38,6 +38,8 @@ from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches a plain integer without leading zeros. Two such integers can be compared as text, without math-verify."""
+_FORMULA = re.compile(r"\\(?!text)[a-zA-Z{]|[\^=\u221a\u03c0]|sqrt|[\w)] ?[+*] ?[\w(]|^[(\[][-0-9./, ]+[)\]]$")
+"""Matches a LaTeX command, an operator or a tuple of numbers. Hyphens and slashes also occur in dates and names."""
 _NONE: frozenset[tuple[int, int]] = frozenset()
 
 
@@ -268,6 +270,25 @@ class MathVerify(Equivalence):
         return _relation(outcomes, pairs, results, lambda i: has_unit(keys[i]))
 
 
+class Value(MathVerify):
+    """Compares numbers and formulas as `math_verify` does, and all other answers as `exact` does.
+
+    math-verify alone reads "AB" as a product and "1, 2" as a set, so it would equate them with "BA" and "2, 1".
+    """
+
+    def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
+        values = [i for i in comparable if _is_value(keys[i])]
+        return (yield from super()._compare_in_workers(keys, values)) if len(values) > 1 else _unrelated(keys)
+
+
+def _is_value(key: str) -> bool:
+    """Return whether an answer is clearly a number or a formula. A leading zero marks a code, such as "007"."""
+    if numeric_value(key, percent="share") is not None:
+        return not re.fullmatch(r"0[0-9]+", key)
+    is_list = "," in key.replace("\\,", "") and not re.match(r"[(\[]|\\left|\\\{", key)
+    return not is_list and '"' not in key and _FORMULA.search(key) is not None
+
+
 class SqlOptions(Options):
     """Options of the `sql` equivalence. Set either `databases` or `column`."""
 
@@ -435,6 +456,7 @@ EQUIVALENCES: Registry = {
     "raw": Entry(Raw),
     "reasoning_gym": Entry(ReasoningGym, ReasoningGymOptions),
     "sql": Entry(Sql, SqlOptions),
+    "value": Entry(Value, MathVerifyOptions),
     "exact_1": Entry(partial(Exact, is_first=True), ExactOptions),
     "math_verify_1": Entry(partial(MathVerify, is_first=True), MathVerifyOptions),
     "numeric_1": Entry(partial(Numeric, is_first=True), NumericOptions),

@@ -7,12 +7,13 @@ configuration, the CPUs and the number of GPUs, but never on timing, so the same
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from operator import attrgetter
 from typing import Any
 
 from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import changed
+from quorum.configs.sections import Section, changed
 from quorum.errors import ConfigError, ResourceError
 from quorum.utils.ray_job import is_ray_job, refuse_run_dir_in_upload
 from quorum.utils.terminal import counted
@@ -33,9 +34,11 @@ SAMPLERS_SHARE = 1 / 4
 
 The learner gets the larger part because an update takes about three times as long as generating its batch.
 """
+FULL_RATE, LORA_RATE, LORA_RANK = 2e-6, 5e-5, 16
+"""The learning rates and the LoRA rank that `run.auto` chooses and that messages recommend."""
+SMALL_BATCH = {"rollout.prompts_per_step": 8, "rollout.completions_per_prompt": 8}
 _CPU_DEFAULTS = {
-    "rollout.prompts_per_step": 8,
-    "rollout.completions_per_prompt": 8,
+    **SMALL_BATCH,
     "rollout.max_completion_tokens": 256,
     "learner.learning_rate": 5e-6,
 }
@@ -68,21 +71,30 @@ def with_auto_defaults(
     chosen += _choose_defaults(with_choices(config, chosen), with_learner=with_learner)
     if choices is not None:
         choices.extend(choice for choice in chosen if not choice.holds_in(config))
-    return with_defaults_of_run(config, with_choices(config, chosen))
+    if not config.run.auto:
+        return with_defaults_of_run(config, with_choices(config, chosen))
+    # The other settings stay unset until the model is known. Only an automatic layout may get wider samplers.
+    names = [*(_LAYOUT if _is_laid_out(config) else _NUMBERS), *(choice.setting for choice in chosen)]
+    return _filled(config, with_choices(config, chosen), names)
 
 
-def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
+def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Choice] = ()) -> RunConfig:
     """Fill the unset, hardware-dependent settings of `config` with the values from an existing run.
 
     `run` is the configuration of that run. Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
     The paths of reward functions become absolute, and a parameter named like the answer column gets the pseudo-label.
+    With `run.auto`, the settings of the run's `choices` are filled too.
 
     Raises:
         ConfigError: The numbers of samplers and ranks contradict other settings.
     """
+    names = [*_NAMES, *_LAYOUT, *(["learner.gradient_checkpointing"] if run.learner.gradient_checkpointing else [])]
+    return _filled(config, run, names + [choice.setting for choice in choices if config.run.auto])
+
+
+def _filled(config: RunConfig, run: RunConfig, names: Iterable[str]) -> RunConfig:
     config = with_answer_parameters(with_absolute_function_paths(with_choices(config, _job_choices(config))))
-    names = (*_NAMES, *_LAYOUT, *(["learner.gradient_checkpointing"] if run.learner.gradient_checkpointing else []))
-    found = changed(config, {name: _get(run, name) for name in _unset_settings(config, names)})
+    found = changed(config, {name: _get(run, name) for name in unset_settings(config, names)})
     if problems := found.problems():
         raise ConfigError(problems)
     return found
@@ -90,7 +102,7 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
 
 def _job_choices(config: RunConfig) -> list[Choice]:
     """Choose the job's cluster, if `cluster.address` is unset and this process runs as a Ray job."""
-    if is_ray_job() and _unset_settings(config, ("cluster.address",)):
+    if is_ray_job() and unset_settings(config, ("cluster.address",)):
         return [Choice("cluster.address", "auto", "the run is a Ray job")]
     return []
 
@@ -103,7 +115,7 @@ def with_gpu_layout(config: RunConfig, num_gpus: int) -> RunConfig:
 def _gpu_choices(config: RunConfig, num_gpus: int) -> list[Choice]:
     if _is_laid_out(config):
         return []
-    layout = layout_for(config, num_gpus, may_share=bool(_unset_settings(config, ("cluster.colocate",))))
+    layout = layout_for(config, num_gpus, may_share=bool(unset_settings(config, ("cluster.colocate",))))
     return choices_of(layout, f"the run can use {counted(min(num_gpus, MAX_AUTO_GPUS), 'GPU')}")
 
 
@@ -155,7 +167,7 @@ def num_gpus(config: RunConfig) -> int:
 
 
 def _choose_defaults(config: RunConfig, *, with_learner: bool) -> list[Choice]:
-    if _is_laid_out(config) and (config.cluster.device == "cuda" or not _unset_settings(config, _NAMES)):
+    if _is_laid_out(config) and (config.cluster.device == "cuda" or not unset_settings(config, _NAMES)):
         return []
     try:
         num_gpus = _num_gpus(config)
@@ -167,7 +179,7 @@ def _choose_defaults(config: RunConfig, *, with_learner: bool) -> list[Choice]:
 
 
 def _is_laid_out(config: RunConfig) -> bool:
-    return len(_unset_settings(config, _NUMBERS)) < len(_NUMBERS)
+    return len(unset_settings(config, _NUMBERS)) < len(_NUMBERS)
 
 
 def _num_gpus(config: RunConfig) -> int:
@@ -186,13 +198,13 @@ def _num_gpus(config: RunConfig) -> int:
 
 def _cpu_choices(config: RunConfig) -> list[Choice]:
     choices = []
-    if (types := _unset_settings(config, _TYPES)) and _emulates_bfloat16(config):
+    if (types := unset_settings(config, _TYPES)) and _emulates_bfloat16(config):
         choices += choices_of(dict.fromkeys(types, "float32"), "the CPUs have no native bfloat16")
-    cores = {name: _cores_per_actor(config)[name] for name in _unset_settings(config, _CORES)}
+    cores = {name: _cores_per_actor(config)[name] for name in unset_settings(config, _CORES)}
     choices += choices_of(cores, "the samplers and the learner never need the cores at the same time")
-    small = {name: _CPU_DEFAULTS[name] for name in _unset_settings(config, _CPU_DEFAULTS)}
+    small = {name: _CPU_DEFAULTS[name] for name in unset_settings(config, _CPU_DEFAULTS)}
     is_on_cpus = config.cluster.address == "local" or config.cluster.device == "cpu"
-    if is_on_cpus and not changed(config, small).problems():
+    if is_on_cpus and not config.run.auto and not changed(config, small).problems():
         choices += choices_of(small, "a run on CPUs needs small steps")
     return choices
 
@@ -219,11 +231,21 @@ def _cores_per_actor(config: RunConfig) -> dict[str, int]:
     return {name: max(1, usable_cores() // count) for name, count in zip(_CORES, counts, strict=True)}
 
 
-def _unset_settings(config: RunConfig, names: Iterable[str]) -> list[str]:
-    parts = {name: name.split(".") for name in names}
-    return [name for name, (section, field) in parts.items() if field not in getattr(config, section).model_fields_set]
+def unset_settings(config: RunConfig, names: Iterable[str]) -> list[str]:
+    """Return the dotted names in `names` to which no preset, file, override or choice has given a value."""
+    return [name for name in names if not _is_set(config, name)]
+
+
+def if_unset(config: RunConfig, values: Mapping[str, Any], reason: str) -> list[Choice]:
+    """Return a choice for each unset setting in `values`, or none if they would conflict with other settings."""
+    choices = choices_of({name: values[name] for name in unset_settings(config, values)}, reason)
+    return choices if set(with_choices(config, choices).problems()) <= set(config.problems()) else []
+
+
+def _is_set(section: Section, name: str) -> bool:
+    field, _, rest = name.partition(".")
+    return field in section.model_fields_set and (not rest or _is_set(getattr(section, field), rest))
 
 
 def _get(config: RunConfig, name: str) -> Any:
-    section, _, field = name.partition(".")
-    return getattr(getattr(config, section), field)
+    return attrgetter(name)(config)

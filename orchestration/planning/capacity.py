@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
@@ -21,7 +21,7 @@ from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
 from ..records.group_table import GroupFile, closed_files
 from .auto_defaults import MAX_AUTO_GPUS
 from .estimate import Planner, faster_layout, fp8_note
-from .fit_suggestions import GB, HOST_HEADROOM, Hardware, explain_memory_shortfall
+from .fit_suggestions import GB, HOST_HEADROOM, Hardware, explain_memory_shortfall, format_overrides, memory_shortfalls
 from .gpu_budget import SAFE_DEDICATED_SHARE, learner_gpu_bytes, offloaded_bytes, sampler_memory
 from .memory import (
     FLOAT,
@@ -176,6 +176,39 @@ def check_memory(
     )
 
 
+@dataclass(frozen=True, slots=True)
+class MemoryLimit:
+    """The memory that is available to a model, against which many configurations can be tested quickly."""
+
+    shape: ModelShape
+    num_bytes: float
+    """The memory of each GPU, or of the machine in a CPU run."""
+    fits: Callable[[RunConfig], bool]
+
+
+def memory_limit(
+    config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu] = ()
+) -> MemoryLimit | None:
+    """Return the memory that is available to a run, or None if it is unknown or the model's size is negligible."""
+    if not config.rollout.uses_vllm or (model.num_parameters or math.inf) <= SMALL_MODEL:
+        return None
+    if plan.device == "cuda":
+        if config.cluster.can_grow or (known := _largest(config, plan, gpus)) is None:
+            return None
+        shape, room = known
+        return MemoryLimit(
+            shape, room.gpu_bytes, lambda one: not memory_shortfalls(_with_mode_of(one, plan), shape, room)
+        )
+    if config.cluster.address != "local":
+        return None
+    shape, there = read_shape(config.model), memory_bytes()[0]
+
+    def fits(one: RunConfig) -> bool:
+        return total_bytes(estimate_process_memory(one, plan, shape, longest_prompt)) <= HOST_HEADROOM * there
+
+    return MemoryLimit(shape, there, fits)
+
+
 def fits_in_memory(
     config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu] = ()
 ) -> bool:
@@ -285,17 +318,29 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
     )
 
 
-def check_gpu_dtypes(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> None:
-    """Raise ResourceError if the run computes in bfloat16 and no GPU supports it."""
+_OVERFLOWS_FLOAT16 = ("gemma", "glm4", "plamo2")
+"""Prefixes of the model types whose activations exceed the range of float16."""
+
+
+def supported_dtypes(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu], model_type: str) -> dict[str, str]:
+    """Return a replacement for each setting that asks for bfloat16, if no GPU supports that type."""
+    if not gpus or not all(gpu.lacks_bfloat16 for gpu in gpus):
+        return {}
     on_gpus = {
         "rollout.dtype": config.rollout.dtype if any(one.device == "cuda" for one in plan.samplers) else None,
         "learner.precision": config.learner.precision if plan.num_ranks and plan.device == "cuda" else None,
     }
-    names = [name for name, dtype in on_gpus.items() if dtype == "bfloat16"]
-    if names and gpus and all(gpu.lacks_bfloat16 for gpu in gpus):
+    engine = "float32" if model_type.startswith(_OVERFLOWS_FLOAT16) else "float16"
+    supported = {"rollout.dtype": engine, "learner.precision": "float32"}
+    return {name: supported[name] for name, dtype in on_gpus.items() if dtype == "bfloat16"}
+
+
+def check_gpu_dtypes(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu], model_type: str = "") -> None:
+    """Raise ResourceError if the run computes in bfloat16 and no GPU supports it."""
+    if supported := supported_dtypes(config, plan, gpus, model_type):
         raise ResourceError(
             f"The GPU {gpus[0].name} has compute capability {gpus[0].capability}, but bfloat16 needs "
-            f"{BFLOAT16_CAPABILITY} or newer. Set {' '.join(f'{name}=float32' for name in names)}"
+            f"{BFLOAT16_CAPABILITY} or newer. Set {format_overrides(config, supported)}"
         )
 
 

@@ -108,13 +108,15 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 
 # ---- Suggested settings
 
+CHECKPOINTING = Choice("learner.gradient_checkpointing", True, "the run does not fit in memory without it")
+
 
 def checkpointing_to_fit(config: RunConfig, fits: Callable[[RunConfig], bool]) -> list[Choice]:
     """Choose gradient checkpointing if the user left it unset and the run fits only with it.
 
     `fits` says whether a configuration fits in memory.
     """
-    choices = [Choice("learner.gradient_checkpointing", True, "the run does not fit in memory without it")]
+    choices = [CHECKPOINTING]
     if "gradient_checkpointing" in config.learner.model_fields_set or fits(config):
         return []
     return choices if fits(with_choices(config, choices)) else []

@@ -52,7 +52,7 @@ def stored_config(
         config = load_config(file, overrides, registries)
     else:
         config = load_config(source, overrides, registries, stored=(path, read_info(path).overrides))
-        if readers < RECORDED_OVERRIDES_VERSION:
+        if readers < RECORDED_OVERRIDES_VERSION or config.run.auto:
             config = _with_saved_settings(path, config, registries)
     config = read_places(path).with_prompt_ids(config)
     return with_legacy_names(config, readers, overrides if votes_again else ())
@@ -101,7 +101,7 @@ def _with_saved_settings(path: Path, given: RunConfig, registries: Mapping[str, 
     """Return the configuration for a resume: `given`, with every setting that it omits taken from the run in `path`.
 
     This is needed for runs from early releases. They did not record their command-line overrides, so those values exist
-    only in the saved configuration.
+    only in the saved configuration. The same holds for the values that `run.auto` has chosen.
 
     Raises:
         ConfigError: the saved configuration names code that the user has not approved, or an unavailable plug-in.

@@ -34,6 +34,7 @@ from quorum.orchestration.jobs.client import Job, Jobs
 from quorum.orchestration.jobs.following import OutageTolerantCaller
 from quorum.orchestration.jobs.submissions import submission_from_config
 from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
+from quorum.orchestration.records.choice_files import logged_choices
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
@@ -80,7 +81,8 @@ class ArmRun:
         if not (self.path / "run.json").is_file():
             return "new"
         held = stored_config(self.path)
-        if different := result_differences(held, with_defaults_of_run(self.config, held)):
+        wanted = with_defaults_of_run(self.config, held, logged_choices(self.path, held))
+        if different := result_differences(held, wanted):
             raise ConfigError(
                 f"{self.path} holds a run with a different configuration (changed: {', '.join(different)}). Move or "
                 "remove it, or choose another directory with --out."

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.choices import with_choices
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
@@ -89,6 +90,7 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
     with StopSignals() as signals, ExitStack() as cleanup:
         config = with_auto_defaults(config, with_learner=False)
         checked = preflight(config, new_run=True, with_learner=False)
+        config = with_choices(config, checked.choices)
         run_dir = RunDir.create(config)
         cleanup.enter_context(run_dir.recording_end())
         cleanup.enter_context(signals.translate_errors())

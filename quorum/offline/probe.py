@@ -19,6 +19,7 @@ from quorum.orchestration.cluster.diagnostics import detect_device
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
 from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
+from quorum.orchestration.records.choice_files import logged_choices
 from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
@@ -368,7 +369,8 @@ def with_majority_check(
     """
     if trial.is_free_text or config.rollout.completions_per_prompt < 2 or not config.rollout.temperature:
         return trial
-    config = with_defaults_of_run(config, stored_config(path))
+    stored = stored_config(path)
+    config = with_defaults_of_run(config, stored, logged_choices(path, stored))
     rollout = config.rollout
     sources = tuple(
         source if source_format(source) == "reasoning_gym" else changed(source, {"size": None})

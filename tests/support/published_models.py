@@ -13,6 +13,7 @@ MODELS = {
     "Qwen/Qwen2.5-14B": PUBLISHED["qwen2.5-14b"],
     "Qwen/Qwen2.5-32B": PUBLISHED["qwen2.5-32b"],
     "Qwen/Qwen3-14B-Base": PUBLISHED["qwen3-14b"],
+    "Qwen/Qwen3-0.6B": model_sizes(1024, 3072, 28, 16, 8, 151936, tie_word_embeddings=True, **QWEN3),
     "Qwen/Qwen3-8B": model_sizes(4096, 12288, 36, 32, 8, 151936, **QWEN3),
     "Qwen/Qwen3-4B-Base": model_sizes(2560, 9728, 36, 32, 8, 151936, tie_word_embeddings=True, **QWEN3),
     "meta-llama/Llama-3.1-8B-Instruct": PUBLISHED["llama-3.1-8b"],

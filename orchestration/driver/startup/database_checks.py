@@ -37,7 +37,12 @@ def sql_notes(config: RunConfig) -> list[str]:
     """Return a warning if the run extracts SQL queries but compares them with an equivalence for short answers."""
     sources, name = (*config.data.train, *config.evaluation.data), config.voting.equivalence.name
     extractors = {built_in_name("extractor", source.extractor or config.voting.extractor.name) for source in sources}
-    if "sql" not in extractors or built_in_name("equivalence", name) not in ("exact", "math_verify", "numeric"):
+    if "sql" not in extractors or built_in_name("equivalence", name) not in (
+        "exact",
+        "math_verify",
+        "numeric",
+        "value",
+    ):
         return []
     return [
         f"The extractor is sql, but voting.equivalence={name} does not run queries. Two queries with the same result "

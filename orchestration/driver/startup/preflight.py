@@ -14,6 +14,7 @@ from quorum.configs.choices import Choice, with_choices
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
+from quorum.configs.sections import changed
 from quorum.data.ground_truth.fallback_answers import with_fallback_answers
 from quorum.data.ground_truth.references import Dispenser
 from quorum.data.model_files import ModelFacts, check_model_dir, load_tokenizer
@@ -30,13 +31,21 @@ from ...cluster.resources import ResourcePlan, Teacher, make_plan
 from ...cluster.running_cluster import nodes_at, total_resources
 from ...guard.guard import make_detectors
 from ...monitoring.trackers.registry import SINKS, temporary_store_problems
-from ...planning.capacity import check_disk_space, check_gpu_dtypes, check_memory, fits_in_memory, with_gpu_budget
+from ...planning.capacity import (
+    check_disk_space,
+    check_gpu_dtypes,
+    check_memory,
+    fits_in_memory,
+    supported_dtypes,
+    with_gpu_budget,
+)
 from ...planning.fit_suggestions import checkpointing_to_fit
 from ...records.run_dir import already_exists_error, cannot_create_error
 from ..evaluation_passes import evaluation_sources
 from ..groups.adaptive import adaptive_problems
 from ..groups.stored_groups import GroupSource
 from ..groups.votes import load_base_agreements
+from .auto_choices import auto_choices
 from .balance_checks import check_balance
 from .database_checks import check_databases, sql_notes
 from .engine_checks import check_sampling, early_stop_notes
@@ -47,6 +56,7 @@ from .model_checks import check_fit, check_sampler_parity, check_tokens, check_t
 from .notes import answer_notes, setting_notes
 from .prompt_notes import check_formats, prompt_notes
 from .reward_trial import reward_notes
+from .token_limits import thinking_notes
 from .tool_checks import check_tools, tool_notes
 
 P = ParamSpec("P")
@@ -80,7 +90,7 @@ class Preflight:
     gpus: Sequence[Gpu] = ()
     """The GPUs that the run can use."""
     choices: Sequence[Choice] = ()
-    """The settings that the checks changed to make the run fit in memory. Apply them before the run starts."""
+    """The values that the checks chose for unset settings. Apply them before the run starts."""
 
     @property
     def prompts_hash(self) -> str:
@@ -111,13 +121,16 @@ class _Problems:
         return None
 
 
-def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is_simulated: bool = False) -> Preflight:
+def preflight(
+    config: RunConfig, *, new_run: bool, with_learner: bool = True, is_simulated: bool = False, is_preview: bool = False
+) -> Preflight:
     """Check the configuration, model, data and resources before any actor starts.
 
     Args:
         new_run: whether this is a new run, whose directory must not exist yet.
         with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
         is_simulated: True for a benchmark with a simulated learner, which can also train with the fake engine.
+        is_preview: True if the new run will not be started, so that its directory may exist.
 
     Raises:
         ConfigError, DataError, ResourceError: one error that lists all problems. Its type is the first of these three
@@ -128,16 +141,17 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     attempt = problems.attempt
     mode = config.run.mode if with_learner else "rollout_only"
 
-    _check_settings(config, problems, new_run=new_run)
-    attempt(make_detectors, config.guard.detectors)
+    choices = (attempt(_choose, config, mode, with_learner) or []) if new_run and config.run.auto else []
+    config = with_choices(config, choices)
+    _check_settings(config, problems, new_run=new_run and not is_preview)
     teacher = attempt(choose_teacher, config) if with_learner else None
     plan, gpus = attempt(_plan, config, mode, teacher.num_samplers if teacher else 0) or (None, [])
     problems.machine += _find_machine_problems(config, plan, mode)
     attempt(_check_engine, config, plan)
     attempt(check_sampling, config, syncs_weights=mode == "train" and not is_simulated)
-    if plan is not None:
-        attempt(check_gpu_dtypes, config, plan, gpus)
     model = attempt(check_model_dir, config.model)
+    if plan is not None:
+        attempt(check_gpu_dtypes, config, plan, gpus, model.model_type if model else "")
     if model is not None:
         _check_model(config, model, mode, problems)
     tokenizer = attempt(_checked_tokenizer, config, problems) if model is not None else None
@@ -156,16 +170,15 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
-    notes += attempt(_check_answer_columns, config, mode) or []
+    notes += thinking_notes(config, train, tokenizer) + (attempt(_check_answer_columns, config, mode) or [])
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     if with_learner and model is not None:
         notes += attempt(check_disk_space, config, model, len(evaluation.prompts) if evaluation else 0) or []
     memory: list[str] = []
-    choices: list[Choice] = []
     if plan is not None and model is not None:
-        prompts = train if train.prompts else evaluation
-        longest = (prompts.longest if prompts else 0) or config.data.max_prompt_tokens
-        choices, memory, memory_notes = attempt(_fit_in_memory, config, plan, model, longest, gpus) or ([], [], [])
+        longest = train.longest or (evaluation.longest if evaluation else 0) or config.data.max_prompt_tokens
+        fitted, memory, memory_notes = attempt(_fit_in_memory, config, plan, model, longest, gpus) or ([], [], [])
+        choices += fitted
         notes += memory_notes
     if found := problems.machine + problems.others:
         raise _combine_errors(found)
@@ -176,6 +189,15 @@ def preflight(config: RunConfig, *, new_run: bool, with_learner: bool = True, is
     return Preflight(
         plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, choices
     )
+
+
+def _choose(config: RunConfig, mode: str, with_learner: bool) -> list[Choice]:
+    """Return the choices of `run.auto`, or none if a package is missing, which the checks then report."""
+    teacher = choose_teacher(config) if with_learner else None
+    try:
+        return auto_choices(config, *_plan(config, mode, teacher.num_samplers if teacher else 0))
+    except ImportError:
+        return []
 
 
 def _check_model(config: RunConfig, model: ModelFacts, mode: str, problems: _Problems) -> None:
@@ -209,7 +231,11 @@ def _fit_in_memory(
     Returns:
         The choices that make the run fit, lines that describe its memory, and notes for the user.
     """
-    choices = checkpointing_to_fit(config, lambda one: fits_in_memory(one, plan, model, longest_prompt, gpus))
+    # Another check refuses unsupported data types. The advice on memory must hold once they are corrected.
+    config = changed(config, supported_dtypes(config, plan, gpus, model.model_type))
+    choices: list[Choice] = []
+    if not config.run.auto:
+        choices = checkpointing_to_fit(config, lambda one: fits_in_memory(one, plan, model, longest_prompt, gpus))
     lines, notes = check_memory(with_choices(config, choices), plan, model, longest_prompt, gpus)
     return choices, lines, notes
 
@@ -231,6 +257,7 @@ def _check_settings(config: RunConfig, problems: _Problems, *, new_run: bool) ->
     problems.attempt(refuse_secrets, config.model_dump(mode="json"))
     for check in (_check_port, _check_sinks, _check_voting):
         problems.attempt(check, config)
+    problems.attempt(make_detectors, config.guard.detectors)
 
 
 def _sample(
@@ -274,7 +301,7 @@ def _combine_errors(problems: list[QuorumError]) -> QuorumError:
 
 
 def _find_machine_problems(config: RunConfig, plan: ResourcePlan | None, mode: str) -> list[QuorumError]:
-    """Return an error for each requirement of a local run that this machine does not meet.
+    """Return the requirements of a local run that this machine does not meet, as one error for each fix.
 
     The nodes of a Ray cluster are not checked here.
     """
@@ -282,7 +309,13 @@ def _find_machine_problems(config: RunConfig, plan: ResourcePlan | None, mode: s
         return []
     without = unneeded_packages(config, draws=mode != "train_only", learns=mode != "rollout_only")
     found = blocking_problems(detect_device() if plan is None else plan.device, without)
-    return [ResourceError(f"This machine cannot run this configuration: {check}") for check in found]
+    by_fix: dict[str, list[str]] = {}
+    for check in found:
+        by_fix.setdefault(f"; fix: {check.fix}" if check.fix else "", []).append(f"{check.name}: {check.detail}")
+    return [
+        ResourceError(f"This machine cannot run this configuration: {', '.join(faults)}{fix}")
+        for fix, faults in by_fix.items()
+    ]
 
 
 def _check_run_dir(config: RunConfig) -> None:

@@ -131,7 +131,7 @@ def test_bfloat16_is_refused_on_turing_and_float32_is_accepted(tmp_path: Path, m
     sections = {"cluster": {"address": "head:6379"}, "learner": {"precision": "bfloat16"}}
     config = config_of(tmp_path, rollout={"dtype": "bfloat16"}, **sections)
     plan = make_plan(config, cluster={"CPU": 64, "GPU": 2})
-    with pytest.raises(ResourceError, match=r"7\.5.* Set rollout\.dtype=float32 learner\.precision=float32$"):
+    with pytest.raises(ResourceError, match=r"7\.5.* Set rollout\.dtype=float16 learner\.precision=float32$"):
         check_gpu_dtypes(config, plan, cuda_devices())
     check_gpu_dtypes(config, plan, [Gpu(capability=8.0)])
     check_gpu_dtypes(

@@ -1,0 +1,78 @@
+"""Chooses the unset settings of a new run with `run.auto`, from its model, its data and its hardware."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+from quorum.configs.choices import Choice, with_choices
+from quorum.configs.schema import RunConfig
+from quorum.data.model_files import check_model_dir
+from quorum.registry import built_in_name
+from quorum.utils.terminal import counted
+from quorum.voting.resolve import check as check_voting
+
+from ...cluster.diagnostics import Gpu
+from ...cluster.resources import ResourcePlan
+from ...planning.auto_defaults import SMALL_BATCH, if_unset, unset_settings
+from ...planning.auto_fit import cpu_cache_choices, gpu_batch_choices, memory_choices, rate_choices
+from ...planning.capacity import MemoryLimit, memory_limit, supported_dtypes
+from ..groups.adaptive import adaptive_problems
+from .token_limits import PromptSurvey, limit_choices, survey_prompts
+
+_VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer", "last_number", "json_field", "chain")
+"""The extractors whose answers can be numbers or formulas."""
+
+
+def auto_choices(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> list[Choice]:
+    """Return the choices for a run that is about to start with the resources of `plan`."""
+    model = check_model_dir(config.model)
+    context = context_of(config, model.max_positions)
+    survey = survey_prompts(config, context, with_training=bool(plan.num_ranks) or config.run.mode == "rollout_only")
+    types = if_unset(config, supported_dtypes(config, plan, gpus, model.model_type), "the GPUs have no bfloat16")
+    limit = memory_limit(config, plan, model, survey.longest or config.data.max_prompt_tokens, gpus)
+    return types + fitted_choices(with_choices(config, types), context, survey, plan.device, limit)
+
+
+def context_of(config: RunConfig, max_positions: int | None) -> int:
+    """Return the most tokens that the model and the settings allow in one sequence."""
+    return min(config.rollout.max_model_len or sys.maxsize, max_positions or sys.maxsize)
+
+
+def fitted_choices(
+    config: RunConfig, context: int, survey: PromptSurvey, device: str, limit: MemoryLimit | None
+) -> list[Choice]:
+    """Choose the token limits, the batch, the memory settings, the learning rate and the equivalence.
+
+    Args:
+        context: the result of `context_of`.
+        limit: the memory in which the run must fit, or None if it is unknown.
+    """
+    choices = limit_choices(config, context, survey, device)
+
+    def so_far() -> RunConfig:
+        return with_choices(config, choices)
+
+    if device == "cpu":
+        choices += if_unset(so_far(), SMALL_BATCH, "a run on CPUs needs small steps")
+    if limit is not None:
+        choices += cpu_cache_choices(so_far(), limit.shape) if device == "cpu" else []
+        choices += memory_choices(so_far(), limit.shape, device, limit.fits)
+        choices += gpu_batch_choices(so_far(), limit.shape, limit.num_bytes) if device == "cuda" else []
+    if 0 < survey.num_prompts < so_far().rollout.prompts_per_step:
+        reason = f"the data has only {counted(survey.num_prompts, 'prompt')}"
+        choices += if_unset(config, {"rollout.prompts_per_step": survey.num_prompts}, reason)
+    choices += rate_choices(so_far()) + _equivalence_choices(so_far())
+    latest = {choice.setting: choice for choice in choices}
+    return [choice for choice in latest.values() if not choice.holds_in(config)]
+
+
+def _equivalence_choices(config: RunConfig) -> list[Choice]:
+    """Choose to compare answers by value, unless they cannot be numbers or a setting needs them compared as text."""
+    names = {source.extractor or config.voting.extractor.name for source in config.data.train}
+    has_values = any(built_in_name("extractor", name) in _VALUE_EXTRACTORS for name in names)
+    if not has_values or config.rollout.stop_decided or not unset_settings(config, ["voting.equivalence"]):
+        return []
+    choices = [Choice("voting.equivalence.name", "value", "equal numbers and formulas should vote together")]
+    after = with_choices(config, choices)
+    return [] if check_voting(after.voting) or adaptive_problems(after) else choices
