@@ -22,6 +22,7 @@ from quorum.errors import StageError
 from quorum.orchestration.cluster.diagnostics import detect_device, fast_dtype
 from quorum.rollout import watchdog
 from quorum.utils.machine import trim_heap
+from quorum.utils.progress import track
 from quorum.utils.terminal import print_status
 
 from .models import PROMPT_TOKENS
@@ -39,43 +40,11 @@ MEMORY_SAMPLE_SECONDS = 3.0
 """The interval between memory samples. It is long because each sample slows the measured processes."""
 _SERVE = "from quorum.benchmarks.harness import serve; serve()"
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
-QUIET_SECONDS = 30.0
-"""The time without output after which a benchmark repeats its last progress message."""
-# The last progress message and the monotonic time at which it was printed.
-_latest_progress = ("", 0.0)
 
 
 def report_progress(text: str) -> None:
     """Print what the benchmark does next, or an intermediate result, on standard error."""
-    global _latest_progress
-    _latest_progress = text, time.monotonic()
     print_status(text)
-
-
-@contextmanager
-def showing_activity() -> Iterator[None]:
-    """Repeat the last progress message after `QUIET_SECONDS` of silence, to show that the benchmark is running.
-
-    The repeated message also says how long ago it was first printed.
-    """
-    is_over = threading.Event()
-
-    def repeat() -> None:
-        wait = QUIET_SECONDS
-        while not is_over.wait(wait):
-            text, printed_at = _latest_progress
-            age = time.monotonic() - printed_at
-            if age >= QUIET_SECONDS:
-                print_status(f"still running, {age:.0f} s since: {text}")
-            wait = QUIET_SECONDS - age if age < QUIET_SECONDS else QUIET_SECONDS
-
-    thread = threading.Thread(target=repeat, daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        is_over.set()
-        thread.join(QUIET_SECONDS)
 
 
 def sampler_dtype(device: str | None = None) -> str:
@@ -201,7 +170,7 @@ def run_alternating(repeats: int, *sides: Callable[[], Any], warm_up: int = 1) -
     so that running first or last does not favor any function.
     """
     found = []
-    for repeat in range(warm_up + repeats):
+    for repeat in track(range(warm_up + repeats), "rounds"):
         began = time.monotonic()
         order = range(len(sides)) if repeat % 2 else reversed(range(len(sides)))
         answers = {number: sides[number]() for number in order}

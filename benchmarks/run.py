@@ -30,6 +30,7 @@ from quorum.orchestration.driver.reporting.utilization import count_devices
 from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.planning.estimate import busy_rate, measured_cost
+from quorum.utils.progress import track
 
 from .harness import report_progress, training_loop
 from .results import Figures
@@ -99,7 +100,7 @@ def measure(
         for group, run_config in runs[1:]:
             report_progress(f"checking the run with {sampler_count(group[0].num_samplers)}")
             preflight(run_config, new_run=True)
-        for group, run_config in runs:
+        for group, run_config in track(runs, "runs", lambda run: run[1].run.num_steps):
             report_progress(f"starting a run with {sampler_count(group[0].num_samplers)}")
             with training_loop(run_config) as loop:
                 points += [_measure_layout(loop, layout, steps, warm_up) for layout in group]

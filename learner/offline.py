@@ -27,13 +27,13 @@ from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 from trl.trainer.dpo_trainer import DataCollatorForPreference
 
 from quorum.configs.schema import ModelSection
+from quorum.utils.progress import Heartbeat, Task
 
 from .model.lora import name_of
 from .model.sampler_parity import match_sampler
 from .sync.export import write_model
 
 Method = Literal["sft", "dpo", "scpo"]
-PROGRESS_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +95,7 @@ def train_offline(
             need `prompt_ids`, `chosen_ids` and `rejected_ids`. ScPO also needs `weight`.
         out: the output directory, which must not exist yet.
         dtype: the data type in which the weights are saved.
-        say: receives a progress message every PROGRESS_SECONDS.
+        say: receives periodic progress messages.
 
     Raises:
         StorageError: the model could not be written.
@@ -107,9 +107,11 @@ def train_offline(
         section.path, revision=section.revision, trust_remote_code=section.trust_remote_code
     )
     with tempfile.TemporaryDirectory(prefix="quorum-distill-") as scratch:
-        trainer = _trainer(settings, columns, tokenizer, scratch, say)
+        trainer = _trainer(settings, columns, tokenizer, scratch)
         began = time.monotonic()
-        trainer.train()
+        with Heartbeat(say), Task(0, "updates") as task:
+            trainer.add_callback(_ProgressCallback(settings.max_tokens, task))
+            trainer.train()
         seconds = time.monotonic() - began
     losses = tuple(float(row["loss"]) for row in trainer.state.log_history if "loss" in row)
     write_model(trainer.model.to(dtype), None, section, name_of(dtype), out)
@@ -183,27 +185,23 @@ class _WithWeights(DataCollatorForPreference):
 class _ProgressCallback(TrainerCallback):
     """Trainer callback that reports progress and stops training when the token budget is reached."""
 
-    def __init__(self, limit: int | None, say: Callable[[str], None]) -> None:
-        self.limit, self.say = limit, say
-        self._last_report = time.monotonic()
+    def __init__(self, limit: int | None, task: Task) -> None:
+        self.limit, self.task = limit, task
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self.task.total = state.max_steps
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
         done = state.num_input_tokens_seen
         if self.limit is not None and done >= self.limit:
             control.should_training_stop = True
-        if time.monotonic() - self._last_report >= PROGRESS_SECONDS:
-            self._last_report = time.monotonic()
-            self.say(f"Finished update {state.global_step} of at most {state.max_steps} ({done:,} tokens so far).")
+        budget_share = done / self.limit if self.limit else 0.0
+        self.task.update(state.global_step, max(state.global_step / state.max_steps, budget_share))
+        self.task.note = f"{done:,} tokens"
         return control
 
 
-def _trainer(
-    settings: OfflineSettings,
-    columns: Mapping[str, Sequence[Any]],
-    tokenizer: Any,
-    scratch: str,
-    say: Callable[[str], None],
-) -> Any:
+def _trainer(settings: OfflineSettings, columns: Mapping[str, Sequence[Any]], tokenizer: Any, scratch: str) -> Any:
     is_supervised = settings.method == "sft"
     arguments: dict[str, Any] = {
         "learning_rate": settings.learning_rate,
@@ -232,7 +230,7 @@ def _trainer(
         config = DPOConfig(scratch, beta=settings.beta, **losses, **arguments)
     # Use at most one GPU. Otherwise the trainer multiplies the batch size by the number of visible GPUs.
     config._n_gpu = min(config.n_gpu, 1)
-    common = {"args": config, "processing_class": tokenizer, "callbacks": [_ProgressCallback(settings.max_tokens, say)]}
+    common = {"args": config, "processing_class": tokenizer}
     model = _load(settings)
     if is_supervised:
         pairs = list(zip(columns["prompt_ids"], columns["completion_ids"], strict=True))

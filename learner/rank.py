@@ -76,6 +76,8 @@ class Progress(NamedTuple):
 
     num_done: int
     phase: str
+    num_micro_batches: int = 0
+    """The number of micro-batches that the rank has processed since it fetched the latest step's groups."""
 
 
 class Rank:
@@ -152,7 +154,9 @@ class Rank:
         return self._progress
 
     def _report(self, phase: str) -> None:
-        self._progress = Progress(self._progress.num_done + 1, phase)
+        before = 0 if phase == "fetching" else self._progress.num_micro_batches
+        is_micro_batch = phase in ("pass before the update", "update")
+        self._progress = Progress(self._progress.num_done + 1, phase, before + is_micro_batch)
 
     @gc_paused()
     def import_libraries(self) -> None:

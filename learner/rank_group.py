@@ -11,6 +11,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,6 +19,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import FailureKind, QuorumError, RankFailure, ResourceError, StorageError
 from quorum.sync.messages import WeightManifest
 from quorum.types import GroupScores, TrainingBatch, UpdateStats
+from quorum.utils.progress import Task
 from quorum.utils.worker_log import relay
 
 from .algorithms import ALGORITHMS
@@ -48,6 +50,8 @@ KILL_GRACE_SECONDS = 2.0
 
 SIGKILL is needed because a suspended process does not react to `ray.kill`.
 """
+GRADIENT_COST = 3
+"""The duration of a forward and a backward pass, as a multiple of a forward pass alone."""
 MIN_DISK_BYTES_PER_SECOND = 50e6
 """The slowest disk throughput, in bytes per second, that the checkpoint timeouts allow for."""
 
@@ -206,7 +210,10 @@ class LearnerRanks:
             for actor, orders in zip(self.actors, planned, strict=True)
         ]
         phase = f"the update of step {batch.step}"
-        sums: StepSums = self._collect(refs, phase, self._update_timeout(), while_waiting)[0]
+        costs = _micro_batch_costs(planned[0], self.config)
+        with Task(len(costs), "micro-batches") as task:
+            limit = self._update_timeout()._replace(progress=partial(self._count_micro_batches, task, costs))
+            sums: StepSums = self._collect(refs, phase, limit, while_waiting)[0]
         self._version += bool(sums.num_updates)
         seconds = time.monotonic() - start
         self._relay_messages()
@@ -235,6 +242,13 @@ class LearnerRanks:
                 **self._optional_metrics(sums),
             },
         )
+
+    def _count_micro_batches(self, task: Task, costs: Sequence[int]) -> list[Progress | None]:
+        """Return each rank's progress, and record that of the slowest rank in `task`."""
+        answers = self.progress()
+        done = min((one.num_micro_batches for one in answers if one is not None), default=task.done)
+        task.update(done, sum(costs[:done]) / max(1, sum(costs)))
+        return answers
 
     def _optional_metrics(self, sums: StepSums) -> dict[str, float]:
         """Return the metrics of the optional features that this configuration enables."""
@@ -499,6 +513,20 @@ class LearnerRanks:
         )
         seconds = self.config.deadlines.save_seconds + more_seconds
         return RankTimeout(seconds, "deadlines.save_seconds", StorageError, progress)
+
+
+def _micro_batch_costs(plan: RankBatchPlan, config: RunConfig) -> list[int]:
+    """Return the relative duration of each micro-batch of a step, in the order in which a rank processes them."""
+    section = config.learner
+    has_critic = ALGORITHMS[section.algorithm.name].target.needs_critic
+    num_passes = config.has_policy_pass + section.kl.is_in_reward + has_critic
+    before = [num_passes * tokens for share in plan.updates for tokens in share.row_tokens if num_passes]
+    updates = [
+        tokens if index < share.num_without_gradient else GRADIENT_COST * tokens
+        for share in plan.updates
+        for index, tokens in enumerate(share.row_tokens)
+    ]
+    return before + updates * plan.num_epochs
 
 
 def _error_of(ref: Any) -> Exception | None:

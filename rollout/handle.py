@@ -12,7 +12,7 @@ from quorum.errors import join_names
 from quorum.types import GroupRequest, RolloutMetadata
 
 from .cost import RequestTiming
-from .engine import NO_VERSION, SamplerInfo, SamplerSettings
+from .engine import NO_VERSION, EngineProbe, SamplerInfo, SamplerSettings
 from .packed_request import packed_request
 
 
@@ -116,6 +116,12 @@ class SamplerHandle:
     """The estimated total number of tokens in the requests that this sampler is generating."""
     num_completions: int = 0
     """The total number of completions in the requests that this sampler is generating."""
+    num_completed: int = 0
+    """How many of those completions had already ended at the last health check."""
+    num_tokens: int = 0
+    """The number of tokens that the sampler is known to have generated, including those of running requests."""
+    last_token_at: float = 0.0
+    """The monotonic time at which the driver last learned of new tokens."""
     is_in_transfer: bool = False
     """Whether the sampler is receiving weights. Health checks pause meanwhile, as the transfer has its own timeout."""
     failed_transfers: int = 0
@@ -148,13 +154,16 @@ class SamplerHandle:
     asked_since: float | None = None
     """The monotonic time at which the driver began checking on a silent sampler.
 
-    The first health check sets it. Progress, or a reply from an idle sampler, resets it to None.
+    A health check after a long silence sets it. Progress, or a reply from an idle sampler, resets it to None.
     """
     busy_seconds: float = 0.0
     """The total time that the sampler has spent generating. Call `count_busy` to bring the value up to date."""
     counted_at: float = 0.0
     # The timings of the latest finished requests, each with the monotonic time of its arrival at the driver.
     _timings: deque[tuple[float, RequestTiming]] = field(default_factory=lambda: deque(maxlen=MAX_TIMINGS))
+    # The engine's token count at the last health check, and the total tokens of the finished requests.
+    _probed_tokens: int = 0
+    _returned_tokens: int = 0
     # The actor's generation method with its Ray call options, cached after the first call.
     _generate: Any = None
 
@@ -206,6 +215,7 @@ class SamplerHandle:
         work = self.calls.pop(number)
         self.load = self.load - work.expected_tokens if self.calls else 0.0
         self.num_completions -= work.num_completions
+        self.num_completed = max(0, self.num_completed - work.num_completions)
         return work
 
     def take_all(self) -> list[Work]:
@@ -222,9 +232,23 @@ class SamplerHandle:
             self.busy_seconds += now - self.counted_at
         self.counted_at = now
 
+    def note_probe(self, probe: EngineProbe, num_sent: int) -> None:
+        """Record the engine's counters. `num_sent` is the value of `num_completions` when they were requested."""
+        if probe.tokens_generated == self._probed_tokens:
+            return
+        self.last_token_at = time.monotonic()
+        if probe.num_running:  # Otherwise, the requests may not have reached the engine yet.
+            unfinished = probe.num_running + probe.num_tool_calls
+            self.num_completed = max(0, min(num_sent, self.num_completions) - unfinished)
+        self._probed_tokens = probe.tokens_generated
+        self.num_tokens = max(self.num_tokens, probe.tokens_generated)
+
     def note_finished(self, receipt: RolloutMetadata) -> None:
         """Record that the sampler finished a request, and update its speed estimate from the metadata in `receipt`."""
         self.num_finished += 1
+        self.last_token_at = time.monotonic()
+        self._returned_tokens += receipt.num_tokens
+        self.num_tokens = max(self.num_tokens, self._returned_tokens)
         speed = receipt.seconds / max(1.0, mean_length(receipt))
         share = 1 / min(self.num_finished, 1 / MEAN_WEIGHT)
         self.seconds_per_token += share * (speed - self.seconds_per_token)

@@ -82,6 +82,10 @@ def count_last_hour(times: deque[float], now: float) -> int:
 
 PROBES_PER_DEADLINE = 4
 """A busy sampler is asked for its progress at least this many times per `deadlines.rollout_seconds`."""
+PROGRESS_SECONDS = 2.0
+"""A busy sampler that has been silent for this long is asked for its token count, which the user sees as progress."""
+PROGRESS_PROBES_PER_SECOND = 8
+"""In a large pool, those requests are spaced out to this total rate."""
 MIN_GROUPS_FOR_SPEED = 3
 """The number of requests that a sampler must finish before its speed is compared with that of other samplers."""
 SLOW_RATIO = 3.0
@@ -467,8 +471,11 @@ class SamplerSupervisor:
         """
         is_busy, patience, limit = not sampler.is_idle, self._deadlines.probe_seconds, self._deadlines.rollout_seconds
         every = min(patience, limit / PROBES_PER_DEADLINE) if is_busy else patience
-        if not sampler.is_probed and now - max(sampler.probed_at, sampler.last_sign) > every:
+        interval = min(every, max(PROGRESS_SECONDS, len(self.samplers) / PROGRESS_PROBES_PER_SECOND))
+        if not sampler.is_probed and now - max(sampler.probed_at, sampler.last_sign) > (interval if is_busy else every):
             self._probe(sampler, now)
+        if sampler.is_probed and sampler.asked_since is None and now - sampler.last_sign > every:
+            sampler.asked_since = now
         # The driver itself may have been stalled, so give a probe time to return before judging the silence.
         if sampler.asked_since is None or now - sampler.asked_since <= every:
             return
@@ -491,14 +498,16 @@ class SamplerSupervisor:
             sampler.enter(SamplerState.SUSPECT)
 
     def _probe(self, sampler: SamplerHandle, now: float) -> None:
-        sampler.probed_at, sampler.is_probed, sampler.asked_since = now, True, sampler.asked_since or now
-        actor = sampler.actor
+        sampler.probed_at, sampler.is_probed = now, True
+        actor, num_sent = sampler.actor, sampler.num_completions
         ref = actor.check.remote(self._deadlines.probe_seconds) if sampler.is_idle else actor.probe.remote()
 
         def answered(value: Any, error: BaseException | None) -> None:
             if sampler.probed_at != now:
                 return  # The health timers were reset after this probe was sent.
             sampler.is_probed = False
+            if value is not None:
+                sampler.note_probe(value, num_sent)
             if error is not None:
                 self.handle_failure(sampler, reason(error), kind_of(error))
             elif (

@@ -32,6 +32,7 @@ from quorum.types import (
     Tally,
 )
 from quorum.utils.coroutines import map_concurrently, run_in_thread
+from quorum.utils.progress import Task
 
 from .answers.split_numbers import SplitNumberWarning
 from .balance import check_batch_size
@@ -380,14 +381,16 @@ class Voting:
         async def one(item: S) -> T:
             made = await work(item)
             self._num_done += 1
+            task.update(task.done + 1)
             return made
 
         service = self.section.service
-        return run_in_thread(
-            map_concurrently(items, one, service.max_open_groups),
-            START_SECONDS + max(2 * service.group_seconds, service.reward_seconds),
-            lambda: self._num_done + self._phases.num_finished_jobs,
-        )
+        with Task(len(items), "groups of this voting pass") as task:
+            return run_in_thread(
+                map_concurrently(items, one, service.max_open_groups),
+                START_SECONDS + max(2 * service.group_seconds, service.reward_seconds),
+                lambda: self._num_done + self._phases.num_finished_jobs,
+            )
 
 
 def vote(

@@ -105,7 +105,7 @@ class Evaluator:
             step: the number of completed training steps.
             version: the version number of the weights that the samplers must use.
             recovered: completions that were saved before a restart and need not be generated again.
-            show_progress: called with a line that says which model is evaluated and how much of the work is done.
+            show_progress: called with a line that says which model is evaluated.
             with_greedy: whether to add a greedy pass if `evaluation.greedy` asks for one at this step. An evaluator
                 that compares evaluations (`is_compared`) always does so.
             may_stop: whether a callback can make this evaluation the last one.
@@ -164,19 +164,14 @@ class Evaluator:
         drawn: dict[Role, list[Group]] = {role: [] for role in passes}
         count = len(self._prompts)
         model = f"the model after {counted(step, 'step')}" if step else "the base model"
-        subject = f"{model} on {counted(count, 'held-out prompt')}"
-
-        def show(num_done: int) -> None:
-            show_progress(f"{subject}, {num_done / max(1, count * len(passes)):.0%} done")
-
-        show_progress(subject)
+        show_progress(f"{model} on {counted(count, 'held-out prompt')}")
         # All passes run together, so that the samplers wait only once for the longest completions.
         requests = [
             self._rollout.request(GroupKey(self._branch, role, index), prompt, sampling, version)
             for role, sampling in passes.items()
             for index, prompt in enumerate(self._prompts)
         ]
-        for group in self._rollout.run(requests, step, recovered, show):
+        for group in self._rollout.run(requests, step, recovered):
             drawn[group.key.role].append(group)
         # The main pass is saved last. Once its file exists, readers can rely on the files of the other passes.
         for role, groups in reversed(drawn.items()):

@@ -48,7 +48,7 @@ class TrainingLoop:
         # `history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them.
         self.state, self.history, recovered = restore(config, run_dir, actors, self.log)
         branch, self._first_step = self.state.branch, self.state.step
-        run.display.steps_done = self._first_step
+        run.display.begin_attempt(self._first_step)
         self.clock = StepClock()
         self.weights = Weights(config, actors, incarnation, run.teacher, run.scaling)
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
@@ -154,6 +154,7 @@ class TrainingLoop:
 
     def _sync_weights(self, stats: UpdateStats) -> dict[str, float]:
         """Make the samplers ready to generate with the weights after this step. Return the sync metrics."""
+        self.run.display.phase("sync", f"step {self.state.step}")
         with self.clock.phase("sync"):
             version = self.weights.version + 1 if stats.num_updates else self.weights.version
             return self.run.handover.to_samplers(self.weights, version)

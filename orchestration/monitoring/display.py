@@ -11,17 +11,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import zip_longest
 from pathlib import Path
-from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StoppedByGuard, first_line
+from quorum.utils.progress import Heartbeat, describe_tasks, format_duration, format_elapsed, open_tasks
 from quorum.utils.terminal import escape_control_characters
 from quorum.utils.worker_log import relaying_once
 from quorum.voting.rewards import reward_output
 
+from ..records.jsonl import rows_from
+from ..records.progress_file import RunProgress, remove_progress, write_progress
+from ..records.run_reader import METRICS_FILE
 from .metrics import TIME_PARTS, format_value
 from .reward_metrics import reward_labels
+from .time_left import TrainingTask
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -55,16 +59,20 @@ PLAIN = (
 """The metrics in each step's progress line when the output is plain text instead of a live panel."""
 EVENTS_SHOWN = 6
 REFRESHES_PER_SECOND = 4
+LOG_SECONDS = 30.0
+"""The interval between progress lines in `run.log`."""
+PUBLISH_SECONDS = 3.0
+"""The interval at which the progress is written for `quorum status` and `quorum top`."""
 
 
-class Display:
-    """Shows a run's phases, step metrics and events, and copies log messages to `run.log`.
+class Display(Heartbeat):
+    """Shows a run's phases, progress, step metrics and events, and copies log messages to `run.log`.
 
     The output is a live panel if standard error is a terminal and `report.live` allows it, and plain lines otherwise.
 
     Example:
         with Display(config, run_path) as display:
-            display.phase("rollout", "step 3: 5/16 groups")
+            display.phase("rollout", "step 3")
             display.step(3, {"vote/agreement_mean": 0.7})
             display.event("checkpoint step-4")
     """
@@ -80,15 +88,14 @@ class Display:
             live: True forces the live panel and False forces plain lines. None chooses automatically.
             stream: the output stream. The default is standard error, which leaves standard output for the result.
         """
+        super().__init__(self._write_line)
         self._num_steps, self._run_path = config.run.num_steps, run_path
         self._stream = stream or sys.stderr
         wanted = config.report.live == "auto" and self._stream.isatty() and os.environ.get("TERM") != "dumb"
         self._is_live = wanted if live is None else live
-        self._began = time.monotonic()
         self._phase = ("", "")
-        self._phase_began = self._began
-        self.steps_done = 0
-        """The number of completed steps. The training loop sets it when a run resumes or restarts."""
+        self._phase_began = self._logged_at = self._published_at = self._began
+        self._training = TrainingTask(config)
         self._values: tuple[Mapping[str, float], Mapping[str, float]] = {}, {}
         """The metrics of the previous step and of the latest step."""
         self._events: deque[str] = deque(maxlen=EVENTS_SHOWN)
@@ -117,11 +124,12 @@ class Display:
                 redirect_stderr=False,
             )
             self._live.start()
-        return self
+        return super().__enter__()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: Any) -> None:
+        super().__exit__(*exception)
+        remove_progress(self._run_path)
+        _, error, trace = exception
         # Write the error to the log file only. The command prints it, with a traceback only on request.
         if error is not None:
             is_requested_stop = isinstance(error, (Interrupted, KeyboardInterrupt, StoppedByGuard))
@@ -137,6 +145,31 @@ class Display:
             with self._ignore_output_errors():
                 self._live.stop()
             self._live = None
+
+    def begin_attempt(self, steps_done: int) -> None:
+        """Start counting training steps from `steps_done`. Call this again after a restart or a rollback."""
+        if self._training not in open_tasks():
+            self._training.restore(row for _, row in rows_from(self._run_path / METRICS_FILE, 0))
+            self._cleanup.enter_context(self._training)
+        self._training.begin_attempt(steps_done)
+
+    def tick(self) -> None:
+        """Write the progress to each place where it is due: the plain output, `run.log` and the progress file."""
+        now = time.monotonic()
+        if self._is_live:
+            self._shown_at = now
+        super().tick()
+        if now - self._logged_at >= LOG_SECONDS:
+            self._logged_at = now
+            self._log.handle(logging.LogRecord("quorum.progress", logging.INFO, "", 0, self.describe(), None, None))
+        if now - self._published_at >= PUBLISH_SECONDS:
+            self._published_at = now
+            write_progress(self._run_path, RunProgress(text=self.describe(), steps_done=self._training.done))
+
+    def describe(self) -> str:
+        """Return the current phase and its duration, followed by the progress of all open tasks."""
+        phase = f"{self.describe_phase() or 'start'} ({time.monotonic() - self._phase_began:.0f} s)"
+        return "; ".join([phase, *describe_tasks()])
 
     def phase(self, name: str, detail: str = "") -> None:
         """Show what the run is doing now: a phase `name`, such as "rollout", and a `detail` about its progress.
@@ -155,18 +188,21 @@ class Display:
 
     def step(self, step: int, values: Mapping[str, float | None]) -> None:
         """Show a completed step. `step` counts from 0, and `values` holds its metrics by name."""
-        self.steps_done = step + 1
         measured = {name: value for name, value in values.items() if value is not None}
+        self._training.finish_step(step + 1, measured)
         self._values = self._values[1], measured
         if not self._is_live:
             labels = reward_labels(measured) | {name: SHOWN[name] for name in PLAIN if name in measured}
-            shown = (f"{label} {format_value(name, measured[name])}" for name, label in labels.items())
-            self._write_line(f"step {step + 1}/{self._num_steps}: " + ", ".join(shown))
+            shown = [f"{label} {format_value(name, measured[name])}" for name, label in labels.items()]
+            if left := self._training.seconds_left():
+                shown.append(f"about {format_duration(left)} left")
+            outer = [task.describe() for task in open_tasks() if task is not self._training]
+            self._write_line("; ".join([f"step {step + 1}/{self._num_steps}: {', '.join(shown)}", *outer]))
 
     def event(self, text: str) -> None:
         """Show a one-time message, such as an alarm or a saved checkpoint."""
         text = escape_control_characters(text)
-        self._events.append(f"{_format_elapsed(time.monotonic() - self._began)}  {text}")
+        self._events.append(f"{format_elapsed(time.monotonic() - self._began)}  {text}")
         if not self._is_live:
             self._write_line(text)
 
@@ -179,8 +215,9 @@ class Display:
             self._live.console.out(escape_control_characters(text), highlight=False)
 
     def _write_line(self, text: str) -> None:
+        self._shown_at = time.monotonic()
         with self._ignore_output_errors():
-            self._stream.write(f"[{_format_elapsed(time.monotonic() - self._began)}] {text}\n")
+            self._stream.write(f"[{format_elapsed(time.monotonic() - self._began)}] {text}\n")
             self._stream.flush()
 
     @contextmanager
@@ -206,10 +243,20 @@ class Display:
         now = time.monotonic()
         name, detail = self._phase
         head = Table.grid(padding=(0, 2))
-        bar = ProgressBar(total=self._num_steps, completed=min(self.steps_done, self._num_steps), width=40)
-        head.add_row(bar, f"step {self.steps_done}/{self._num_steps}", f"{_format_elapsed(now - self._began)} elapsed")
+        training, tasks = self._training, open_tasks()
+        cells = [f"{format_elapsed(now - self._began)} elapsed"]
+        if training.done or training in tasks:
+            share = training.share
+            cells.insert(0, f"step {training.done}/{self._num_steps}")
+            if training in tasks and (left := training.seconds_left()):
+                cells.append(f"about {format_duration(left)} left")
+        else:
+            share = tasks[-1].share if tasks else 0.0
+        bar = [ProgressBar(total=1.0, completed=share, width=20)] if tasks or share else []
+        head.add_row(*bar, *cells)
         phase = Text.assemble((name, "bold"), f"  {detail}  ", (f"{now - self._phase_began:.0f} s", "dim"))
         parts: list[RenderableType] = [head, phase]
+        parts += [Text(task.describe()) for task in reversed(tasks) if task is not training]
         if self._values[1]:
             parts.append(self._table())
         if self._events:
@@ -267,9 +314,3 @@ def _trend(now: float, before: float | None) -> str:
     if before is None:
         return " "
     return f"[dim]{'=' if now == before else '+' if now > before else '-'}[/dim]"
-
-
-def _format_elapsed(seconds: float) -> str:
-    minutes, rest = divmod(int(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours}:{minutes:02d}:{rest:02d}" if hours else f"{minutes:02d}:{rest:02d}"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..errors import ConfigError
+from ..utils.progress import Heartbeat
 from ..utils.terminal import print_escaped, print_status
 from .submit import Env, RuntimeEnvOption, parse_job_options, show
 
@@ -209,10 +210,10 @@ def _measure_fixed(
         described: the options to record in the result.
         keep: the folder for generated files, or None for a temporary one.
     """
-    from quorum.benchmarks.harness import folder, report_progress, showing_activity
+    from quorum.benchmarks.harness import folder, report_progress
     from quorum.benchmarks.results import BenchResult
 
-    with showing_activity(), folder(keep) as root:
+    with Heartbeat(), folder(keep) as root:
         report_progress(f"preparing the benchmark `{mode}`")
         run = import_module(f"quorum.benchmarks.components.{BENCHES[mode][0]}").run
         result = BenchResult(stored_name, run(root, repeats, seed, **options), seed, repeats, described)
@@ -250,10 +251,9 @@ def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: 
     if job.address is not None:
         result = BenchResult.from_output(_run_as_job(options, keep, job), RUN, options)
     else:
-        from quorum.benchmarks.harness import showing_activity
         from quorum.benchmarks.run import measure
 
-        with showing_activity():
+        with Heartbeat():
             figures = measure(**options, keep=keep)
         result = BenchResult(RUN, figures, seed, options["steps"], options)
         print_escaped(format_summary(figures))

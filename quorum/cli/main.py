@@ -12,6 +12,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import wraps
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
@@ -20,6 +21,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from .. import __version__
 from ..errors import ConfigError, Interrupted, QuorumError
+from ..utils.progress import Heartbeat
 from ..utils.signals import HANDLED, exit_on_signal
 from ..utils.terminal import print_status
 
@@ -67,6 +69,20 @@ COMMAND_GROUPS = {
 """The commands under each heading of `quorum --help`."""
 COMMANDS = {name: entry for group in COMMAND_GROUPS.values() for name, entry in group.items()}
 """Maps each command name to its "module:function" in this package and its one-line help."""
+LONG_COMMANDS = (
+    "train",
+    "export",
+    "eval",
+    "probe",
+    "report",
+    "controls",
+    "experiment",
+    "vote",
+    "label",
+    "distill",
+    "replay",
+)
+"""The commands that print progress from start to end. `bench` and `review` do so only while they compute."""
 
 _EPILOG = """\b
 Examples:
@@ -141,9 +157,20 @@ def load_command(name: str) -> Any:
             assert command.callback is not None
             group.command(command.name, short_help=command.short_help)(one_line_errors(command.callback))
         return typer.main.get_command(group)
+    if name in LONG_COMMANDS:
+        target = _with_heartbeat(target)
     single = typer.Typer(**plain)
     single.command(name, cls=_Command)(one_line_errors(target))
     return typer.main.get_command(single)
+
+
+def _with_heartbeat(function: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(function)
+    def command(**arguments: Any) -> Any:
+        with Heartbeat():
+            return function(**arguments)
+
+    return command
 
 
 def one_line_errors(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
 import typer
 
@@ -44,6 +46,7 @@ RuntimeEnvOption = Annotated[
 ]
 LOOK_SECONDS = 0.5
 NO_UPLOAD = "none"
+_PROGRESS_LINE = re.compile(r"^\[[\d:]+\] (step \d+/\d+: .*|.* \(\d+ s\)(?:; .*)?)$", re.MULTILINE)
 
 
 def submit(
@@ -245,9 +248,9 @@ def status(
     name: Annotated[str | None, typer.Argument(help="Name of a submitted run. Omit it to list all runs.")] = None,
     address: Address = None,
 ) -> None:
-    """Show the state, age, completed steps and directory of all submitted runs.
+    """Show the state, age, completed steps, directory and time left of all submitted runs.
 
-    With NAME, the command shows every submission of that run instead.
+    With NAME, the command shows every submission of that run instead. For a local run, use `quorum top`.
     """
     from quorum.orchestration.jobs.client import Jobs
 
@@ -255,11 +258,24 @@ def status(
     if name is None:
         latest = sorted({job.name: job for job in jobs.all()}.values(), key=lambda job: job.name)
         print_escaped(submissions(latest) if latest else f"No runs have been submitted to {jobs.address}.")
+        _print_progress(jobs, latest, sys.stderr)  # Standard output holds only the table.
         return
     found = jobs.submissions_named(name)
     print_escaped(submissions(found))
     for line in details(found[-1]):
         print_escaped(line)
+    _print_progress(jobs, found[-1:])
+
+
+def _print_progress(jobs: Jobs, shown: list[Job], file: TextIO | None = None) -> None:
+    """Print each live run's progress and time left. Use the job's log if this machine cannot read the run directory."""
+    from quorum.orchestration.records.progress_file import read_progress
+
+    for job in (job for job in shown if job.is_live and job.node):
+        text = read_progress(Path(job.run)).text
+        with suppress(ResourceError):  # The job's node may be unreachable.
+            for line in [text] if text else _PROGRESS_LINE.findall(jobs.log(job.id))[-1:]:
+                print_escaped(f"Run {job.name}: {line}", file=file)
 
 
 def submissions(jobs: list[Job]) -> str:

@@ -15,6 +15,7 @@ from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, format_value
 from quorum.orchestration.monitoring.reward_metrics import reward_labels
 from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, supersession
+from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info, resolve_run
 from quorum.orchestration.records.run_reader import METRICS_FILE
@@ -145,8 +146,8 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     done = 0 if step is None else step + 1
     head = f"{state}  step {done}/{config.run.num_steps}  restarts {info.incarnation}  {info.message}"
     parts: list[RenderableType] = [Text(escape_control_characters(head.rstrip()), style="bold")]
-    if status.get("phase"):
-        parts.append(Text(f"current phase: {status['phase']}"))
+    if phase := (state == "running" and read_progress(path).text) or status.get("phase"):
+        parts.append(Text(escape_control_characters(f"current phase: {phase}")))
     if note:
         parts.append(Text(escape_control_characters(note), style="yellow"))
     if status.get("samplers"):

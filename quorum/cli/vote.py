@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from ..errors import ConfigError, DataError
+from ..utils.progress import Task
 from ..utils.result_line import print_result_line
 from ..utils.terminal import format_table, print_escaped
 
@@ -149,8 +150,10 @@ def _vote(
     is_one_batch = any(choice.section.batch.keep_fraction < 1 or is_balanced(choice.section) for choice in choices)
     columns = stored.columns(choices)
     with Grader(judged, plugins, stored.config, columns) as judge, Votes(choices, plugins) as votes:
-        for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch, columns=columns):
-            votes.add(part)
+        with Task(stored.count_groups(), "groups") as task:
+            for part in stored.parts(with_tokens=needs_tokens(choices), is_one_batch=is_one_batch, columns=columns):
+                votes.add(part)
+                task.update(votes.num_groups)
         if not votes.num_groups:
             raise DataError(f"{paths[0]} contains no groups to vote on. Pass a run or file that has completions.")
         print_escaped(_describe_input(paths, votes.num_groups, sorted(votes.sizes), base), flush=True)

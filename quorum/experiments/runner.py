@@ -34,7 +34,9 @@ from quorum.orchestration.jobs.client import Job, Jobs
 from quorum.orchestration.jobs.following import OutageTolerantCaller
 from quorum.orchestration.jobs.submissions import submission_from_config
 from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
+from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.choice_files import logged_choices
+from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
@@ -44,6 +46,7 @@ from ..errors import ConfigError, DataError, Interrupted, QuorumError, ResourceE
 from ..offline.distill import FILE_NAME as DESCRIPTION
 from ..offline.distill import DistillOptions, check_installed, distill
 from ..offline.evaluate_model import measure
+from ..utils.progress import Task, track
 from ..utils.signals import StopSignals
 from .figures import RunCurves
 
@@ -178,7 +181,7 @@ def run_all(
     """
     outcomes = []
     with StopSignals():
-        for number, run in enumerate(runs, 1):
+        for number, run in enumerate(track(runs, "runs", _steps_left), 1):
             standing = run.status()
             if standing == "done":
                 say(f"{run.name}: already done (run {number} of {len(runs)})")
@@ -192,6 +195,13 @@ def run_all(
             if outcomes[-1].error is None:
                 on_done()
     return outcomes
+
+
+def _steps_left(run: ArmRun) -> int:
+    """Return the number of steps that a run has yet to take, counted from its last checkpoint."""
+    if (status := run.status()) == "done":
+        return 0
+    return run.config.run.num_steps - (0 if status == "new" else max(checkpoint_steps(run.path), default=0))
 
 
 def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
@@ -248,26 +258,32 @@ def run_on_cluster(
     line = OutageTolerantCaller(
         "submitted jobs may still be running. Run the same command again to wait for them and submit the rest."
     )
-    while waiting or active:
-        while waiting and len(active) < at_once:
-            run = runs[waiting[0]]
-            if run.status() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
-                outcomes[waiting.popleft()] = Outcome(run)
-                continue
-            job = line.ask(partial(submit, name, experiment, run, jobs, working_dir, say))
-            if job is None:
-                break
-            active[waiting.popleft()] = job, time.monotonic()
-        for index, (job, began) in list(active.items()):
-            now = line.ask(partial(jobs.job, job.id))
-            if now is None or now.is_live:
-                continue
-            del active[index]
-            error = None if now.exit_code in (0, StoppedByGuard.exit_code) else _failure(now)
-            say(f"{runs[index].name}: {now.state}, exit code {now.exit_code}")
-            outcomes[index] = Outcome(runs[index], error, time.monotonic() - began)
-        if waiting or active:
-            time.sleep(LOOK_SECONDS)
+    steps_left = [_steps_left(run) for run in runs]
+    with Task(sum(steps_left), "steps of all runs") as task:
+        while waiting or active:
+            while waiting and len(active) < at_once:
+                run = runs[waiting[0]]
+                if run.status() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
+                    outcomes[waiting.popleft()] = Outcome(run)
+                    continue
+                job = line.ask(partial(submit, name, experiment, run, jobs, working_dir, say))
+                if job is None:
+                    break
+                active[waiting.popleft()] = job, time.monotonic()
+            for index, (job, began) in list(active.items()):
+                now = line.ask(partial(jobs.job, job.id))
+                if now is None or now.is_live:
+                    continue
+                del active[index]
+                error = None if now.exit_code in (0, StoppedByGuard.exit_code) else _failure(now)
+                say(f"{runs[index].name}: {now.state}, exit code {now.exit_code}")
+                outcomes[index] = Outcome(runs[index], error, time.monotonic() - began)
+            for index in active:
+                untaken = runs[index].config.run.num_steps - read_progress(runs[index].path).steps_done
+                steps_left[index] = min(steps_left[index], untaken)
+            task.update(task.total - sum(steps_left[index] for index in (*waiting, *active)))
+            if waiting or active:
+                time.sleep(LOOK_SECONDS)
     return [outcomes[index] for index in range(len(runs))]
 
 
@@ -368,7 +384,7 @@ def evaluate_other_temperatures(
     wanted = [(BASE, seed, run.config, Path(run.config.model.path)) for seed, run in sorted(of_base.items())]
     # A run that the guard stopped has no final model.
     wanted += [(run.arm, run.seed, run.config, model) for run in runs if (model := run.path / "model").is_dir()]
-    for arm, seed, config, model in wanted:
+    for arm, seed, config, model in track(wanted, "models"):
         manifest = f"n{experiment.evaluation.completions}-t{'-'.join(shown)}"
         section = experiment.arms[arm].distill if arm in experiment.arms else None
         method = "" if section is None else f"-{section.method}-{section.learning_rate:g}"

@@ -37,6 +37,7 @@ from quorum.orchestration.records.run_dir import RunDir
 
 from ..errors import DataError, StageError
 from ..types import Prompt, Role
+from ..utils.progress import track
 from ..utils.signals import StopSignals
 from .majority_check import MajorityCheck, check_majority
 
@@ -208,13 +209,16 @@ def measure(
         if max_prompts is not None:
             labeled = [prompt for prompt in prompts if references.accepted(prompt.prompt_id)]
             prompts = (labeled or prompts)[:max_prompts]  # If none is labeled, scoring reports the mismatch.
-        for index, temperature in enumerate(temperatures):
+        for index, temperature in enumerate(
+            track(temperatures, "temperatures", lambda one: num_completions if one else 1)
+        ):
             asked = {"temperature": temperature, "completions_per_prompt": num_completions}
             at = config.model_copy(update={"evaluation": config.evaluation.model_copy(update=asked)})
             session.display.phase("evaluate", f"temperature {temperature:g}")
             evaluator = Evaluator(at, session.rollout, session.log, prompts, branch=0)
             values = evaluator.run(index, version=0, with_greedy=True)
             tool_use = {name: value for name, value in values.items() if name in TOOL_METRICS}
+            session.display.phase("score", "comparing the answers with the ground truth")
             seconds = config.deadlines.vote_seconds + len(prompts) * (num_completions + 1) / SLOWEST_SCORING
             result.scores[temperature] = _wait_for_scores(audit, index, seconds, data) | tool_use
             if has_vote and temperature:

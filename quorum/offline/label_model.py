@@ -20,6 +20,7 @@ from quorum.voting.resolve import needs_scores, resolve
 from .. import __version__
 from ..errors import ConfigError
 from ..types import GroupKey, Prompt, Role
+from ..utils.progress import track
 from ..utils.storage import replacing
 from .evaluate_model import ModelSession, config_for, open_session
 
@@ -92,9 +93,11 @@ def label(
     rows: list[dict[str, Any]] = []
     with open_session(config, live) as session:
         path = session.path / FILE_NAME
-        for step, start in enumerate(range(0, len(session.prompts), GROUPS_AT_ONCE)):
+        batches = [session.prompts[at : at + GROUPS_AT_ONCE] for at in range(0, len(session.prompts), GROUPS_AT_ONCE)]
+        for step, prompts in enumerate(track(batches, "batches", len)):
+            start = step * GROUPS_AT_ONCE
             session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
-            rows += _label_batch(config, session, session.prompts[start : start + GROUPS_AT_ONCE], step, start)
+            rows += _label_batch(config, session, prompts, step, start)
             # Rewrite the table after each batch, so that an interruption keeps the labels so far.
             write_labels(path, rows, _provenance(config))
     rated = write_pass_rates(path.parent, config) if config.report.audit else None

@@ -42,6 +42,7 @@ from quorum.voting.rewards.rewards import summarize_scores
 
 from ..errors import ConfigError, DataError
 from ..types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats
+from ..utils.progress import track
 from ..utils.terminal import counted
 from .revote import make_step_record
 
@@ -322,7 +323,7 @@ def _replay_steps(
     history = label_history(config.voting, held_labels)
     base, columns = load_base_agreements(config), columns_by_prompt(config)
     with Voting(config.voting, plugins=config.run.plugins) as voting:
-        for step in steps:
+        for step in track(steps, "steps"):
             held = read_step(path, step)
             held = replace(held, groups=tuple(replace(g, columns=columns.get(g.prompt_id, {})) for g in held.groups))
             num_tokens = sum(len(one.token_ids) for group in held.groups for one in group.completions)

@@ -39,6 +39,7 @@ from ..analysis.review.result import DEFAULT_COUNT
 from ..analysis.review.session import FOLDER, Review
 from ..errors import ConfigError, DataError
 from ..types import Role
+from ..utils.progress import Heartbeat
 from ..utils.storage import replacing, storage_errors
 from ..utils.terminal import print_status, shell_quote
 
@@ -227,7 +228,7 @@ class _AnswerSource:
             with storage_errors(cached):
                 cached.parent.mkdir(parents=True, exist_ok=True)
                 scratch = tempfile.TemporaryDirectory(prefix=".generating-", dir=cached.parent.parent)
-            with scratch as folder:
+            with Heartbeat(self._say), scratch as folder:
                 made = self._generate(config, step, weights, Path(folder))
                 with replacing(cached) as beside:
                     shutil.copyfile(made, beside)
@@ -259,6 +260,7 @@ class _AnswerSource:
         }
         config = changed(with_reachable_cluster(config, self._overrides), settings)
         with open_session(config, live=False) as session:
+            session.display.phase("generate", "greedy answers")
             Evaluator(config, session.rollout, session.log, session.prompts, branch=0).run(0, version=0)
         return closed_files(folder / "run", Role.EVAL)[0].path
 

@@ -55,6 +55,7 @@ from quorum.voting.variants import variant
 
 from ..errors import ConfigError, DataError, nearest
 from ..types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
+from ..utils.progress import track
 from ..utils.storage import replacing, storage_errors
 
 # ---- Reading rollouts from a run, from its group files or from a table of completions
@@ -133,6 +134,16 @@ class StoredRollouts:
         source = _table_source(self.paths[0])
         rows = read_rows(source, columns_to_read(source, names) | {ID_COLUMN})
         return {row_key(row, source): json.loads(encode_columns(row, names) or "{}") for row in rows}
+
+    def count_groups(self) -> int:
+        """Return the number of stored groups. A damaged group file counts as empty, and `parts` reports it."""
+        if self.is_table:
+            return sum(1 for _ in read_rows(_table_source(self.paths[0]), frozenset()))
+        count = 0
+        for path in self.paths:
+            with suppress(OSError, pa.ArrowException):
+                count += pq.read_metadata(path).num_rows
+        return count
 
     def parts(
         self, *, with_tokens: bool, is_one_batch: bool = False, columns: Mapping[str, dict[str, Any]] | None = None
@@ -620,7 +631,7 @@ class Votes:
             - `agreement` and `distinct_answers`: means over groups, as in a run's `vote/*` metrics.
             - `label_accuracy` and `reward_accuracy`: as in a run's `audit/*` metrics, or None without ground truth.
         """
-        return {rule: self._measure_rule(rule, references, grader) for rule in self._paths}
+        return {rule: self._measure_rule(rule, references, grader) for rule in track([*self._paths], "rules scored")}
 
     def _measure_rule(self, rule: str, references: References | None, grader: Grader) -> dict[str, float | int | None]:
         sums: Counter[str] = Counter()

@@ -14,12 +14,15 @@ from quorum.configs.load import load_config, preset_names
 from quorum.errors import Interrupted, ResourceError
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.run_dir import read_info
+from quorum.utils.progress import Task, open_tasks
 from tests.simulation.gpu_node import GpuNode, SimulatedSampler
 from tests.simulation.settings import NO_GUARD, NUM_STEPS, SEVEN_B, SMALL, Faults, node_of, overrides_for
 from tests.support.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
-GPU_PRESETS = [name for name in preset_names() if name != "stable" and load_config(name).cluster.device == "cuda"]
+GPU_PRESETS = [
+    name for name in preset_names() if name not in ("auto", "stable") and load_config(name).cluster.device == "cuda"
+]
 
 
 def run_with_faults(node: GpuNode, folder: Path, monkeypatch, preset: str, model: str, *overrides: str) -> None:
@@ -79,6 +82,18 @@ def test_default_layout_fits_in_every_phase(tmp_path, monkeypatch, model, device
 )
 def test_other_layouts_fit_in_every_phase(tmp_path, monkeypatch, overrides):
     run_with_faults(node_of(SEVEN_B, "h100", 8), tmp_path, monkeypatch, "srt", SEVEN_B, *overrides)
+
+
+@pytest.mark.all
+def test_every_attempt_counts_its_work_and_shows_the_time_left(tmp_path, monkeypatch, capsys):
+    counted, update = set(), Task.update
+    monkeypatch.setattr(Task, "update", lambda task, *values: counted.add(task.unit) or update(task, *values))
+    monkeypatch.setattr("quorum.orchestration.driver.groups.rollout_manager.COUNT_SECONDS", 0.0)
+    monkeypatch.setattr("quorum.learner.rank_group.POLL_SECONDS", 0.0)
+    run_with_faults(node_of(SMALL, "h100", 1), tmp_path, monkeypatch, "srt", SMALL)
+    lines = [line for line in capsys.readouterr().err.splitlines() if "] step 1/" in line or "] step 2/" in line]
+    assert len(lines) >= 2 and all(line.endswith(" left") for line in lines)
+    assert counted >= {"steps", "completions"} and not open_tasks()
 
 
 @pytest.mark.all

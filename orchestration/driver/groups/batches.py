@@ -71,7 +71,8 @@ class Batches:
                 break
             vote.num_rounds += 1
             with clock.phase("rollout"):
-                groups = self.scheduler.next_groups(missing, step, partial(self._show_rollout, step, missing))
+                self._run.display.phase("rollout", f"step {step}")
+                groups = self.scheduler.next_groups(missing, step)
             generated = [group for group in groups if group.is_generated]
             skipped = [group for group in groups if group.end_state is EndState.SKIPPED]
             with clock.phase("vote"):
@@ -87,9 +88,6 @@ class Batches:
             self.scheduler.buffer.release([group.key for group in groups if not group.fills_batch])
         self._adaptive.scale_weights(vote, step)
         return vote
-
-    def _show_rollout(self, step: int, count: int, num_pending: int) -> None:
-        self._run.display.phase("rollout", f"step {step}: {max(0, count - num_pending)}/{count} groups")
 
     def _vote(self, new: Sequence[Group], vote: StepVote, step: int) -> None:
         """Give each new group its pseudo-label and rewards. Raise `VotingError` or `StorageError` on a failure.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from quorum.configs.schema import RunConfig
@@ -56,11 +56,10 @@ class PromptScheduler:
         label = step + self.buffer.max_off_policy_steps
         self.rollout.submit(requests, label, self.recovered, self._oldest_versions(requests, ahead))
 
-    def next_groups(self, count: int, step: int, show_progress: Callable[[int], None]) -> list[Group]:
+    def next_groups(self, count: int, step: int) -> list[Group]:
         """Wait until `count` prompts for `step` have their completions, and return one group of completions per prompt.
 
         The call first starts as many new prompts as the buffer allows. Before it returns, it starts counting the votes.
-        `show_progress` is called with the number of prompts that are still pending.
 
         Returns:
             The groups in ID order. A group has no completions if it was skipped, or dropped after repeated failures.
@@ -71,7 +70,7 @@ class PromptScheduler:
         if self._failure is not None:
             raise self._failure
         self.admit(step)
-        self.rollout.wait(lambda: self.buffer.pending_groups(count, step), show_progress)
+        self.rollout.wait(lambda: self.buffer.pending_groups(count, step))
         groups = self.buffer.take(count, step, self.weights.version)
         for group in groups:
             if group.age > self.buffer.max_off_policy_steps and self.config.run.mode != "train_only":

@@ -28,6 +28,7 @@ from ...records.log_client import GroupWriteQueue, RecoveredGroup, WriteAheadLog
 from ..sampling import for_prompt
 from ..weight_sync import Weights
 from .adaptive import AdaptiveSampling
+from .generation_task import GenerationTask
 from .group_state import Group, Groups, GroupState
 from .vote_scheduler import VoteScheduler
 
@@ -39,8 +40,10 @@ SHARED_POLL_SECONDS = 0.05
 """The shorter poll interval, used when the driver waits on several sampler pools or also on a disk write."""
 WAVE_POLL_SECONDS = 0.005
 """The poll interval while a first wave of adaptive sampling awaits its decision, which a second wave may depend on."""
+COUNT_SECONDS = 0.5
+"""The shortest interval between two counts of the generated completions and tokens."""
 STALL_SECONDS = 60.0
-"""If no prompt finishes generating for this many seconds, the driver logs what each sampler is doing."""
+"""If no token is generated for this many seconds, the driver logs what each sampler is doing."""
 
 
 class RolloutManager:
@@ -86,7 +89,7 @@ class RolloutManager:
             limit_seconds=config.deadlines.save_seconds,
             keeps=config.cluster.address != "local",
         )
-        self._last_finished = self._last_stall_log = time.monotonic()
+        self._last_stall_log = time.monotonic()
         self._scoring_seconds = 0.0
         # Whether to generate a group again if its node fails before the group is written to the log.
         self._retries_lost_groups = True
@@ -132,8 +135,6 @@ class RolloutManager:
         there: dict[GroupKey, RecoveredGroup] = {}
         dropped: list[GroupKey] = []
         drawn: dict[Role, list[GroupRequest]] = {}
-        if self.num_on_the_way == 0:
-            self._last_finished = self._last_stall_log = time.monotonic()
         for request in requests:
             self.groups.add(request.key).submit(request, step)
             if request.indices == ():
@@ -155,20 +156,15 @@ class RolloutManager:
         requests: Sequence[GroupRequest],
         step: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None = None,
-        show_progress: Callable[[int], None] = lambda done: None,
     ) -> list[Group]:
         """Generate completions for `requests`, count their votes and wait until both are saved to disk.
 
-        `submit` explains `step` and `recovered`. `show_progress` is called with the number of finished prompts. Return
-        one group per request, unless the samplers repeatedly failed on it. Raise the same errors as `wait`.
+        `submit` explains `step` and `recovered`. Return one group per request, unless the samplers repeatedly failed on
+        it. Raise the same errors as `wait`.
         """
         groups = [self.groups.add(request.key) for request in requests]
         self.submit(requests, step, recovered)
-        ready = GroupState.READY
-        self.wait(
-            lambda: [group.key for group in groups if group.state < ready],
-            lambda num_pending: show_progress(len(groups) - num_pending),
-        )
+        self.wait(lambda: [group.key for group in groups if group.state < GroupState.READY])
         finished = [group for group in groups if group.is_generated]
         self.prepare_votes(finished)
         self.groups.forget([group.key for group in groups])
@@ -177,42 +173,35 @@ class RolloutManager:
         self._log.flush()
         return finished
 
-    def wait(
-        self,
-        list_pending: Callable[[], Sequence[GroupKey]],
-        show_progress: Callable[[int], None] = lambda num_pending: None,
-    ) -> None:
+    def wait(self, list_pending: Callable[[], Sequence[GroupKey]]) -> None:
         """Keep generation running until `list_pending`, which lists the unfinished prompts, returns an empty list.
 
-        `show_progress` is called with the number of unfinished prompts whenever that number changes. If none finishes
-        for a long time, the samplers' status is logged.
+        If no token is generated for a long time, the samplers' status is logged.
 
         Raises:
             RolloutError: too few samplers are left.
             StorageError: a write to the log failed or took longer than deadlines.save_seconds.
             VotingError: voting failed. See `VotingService.fetch`.
         """
-        num_pending = -1
-        while True:
-            missing = list_pending()
-            if len(missing) != num_pending:
-                num_pending = len(missing)
-                show_progress(num_pending)
-            if not missing:
-                return
-            self.poll(POLL_SECONDS)
-            if time.monotonic() - max(self._last_finished, self._last_stall_log) > STALL_SECONDS:
-                self._log_stall(missing)
-            self._check_signals()
+        missing = list_pending()
+        requests = [request for key in missing if (request := self.groups[key].request) is not None]
+        with GenerationTask(requests, self._actors.pools) as task:
+            while missing:
+                self.poll(POLL_SECONDS)
+                self._check_signals()
+                missing, now = list_pending(), time.monotonic()
+                if now - task.refreshed_at >= COUNT_SECONDS:
+                    task.refresh(set(missing))
+                if missing and now - max(task.last_token_at, self._last_stall_log) > STALL_SECONDS:
+                    self._log_stall(missing, now - task.last_token_at)
 
-    def _log_stall(self, missing: Sequence[GroupKey]) -> None:
+    def _log_stall(self, missing: Sequence[GroupKey], seconds: float) -> None:
         self._last_stall_log = time.monotonic()
         ids = join_names([f"{key.role.value} {key.group_id}" for key in missing])
         activity = [line for pool in self._actors.pools for line in pool.describe()]
         if self._log_queue:
             activity.insert(0, f"{len(self._log_queue)} generated groups are waiting to be written to the log")
-        since = self._last_stall_log - self._last_finished
-        _LOG.info(f"No group has finished for {since:.0f} s. Pending groups: {ids}. Status: {'; '.join(activity)}")
+        _LOG.info(f"No new token for {seconds:.0f} s. Pending groups: {ids}. Status: {'; '.join(activity)}")
 
     def poll(self, seconds: float) -> None:
         """Handle any new results from the samplers, the disk writer, the voting workers and weight transfers.
@@ -313,7 +302,6 @@ class RolloutManager:
     def _queue_for_log(self, done: FinishedGroup) -> None:
         """Queue a prompt's completions for saving to disk. If the samplers failed to generate them, drop the prompt."""
         group = self.groups[done.request.key]
-        self._last_finished = time.monotonic()
         if done.receipt is None:
             self.groups.finish(group.key, EndState.QUARANTINED)
             return

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import queue
-import re
 import sys
 import time
 from collections.abc import Iterator
@@ -13,11 +11,9 @@ import pytest
 
 from quorum.benchmarks.harness import (
     BenchProcess,
-    report_progress,
     run_alternating,
     sample_memory,
     sampler_dtype,
-    showing_activity,
 )
 from quorum.errors import StageError
 from tests.support.worker_processes import left_after
@@ -81,16 +77,6 @@ def test_call_order_alternates_and_warm_up_is_discarded() -> None:
     steps = run_alternating(2, lambda: calls.append("a") or len(calls), lambda: calls.append("b") or len(calls))
     assert calls == ["b", "a", "a", "b", "b", "a"]
     assert steps == [(3, 4), (6, 5)]
-
-
-def test_last_progress_message_is_repeated_during_a_long_silence(monkeypatch: pytest.MonkeyPatch) -> None:
-    lines: queue.Queue[str] = queue.Queue()
-    monkeypatch.setattr("quorum.benchmarks.harness.QUIET_SECONDS", 0.01)
-    monkeypatch.setattr("quorum.benchmarks.harness.print_status", lines.put)
-    report_progress("loading")
-    with showing_activity():
-        assert lines.get(timeout=30) == "loading"
-        assert re.fullmatch(r"still running, \d+ s since: loading", lines.get(timeout=30))
 
 
 @pytest.mark.parametrize(("device", "wanted"), [("cuda", "bfloat16"), ("cpu", "float32")])

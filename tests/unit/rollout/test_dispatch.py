@@ -177,6 +177,26 @@ def test_sampler_that_hung_while_idle_is_marked_failed(monkeypatch) -> None:
     assert "produced no token for 301 s" in told[0] and "the actor does not respond" in told[0]
 
 
+def test_busy_sampler_reports_its_tokens_every_few_seconds(monkeypatch) -> None:
+    clock, pool = [0], make_pool(1)
+    monkeypatch.setattr("time.monotonic", lambda: clock[0])
+
+    def probe() -> Any:
+        reply: Future[Any] = Future()
+        reply.set_result(EngineProbe(tokens_generated=clock[0], num_running=1))
+        return answered(reply)
+
+    [sampler] = pool.samplers
+    sampler.actor.probe = SimpleNamespace(remote=probe)
+    pool.submit(make_request(1))
+    while clock[0] < 20:
+        clock[0] += 1
+        SamplerSupervisor.check_health(pool.supervisor)
+        pool._inbox.process_replies(0.0)
+        assert sampler.num_tokens > clock[0] - 3
+    assert sampler.num_completed == sampler.num_completions - 1
+
+
 def test_sampler_is_not_marked_failed_while_it_waits_for_a_tool(monkeypatch) -> None:
     """The call ends after 500 s, and the engine never produces a token."""
     clock, pool = [0.0], make_pool(1)

@@ -244,21 +244,13 @@ def test_greedy_pass_is_generated_last_and_saved_first(tmp_path: Path, overrides
     assert all((how.num_completions, how.temperature) == (1, 0) for key, _, how, _ in requests if key.role == "greedy")
 
 
-def test_progress_names_the_model_and_covers_all_passes(tmp_path: Path) -> None:
+def test_progress_names_the_evaluated_model(tmp_path: Path) -> None:
     policy, shown = mock.Mock(wraps=Policy(60)), []
-
-    def run(requests, step, recovered, show):
-        for num_done in range(len(requests)):
-            show(num_done + 1)
-        return requests
-
-    policy.run.side_effect = run
     evaluator = Evaluator(configured(tmp_path, "run.num_steps=20"), policy, mock.Mock(), PROMPTS[:2], 0, 0, True)
     for step in (0, 10):
         evaluator.run(step, 0, show_progress=shown.append)
     base, trained = "the base model on 2 held-out prompts", "the model after 10 steps on 2 held-out prompts"
-    assert shown[:5] == [base, *(f"{base}, {percent}% done" for percent in (25, 50, 75, 100))]
-    assert shown[5:] == [trained, f"{trained}, 50% done", f"{trained}, 100% done"]
+    assert shown == [base, trained]
 
 
 def test_greedy_pass_changes_neither_metrics_nor_hashes(tmp_path: Path) -> None:

@@ -77,7 +77,7 @@ def test_live_display_shows_the_resumed_step_and_survives_a_closed_terminal(monk
     monkeypatch.setenv("TERM", "xterm")
     ours, theirs = os.openpty()
     with os.fdopen(theirs, "w") as stream, Display(CONFIG, Path("runs/x"), live=True, stream=stream) as display:
-        display.steps_done = 3
+        display.begin_attempt(3)
         text = ""
         while "step 3/4" not in text:
             text += os.read(ours, 4096).decode(errors="replace")

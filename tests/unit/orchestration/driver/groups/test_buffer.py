@@ -135,7 +135,7 @@ class Rollout:
         for request in requests:
             self.groups.add(request.key)
 
-    def wait(self, list_pending: Callable[[], Sequence[GroupKey]], show_progress: Any = None) -> None:
+    def wait(self, list_pending: Callable[[], Sequence[GroupKey]]) -> None:
         while keys := list_pending():
             self.finish(keys[-1])
 
@@ -176,7 +176,7 @@ def group_ids(rollout: Rollout) -> list[int]:
 @pytest.mark.parametrize("bound", [0, 2])
 def test_scheduler_prefetches_up_to_the_staleness_bound(bound: int) -> None:
     scheduler, rollout = make_scheduler(bound)
-    slots = scheduler.next_groups(2, 0, lambda owed: None)
+    slots = scheduler.next_groups(2, 0)
     ahead = list(range(2 * (bound + 1)))
     assert group_ids(rollout) == ahead and [slot.key.group_id for slot in slots] == [0, 1]
     assert {request.allows_newer for request, _ in rollout.submitted} == {bound > 0}
@@ -203,11 +203,11 @@ def test_group_is_pending_until_its_teacher_group_finishes() -> None:
 def test_staleness_is_measured_in_versions_and_enforced() -> None:
     scheduler, rollout = make_scheduler(bound=1, version=5)
     rollout.versions = {0: 4, 1: 5}
-    assert [slot.age for slot in scheduler.next_groups(2, 5, lambda owed: None)] == [1, 0]
+    assert [slot.age for slot in scheduler.next_groups(2, 5)] == [1, 0]
     scheduler, rollout = make_scheduler(bound=1, version=5)
     rollout.versions = {0: 3}
     with pytest.raises(StageError, match="rollout.max_off_policy_steps"):
-        scheduler.next_groups(2, 5, lambda owed: None)
+        scheduler.next_groups(2, 5)
 
 
 def test_sampler_shortage_does_not_interrupt_an_update() -> None:
@@ -224,7 +224,7 @@ def test_voting_error_during_an_update_is_raised_afterwards(monkeypatch: pytest.
     monkeypatch.setattr(scheduler.rollout, "poll", pump)
     scheduler.poll_during_update(0.0)
     with pytest.raises(VotingError, match="no voter came up"):
-        scheduler.next_groups(1, 0, lambda owed: None)
+        scheduler.next_groups(1, 0)
 
 
 P = 2
@@ -341,6 +341,6 @@ def test_settings_unsupported_by_the_run_mode_are_rejected(
 def test_dropped_group_is_returned_without_metadata() -> None:
     scheduler, rollout = make_scheduler(bound=0)
     rollout.given_up = {GroupKey(0, Role.TRAIN, 1)}
-    first, second = scheduler.next_groups(2, 0, lambda owed: None)
+    first, second = scheduler.next_groups(2, 0)
     assert (first.receipt is not None, first.end_state) == (True, None)
     assert (second.receipt, second.end_state) == (None, EndState.QUARANTINED)

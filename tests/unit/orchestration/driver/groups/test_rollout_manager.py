@@ -17,8 +17,11 @@ from quorum.orchestration.driver.groups.group_state import Group
 from quorum.orchestration.driver.groups.rollout_manager import DraftCache, RolloutManager
 from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.orchestration.records.log_client import WriteAheadLog, is_lost
+from quorum.rollout.engine import EngineProbe
+from quorum.rollout.handle import SamplerHandle, Work
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import EndState, GroupKey, Role
+from quorum.utils.progress import describe_tasks
 from tests.support.builders import make_prompt
 from tests.support.captured_log import CapturedLog
 from tests.support.rollouts import make_request
@@ -52,6 +55,7 @@ class Pool:
 
     def __init__(self) -> None:
         self.finished: list[FinishedGroup] = []
+        self.samplers: list[SamplerHandle] = []
 
     def submit(self, request: Any) -> None:
         self.finished.append(FinishedGroup(request, SimpleNamespace(), "the group"))  # type: ignore[arg-type]
@@ -120,6 +124,26 @@ def test_hanging_log_write_raises_an_error_with_the_path(make_manager, monkeypat
     with pytest.raises(StorageError, match=r"runs/mine/groups .*deadlines\.save_seconds.*--resume"):
         manager.wait(lambda: [KEY])
     assert "train 0. Status: 1 generated groups are waiting to be written to the log; sampler-0 is idle" in said[0]
+
+
+def test_unfinished_group_shows_progress_and_stalls_only_when_tokens_stop(make_manager, monkeypatch) -> None:
+    now, shown, pool = [0], {}, Pool()
+    monkeypatch.setattr("time.monotonic", lambda: now[0])
+    said, manager = CapturedLog(), make_manager(pool, Future())
+    pool.samplers.append(sampler := SamplerHandle(0, None, None))
+    sampler.add(0, Work(manager.groups[KEY].request, ()))
+    size = sampler.num_completions
+
+    def poll(seconds: float) -> None:
+        shown[now[0]] = describe_tasks()[0], len(said)
+        now[0] += 10
+        sampler.note_probe(EngineProbe(tokens_generated=min(now[0], 200), num_running=size - now[0] // 100), size)
+
+    monkeypatch.setattr(manager, "poll", poll)
+    manager.wait(lambda: [KEY] if now[0] < 300 else [])
+    assert shown[10][0].startswith(f"0/{size} completions, 10 tokens, up to ")
+    assert shown[200][0].startswith(f"2/{size} completions, 200 tokens")
+    assert shown[260][1] == 0 and len(said) == 1 and "No new token for 70 s" in said[0]
 
 
 def test_group_lost_during_shutdown_is_not_resubmitted(make_manager) -> None:

@@ -1,0 +1,135 @@
+"""Estimates the time that a run still needs for its steps, evaluations, checkpoints and export."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from quorum.configs.schema import RunConfig
+from quorum.utils.progress import Task
+
+from ..records.jsonl import supersession
+
+RECENT_STEPS = 20
+"""The number of steps that are averaged. Older steps are ignored, because completion lengths change in training."""
+RECENT_PAUSES = 3
+"""The number of evaluations, and of checkpoints, that are averaged."""
+USUAL_RATIO = 1.3
+"""Generation times that differ by more than this factor are attributed to warm-up or to other hardware."""
+
+
+class _Step(NamedTuple):
+    learn_seconds: float
+    other_seconds: float
+    computed_tokens: float
+    is_warm_up: bool
+
+
+class TrainingTask(Task):
+    """Counts a run's steps, and estimates its time left from the `time/` metrics."""
+
+    def __init__(self, config: RunConfig) -> None:
+        super().__init__(config.run.num_steps, "steps")
+        self._config = config
+        self._steps: deque[_Step] = deque(maxlen=RECENT_STEPS)
+        self._evaluations: deque[float] = deque(maxlen=RECENT_PAUSES)
+        self._saves: deque[float] = deque(maxlen=RECENT_PAUSES)
+        self._steps_in_attempt = 0
+        # The monotonic time at which the next step should end, and the seconds needed after that. Other threads read
+        # the pair, so it is replaced as a whole.
+        self._forecast: tuple[float, float] | None = None
+
+    def restore(self, rows: Iterable[Mapping[str, Any]]) -> None:
+        """Take the durations of a resumed run's earlier attempts from its stored metrics."""
+        attempt = None
+        for row in rows:
+            if supersession(row) != attempt:
+                attempt, self._steps_in_attempt = supersession(row), 0
+            self._measure({name: value for name, value in row.items() if isinstance(value, int | float)})
+
+    def begin_attempt(self, steps_done: int) -> None:
+        """Continue from the checkpoint after `steps_done` steps. The next step counts as warm-up."""
+        self._steps_in_attempt = 0
+        self._advance(steps_done)
+
+    def finish_step(self, steps_done: int, values: Mapping[str, float]) -> None:
+        """Update the estimate with a step's metrics, which also time any evaluation and checkpoint before the step."""
+        self._measure(values)
+        self._advance(steps_done)
+
+    def seconds_left(self) -> float | None:
+        if self._forecast is None:
+            return None
+        next_step_ends, later_seconds = self._forecast
+        return max(0.0, next_step_ends - time.monotonic()) + later_seconds
+
+    def _measure(self, values: Mapping[str, float]) -> None:
+        if "time/step_seconds" not in values:
+            return
+        self._steps_in_attempt += 1
+        is_first = self._steps_in_attempt == 1
+        learn = values.get("time/learn_seconds", 0.0)
+        tokens = values.get("learn/num_tokens", 0.0) * (1 - values.get("learn/skipped_token_share", 0.0))
+        self._steps.append(_Step(learn, values["time/step_seconds"] - learn, tokens, is_first))
+        if self._steps_in_attempt == 2:
+            self._forget_other_hardware()
+        for name, durations in (("time/evaluation_seconds", self._evaluations), ("time/save_seconds", self._saves)):
+            if name in values and not (is_first and durations):  # A restart reuses stored work.
+                durations.append(values[name])
+
+    def _forget_other_hardware(self) -> None:
+        """Drop the steps of earlier attempts if this attempt runs at a clearly different speed."""
+        *earlier, first, second = self._steps
+        if earlier and _near(second.other_seconds, earlier) != second.other_seconds:
+            self._steps = deque([first, second], maxlen=RECENT_STEPS)
+
+    def _advance(self, steps_done: int) -> None:
+        self.update(steps_done)
+        if self._steps:
+            later = self._seconds_after(steps_done + 1)
+            self._forecast = time.monotonic() + self._seconds_after(steps_done) - later, later
+
+    def _seconds_after(self, steps_done: int) -> float:
+        """Return the time from the moment at which `steps_done` steps are complete to the end of the run."""
+        if steps_done > self.total:
+            return 0.0
+
+        def count(every_steps: int) -> int:
+            scheduled = range(steps_done + -steps_done % every_steps, self.total, every_steps) if every_steps else ()
+            return len(scheduled) + 1  # One more follows the last step.
+
+        config = self._config
+        num_evaluations = 0 if config.run.mode == "rollout_only" else count(config.evaluation.every_steps)
+        num_saves = max(count(config.checkpoint.every_steps), num_evaluations if config.checkpoint.keep_best else 0)
+        return (
+            (self.total - steps_done) * _mean_step_seconds(self._steps)
+            + num_evaluations * fmean(self._evaluations or [0.0])
+            + (num_saves + 1) * fmean(self._saves or [0.0])  # The export counts as one checkpoint.
+        )
+
+
+def _mean_step_seconds(steps: Sequence[_Step]) -> float:
+    """Return the mean duration of `steps` without warm-up.
+
+    Updates skip varying numbers of groups, so a warm-up step still tells how much work a step has. Its tokens are
+    counted at the speed of the other steps.
+    """
+    warm = [step for step in steps if not step.is_warm_up] or steps
+    seconds, tokens = sum(step.learn_seconds for step in warm), sum(step.computed_tokens for step in warm)
+
+    def duration(step: _Step) -> float:
+        if not step.is_warm_up:
+            return step.learn_seconds + step.other_seconds
+        learn = min(step.learn_seconds, step.computed_tokens * seconds / tokens) if tokens else step.learn_seconds
+        return learn + _near(step.other_seconds, warm)
+
+    return fmean(map(duration, steps))
+
+
+def _near(seconds: float, steps: Sequence[_Step]) -> float:
+    """Clip `seconds` to the usual range of the time that `steps` spent outside the update."""
+    mean = fmean(step.other_seconds for step in steps)
+    return min(max(seconds, mean / USUAL_RATIO), mean * USUAL_RATIO)
