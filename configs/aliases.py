@@ -130,6 +130,13 @@ def translate_foreign_name(name: str) -> str | None:
     return next((HERE[end] for first in range(len(parts)) if (end := ".".join(parts[first:])) in HERE), None)
 
 
+def conversion_hint(name: str) -> str:
+    """Return text that converts another trainer's setting `name` from epochs to steps, or "" for any other setting."""
+    if name.rpartition(".")[2] not in ("num_episodes", "num_train_epochs", "total_epochs"):
+        return ""
+    return " (It counts steps, not epochs: steps = epochs x training prompts / rollout.prompts_per_step.)"
+
+
 def leaves(name: str, value: object) -> Iterator[str]:
     """Yield the dotted name of each setting in `value`, which is the content of the section called `name`.
 

@@ -11,12 +11,17 @@ from pydantic import BaseModel, ValidationError
 from quorum.errors import ConfigError, nearest
 from quorum.registry import Options, Registry
 
-from .aliases import leaves, translate_foreign_name
+from .aliases import conversion_hint, leaves, translate_foreign_name
 from .schema import Plugin, RunConfig
 from .spelling import intended_name
 
 _MAX_SHOWN = 60
 """Maximum number of characters of an invalid value that an error message quotes."""
+_HOW_TO_SET = {
+    **dict.fromkeys(("model", "model.path"), ". Set model.path, or pass --model NAME."),
+    **dict.fromkeys(("data", "data.train"), ". Set data.train.0.path, or pass --data FILE."),
+}
+"""The advice for a missing setting that has a command-line option."""
 
 
 def dotted(location: Iterable[str | int]) -> str:
@@ -78,7 +83,7 @@ def describe(
             theirs = _translated(name, detail["input"]) if root is RunConfig else []
             lines += theirs or [f"{name}: unknown key{_suggest_key(location, prefix, root)}"]
         elif kind == "missing":
-            lines.append(f"{name}: missing{_description_suffix(location)}")
+            lines.append(f"{name}: missing{_description_suffix(location)}{_HOW_TO_SET.get(name, '')}")
         elif kind == "value_error":
             messages = text.removeprefix("Value error, ").splitlines()
             lines += [f"{name}: {line}" if name else line for line in messages]
@@ -126,10 +131,11 @@ def _section_of(annotation: Any) -> tuple[type[BaseModel] | None, bool]:
     return None, False
 
 
-# These command-line options of other trainers match no Quorum setting. Each value says what to write instead.
+# These command-line options match no single Quorum setting. Each value says what to write instead.
 _NO_SETTINGS = {
     "config": "only the file name, without an option",
     "config_file": "only the file name, without an option",
+    "data": "data.train.0.path=FILE for training prompts, or evaluation.data.0.path=FILE for held-out prompts",
     "resume_from_checkpoint": "--resume RUN",
     "load_checkpoint": "--resume RUN",
 }
@@ -146,7 +152,9 @@ def suggest_override_syntax(word: str) -> str:
     if word.startswith("-") and name in _NO_SETTINGS:
         return f"write {_NO_SETTINGS[name]}"
     ours = name if "." in name and section_at(name.split(".")[:1]) else _guess_setting(name)
-    return f"write {translate_foreign_name(ours) or ours}={value if equals else 'VALUE'}" if ours else ""
+    conversion = conversion_hint(name)
+    shown = value if equals and not conversion else "VALUE"
+    return f"write {translate_foreign_name(ours) or ours}={shown}{conversion}" if ours else ""
 
 
 def _guess_setting(name: str) -> str | None:
@@ -188,7 +196,7 @@ def _translated(name: str, value: object) -> list[str]:
         return []
     inside = list(leaves(name, value))
     known = {one: ours for one in inside if (ours := _guess_setting(one))}
-    lines = [f"{one}: unknown key; did you mean {ours}?" for one, ours in known.items()]
+    lines = [f"{one}: unknown key; did you mean {ours}?{conversion_hint(one)}" for one, ours in known.items()]
     if lines and len(known) < len(inside):
         lines.append(f"{name}: unknown key; {len(inside) - len(known)} more settings in it are not known here")
     return lines
@@ -213,7 +221,7 @@ def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: t
         if len(elsewhere) == 1 and "_" in key and elsewhere[0].count(".") == 1 and not _scope_of(name):
             close = elsewhere[0]
     if close:
-        return f"; did you mean {close}?"
+        return f"; did you mean {close}?{conversion_hint(name)}"
     if not own:
         return " (it has no options)"
     similar = f". A similar name exists in another section, where its effect may differ: {', '.join(elsewhere)}"

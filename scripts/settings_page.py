@@ -24,7 +24,7 @@ PAGE = ROOT / "docs/reference/settings.md"
 TOP = """# Settings
 
 This page lists every setting by its dotted name. `learner.learning_rate=1e-6` on the command line is the same as
-`learner: {learning_rate: 1e-6}` in a YAML file. `quorum train CONFIG --dry-run` prints the values that a run would use.
+`learner: {learning_rate: 1e-6}` in a YAML file. `quorum train CONFIG --dry-run > all.yaml` saves a run's values.
 
 A setting that selects a plug-in takes either a name, as in `rule: soft`, or a name with options, as in
 `rule: {name: soft, options: {weight: mean_logprob}}`. You can also [write your own](../how-to/write-plugins.md).

@@ -154,6 +154,7 @@ audit/pass_rate_share_third_quarter | share | Fraction of groups with a pass rat
 audit/pass_rate_share_last_quarter | share | Fraction of groups with a pass rate in (0.75, 1)
 audit/pass_rate_share_one | share | Fraction of groups in which every completion is correct
 audit/reference_similarity | share | Mean similarity of the step's records, tool calls or texts to the ground truth
+audit/num_labels | count | Number of groups in the step that have a pseudo-label and a ground-truth answer
 audit/num_references | count | Number of groups in the step that have a ground-truth answer
 eval/agreement_mean | share | Mean fraction of a prompt's completions that give its most common answer
 eval/margin_mean | share | Mean lead of the most common answer over the runner-up, as a fraction of the completions

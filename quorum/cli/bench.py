@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from textwrap import wrap
@@ -14,6 +15,7 @@ import typer
 from ..errors import ConfigError
 from ..utils.progress import Heartbeat
 from ..utils.terminal import print_escaped, print_status
+from .common import Data
 from .submit import Env, RuntimeEnvOption, parse_job_options, show
 
 if TYPE_CHECKING:
@@ -50,7 +52,7 @@ OPTIONS: Mapping[str, Mapping[str, object]] = {
     "pipeline --workload": {"workload": "natural"},
     "pipeline --against trl": {"workload": "spread"},
     "rollout": {"samplers": [1, 2, 4], "model": "3m-spread"},
-    RUN: {"config": None, "overrides": [], "samplers": [], "steps": None, "warm_up": 1},
+    RUN: {"config": None, "overrides": [], "samplers": [], "steps": None, "warm_up": 1, "model": None, "data": None},
 }
 """The options that define each benchmark mode's workload, with their defaults.
 
@@ -73,6 +75,14 @@ Workload = Annotated[
         help="Mode `pipeline`: `natural` or `natural-defaults` (SmolLM2-135M-Instruct on word problems). "
         "With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B), "
         "`pretrained` or `pretrained-adaptive` (both SmolLM2-135M-Instruct)."
+    ),
+]
+BenchModel = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="Mode `run`: Hub name or directory of the model. Mode `rollout`: the architecture to run with random "
+        "weights: qwen2.5-0.5b to 72b, llama-3.1-8b, qwen3-14b or tiny. It defaults to a model of 3.2M parameters.",
     ),
 ]
 Against = Annotated[
@@ -146,14 +156,8 @@ def bench(
         Path | None, typer.Option("--json", metavar="FILE", help="Write the result and machine details to FILE.")
     ] = None,
     workload: Workload = None,
-    model: Annotated[
-        str | None,
-        typer.Option(
-            metavar="SHAPE",
-            help="Mode `rollout`: the model architecture to run with random weights: qwen2.5-0.5b to 72b, "
-            "llama-3.1-8b, qwen3-14b or tiny. Defaults to a model of 3.2M parameters.",
-        ),
-    ] = None,
+    model: BenchModel = None,
+    data: Data = None,
     keep: Annotated[Path | None, typer.Option(help="Keep generated models, prompts and runs in this folder.")] = None,
 ) -> None:
     """Measure the throughput of your configuration or of one component, and print it as a table and as JSON.
@@ -174,12 +178,17 @@ def bench(
     flags |= {"--calibrate": calibrate, "--layouts": layouts}
     flags["--workload"] = name == "pipeline" and workload is not None and not any(flags.values())
     mode, job = _select_mode(name, flags), JobOptions(address, working_dir, env, runtime_env)
-    given = {"config": config, "overrides": overrides or None, "samplers": _parse_counts(samplers)}
+    given = {
+        "config": config,
+        "overrides": overrides or None,
+        "samplers": _parse_counts(samplers),
+        "data": data or None,
+    }
     options = _resolve_options(mode, given | {"steps": steps, "warm_up": warm_up, "workload": workload, "model": model})
     _check_run_options(mode, job, chart)
     if mode == RUN:
         source = context.get_parameter_source("seed")
-        options, seed = _resolve_run(options, repeats, seed if source and source.name != "DEFAULT" else None)
+        options, seed = _resolve_run(options, job, repeats, seed if source and source.name != "DEFAULT" else None)
     stored_name = mode.replace(" --against", "").replace(" --", "-").replace(" ", "-")
     described = options | ({"against": "trl"} if flags["--against trl"] else {})
     baselines = {file: read_baseline(Path(file), stored_name, {"seed": seed, **described}) for file in files}
@@ -222,19 +231,32 @@ def _measure_fixed(
     return result
 
 
-def _resolve_run(options: Mapping[str, Any], repeats: int, seed: int | None) -> tuple[dict[str, Any], int]:
+def _resolve_run(
+    options: Mapping[str, Any], job: JobOptions, repeats: int, seed: int | None
+) -> tuple[dict[str, Any], int]:
     """Validate the options of `quorum bench run`, and return (options with defaults filled in, the run's seed).
 
-    `repeats` is the default for --steps. A `seed` other than None overrides `run.seed`.
+    `repeats` is the default for --steps. A `seed` other than None overrides `run.seed`. The options --model and --data
+    become overrides too.
     """
     from quorum.orchestration.config_loader import load_run_config
+
+    from ..inputs.job_paths import path_in_job
+    from ..inputs.options import with_options
 
     if options["config"] is None:
         raise ConfigError(
             "`quorum bench run` needs a preset name or a YAML file, as in `quorum bench run my.yaml --samplers 1,2`."
         )
     overrides = [*options["overrides"], *([] if seed is None else [f"run.seed={seed}"])]
-    complete = {**options, "overrides": overrides, "steps": options["steps"] or repeats}
+    complete = dict(options)
+    model, data = complete.pop("model"), complete.pop("data")
+    locate: Callable[[str], str] = str
+    if job.address is not None:
+        locate = partial(path_in_job, *parse_job_options(job.working_dir or ".", job.runtime_env, job.env))
+    # A directory named after the time would make the overrides differ from those of every baseline.
+    overrides = with_options(options["config"], overrides, model=model, data=data, locate=locate, run_name="bench")
+    complete |= {"overrides": overrides, "steps": options["steps"] or repeats}
     return complete, load_run_config(options["config"], overrides).run.seed
 
 

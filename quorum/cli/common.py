@@ -22,3 +22,15 @@ Address = Annotated[
     str | None,
     typer.Option("--address", help="Address of the Ray cluster, as http://HEAD:8265. Defaults to RAY_ADDRESS."),
 ]
+Model = Annotated[
+    str | None, typer.Option("--model", metavar="NAME", help="Hub name or directory of the model to train.")
+]
+Data = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--data",
+        metavar="FILE",
+        help="Prompts as a CSV, JSONL or Parquet file, or a Hub name. Answers are optional. Unless evaluation.data "
+        "is set, 10% of each file's prompts are held out, but at most 200. Repeat the option for several files.",
+    ),
+]

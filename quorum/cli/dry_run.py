@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterable, Iterator, Sequence
 
 from quorum.configs.choices import describe_choices
 from quorum.configs.load import dump_config
@@ -11,7 +12,7 @@ from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
 from quorum.orchestration.driver.startup.checked_run import check_run
 from quorum.orchestration.driver.startup.data_summary import data_lines
-from quorum.orchestration.driver.startup.plan_text import plan_lines
+from quorum.orchestration.driver.startup.plan_text import note_lines, plan_lines
 from quorum.orchestration.driver.startup.preflight import Preflight
 from quorum.orchestration.records.run_dir import as_stored
 
@@ -20,25 +21,30 @@ from ..utils.terminal import counted, print_escaped
 
 
 def print_dry_run(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
-    """Print the dry run's configuration, plan and summary. `typed` holds the overrides that the user wrote."""
+    """Print the dry run's plan, summary and warnings. `typed` holds the overrides that the user wrote."""
     run = check_run(config, overrides, resume)
     resolved, checked, path = run.config, run.checked, run.resumed
     earlier = [] if path is None else choices_in_force(resolved, path)
-    print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))
-    print_escaped("# resource plan")
-    for line in plan_lines(resolved, checked):
-        print_escaped(f"#   {line}")
-    for line in describe_choices([*earlier, *run.choices]):
-        print_escaped(f"#   automatic        {line}")
-    for note in run.resume_notes:
-        print_escaped(f"#   note             {note}")
-    print_escaped("# summary")
-    for line in _summary_lines(resolved, checked, typed):
+    if sys.stdout.isatty():
+        print_escaped("# To see all settings, redirect this output, as in `--dry-run > settings.yaml`.")
+    else:
+        print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))
+    automatic = [f"automatic        {line}" for line in describe_choices([*earlier, *run.choices])]
+    _print_section("resource plan", [*plan_lines(resolved, checked), *automatic])
+    _print_section("summary", _summary_lines(resolved, checked, typed))
+    if notes := [*(f"note             {note}" for note in run.resume_notes), *note_lines(resolved, checked)]:
+        _print_section("notes and warnings", notes)
+
+
+def _print_section(title: str, entries: Iterable[str]) -> None:
+    """Print a section as YAML comments. An entry can have several lines."""
+    print_escaped(f"# {title}")
+    for line in "\n".join(entries).split("\n"):
         print_escaped(f"#   {line}")
 
 
 def _summary_lines(config: RunConfig, checked: Preflight, overrides: Sequence[str]) -> Iterator[str]:
-    """Yield the last lines of a dry run. `overrides` holds the settings that the user typed."""
+    """Yield the summary of a dry run. `overrides` holds the settings that the user typed."""
     rollout, terms = config.rollout, config.voting.rewards
     yield f"run directory    {config.run.dir}"
     yield f"model            {config.model.path}, on {checked.plan.device}"

@@ -12,6 +12,7 @@ import typer
 
 from ..errors import ConfigError
 from ..utils.terminal import print_escaped, print_status
+from .common import Data, Model
 
 if TYPE_CHECKING:
     from quorum.configs.schema import RunConfig
@@ -36,6 +37,8 @@ HostMemory = Annotated[
 def plan(
     config: Annotated[str | None, typer.Argument(help="Preset name or YAML file. Not needed with --check.")] = None,
     overrides: Annotated[list[str] | None, typer.Argument(help="Settings as section.field=value.")] = None,
+    model: Model = None,
+    data: Data = None,
     gpus: Annotated[int | None, typer.Option("--gpus", min=1, help="Total number of GPUs. Defaults to 8.")] = None,
     gpu_memory: Annotated[
         float | None,
@@ -97,10 +100,13 @@ def plan(
     from quorum.orchestration.planning.plan_output import render
     from quorum.orchestration.planning.shape import find_device
 
-    loaded = load_run_config(config, overrides or [])
+    from ..inputs.options import with_options
+
+    overrides = with_options(config, overrides or [], model=model, data=data)
+    loaded = load_run_config(config, overrides)
     if loaded.cluster.device == "cpu":
         _refuse_gpu_options(given)
-        _print_machine(config, overrides or [])
+        _print_machine(config, overrides)
         return
     device = find_device(device_name or "h100")
     hardware = Hardware(
@@ -160,13 +166,13 @@ def _load_rates(source: str) -> Rates:
 def _print_machine(config: str, overrides: Sequence[str]) -> None:
     """Print the memory and disk that a CPU run would need on this machine."""
     from quorum.configs.choices import describe_choices
-    from quorum.orchestration.driver.startup.plan_text import plan_lines
+    from quorum.orchestration.driver.startup.plan_text import note_lines, plan_lines
     from quorum.orchestration.driver.startup.preflight import preflight
     from quorum.orchestration.driver.startup.resume import config_of_run
 
     resolved, _ = config_of_run(config, overrides, None)
     checked = preflight(resolved, new_run=False)
-    for line in (*plan_lines(resolved, checked), *describe_choices(checked.choices)):
+    for line in (*plan_lines(resolved, checked), *describe_choices(checked.choices), *note_lines(resolved, checked)):
         print_escaped(line)
 
 
@@ -190,7 +196,7 @@ def _check_mode_options(given: Set[str]) -> None:
 
 
 def _refuse_gpu_options(given: Set[str]) -> None:
-    if wrong := sorted(given - {"CONFIG", "overrides"}):
+    if wrong := sorted(given - {"CONFIG", "overrides", "--model", "--data"}):
         raise ConfigError(
             f"cluster.device is cpu, so these GPU options do not apply: {', '.join(wrong)}. Remove them, or set "
             "cluster.device=cuda."

@@ -6,6 +6,7 @@ import re
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
@@ -13,7 +14,7 @@ import typer
 
 from ..errors import ConfigError, ResourceError
 from ..utils.terminal import format_table, print_escaped, shell_quote
-from .common import Address
+from .common import Address, Data, Model
 
 if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs, Submission
@@ -74,6 +75,8 @@ def submit(
     ] = False,
     env: Env = None,
     runtime_env: RuntimeEnvOption = None,
+    model: Model = None,
+    data: Data = None,
 ) -> None:
     """Submit a run to a Ray cluster, print its log and exit with its exit code. Ctrl-C does not stop the run.
 
@@ -89,10 +92,13 @@ def submit(
     from quorum.orchestration.jobs.client import Jobs
     from quorum.orchestration.jobs.submissions import submission_from_config
 
+    from ..inputs.job_paths import path_in_job
+    from ..inputs.options import with_options
+
     upload, environment = parse_job_options(working_dir, runtime_env, env)
     wanted = submission_from_config(
         config,
-        overrides or [],
+        with_options(config, overrides or [], model=model, data=data, locate=partial(path_in_job, upload, environment)),
         name=name,
         retries=retries,
         working_dir=upload,

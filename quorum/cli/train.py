@@ -13,6 +13,7 @@ from ..utils.ray_job import is_ray_job, refuse_run_dir_in_upload
 from ..utils.result_line import print_result_line
 from ..utils.signals import exit_on_signal
 from ..utils.terminal import print_escaped, print_status
+from .common import Data, Model
 
 if TYPE_CHECKING:
     from ..api import RunResult
@@ -44,21 +45,13 @@ def train(
     dry_run: Annotated[
         bool,
         typer.Option(
-            "--dry-run", help="Run the checks and print the resolved configuration and resource plan, without training."
+            "--dry-run",
+            help="Run the checks and print the plan, without training. Redirected output also has the full "
+            "configuration, as YAML.",
         ),
     ] = False,
-    model: Annotated[
-        str | None, typer.Option("--model", metavar="NAME", help="Hub name or directory of the model to train.")
-    ] = None,
-    data: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--data",
-            metavar="FILE",
-            help="Prompts as a CSV, JSONL or Parquet file, or a Hub name. Answers are optional. Unless evaluation.data "
-            "is set, 10% of each file's prompts are held out, but at most 200. Repeat the option for several files.",
-        ),
-    ] = None,
+    model: Model = None,
+    data: Data = None,
 ) -> None:
     """Train a model on unlabeled prompts by rewarding the completions that agree with the majority answer.
 

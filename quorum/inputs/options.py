@@ -1,11 +1,11 @@
-"""Converts the options `--model` and `--data` of `quorum train` to overrides."""
+"""Converts the options `--model` and `--data` of `train`, `submit`, `plan` and `bench run` to overrides."""
 
 from __future__ import annotations
 
 import json
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from quorum.configs.dictionaries import as_override
 from quorum.configs.load import given_value, own_source_options, own_value, source_like
@@ -19,20 +19,27 @@ def with_options(
     *,
     model: str | None,
     data: str | Sequence[str] | None,
-    is_resumed: bool,
+    is_resumed: bool = False,
+    locate: Callable[[str], str] = str,
+    run_name: str | None = None,
 ) -> list[str]:
     """Return `overrides` with the settings that the options stand for.
 
     A new run also gets a directory and held-out prompts, unless the user has set them.
+
+    Args:
+        locate: Returns the name under which the run finds a path, which can differ inside a Ray job.
+        run_name: The default directory under `runs/`. None names it after the data and the time.
     """
     files = [data] if isinstance(data, str) else list(data or ())
     paths = {"model.path": model} | {f"data.train.{index}.path": file for index, file in enumerate(files)}
-    words = [*overrides, *(as_override(one) for one in paths.items() if one[1] is not None)]
+    words = [*overrides, *(as_override((key, locate(path))) for key, path in paths.items() if path is not None)]
     if is_resumed or (model is None and not files):
         return words
     if own_value(config, "run.dir") is None and given_value(None, overrides, "run.dir") is None:
         name = re.sub(r"[^\w-]", "", path_name(files[0] if files else config or "")) or "run"
-        words.append(as_override(("run.dir", f"runs/{name}-{time.strftime('%Y%m%d-%H%M%S')}")))
+        folder = run_name or f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
+        words.append(as_override(("run.dir", f"runs/{folder}")))
     if files:
         shared = own_source_options(config, "data.train")
         options = [shared | json.loads(source_like(config, file)) if config else {} for file in files]

@@ -14,7 +14,7 @@ from .reward_trial import trial_notes
 
 
 def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
-    """Yield the lines of the `--dry-run` plan: actors, memory, disk, prompts, step size and notes."""
+    """Yield the lines of the `--dry-run` plan: actors, memory, disk, prompts and step size."""
     yield from checked.plan.describe()
     for index, line in enumerate(checked.memory):
         yield f"{'' if index else 'memory':<16} {line}"
@@ -33,6 +33,10 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     if any(source.share is not None for source in config.data.train):
         seen = f"a prompt is seen {often} times on average"
     yield f"total            {counted(steps, 'step')}; {seen}"
+
+
+def note_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
+    """Yield the warnings of the checks and of a trial call of each reward function."""
     for note in (*checked.notes, *trial_notes(config.voting, checked.train.prompts)):
         yield f"note             {note}"
 

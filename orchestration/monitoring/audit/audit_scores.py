@@ -365,6 +365,7 @@ def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
             name: _weighted_mean((score, own == number) for score, own in bins)
             for number, name in enumerate(PASS_RATE_BINS)
         },
+        "audit/num_labels": float(len(labelled)),
         "audit/num_references": float(len(scores)),
         **_similarity_metric("audit/reference_similarity", [scores]),
     }

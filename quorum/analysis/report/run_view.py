@@ -124,11 +124,17 @@ class RunView(RunReader):
 
     def label_accuracy(self) -> list[str]:
         """Format the pseudo-label accuracy of the first and the last steps with its number of prompts, if known."""
-        name, counts = "audit/label_accuracy", self.series("audit/num_references")
-        return [
-            f"{share(value)} on {counted(round(sum(counts.get(step, 0) for step in steps)), 'prompt')}"
-            for value, steps in zip(self.ends(name) or (), self.end_steps(name), strict=False)
-        ]
+        name = "audit/label_accuracy"
+        values, labels, references = map(self.series, (name, "audit/num_labels", "audit/num_references"))
+
+        def describe(steps: list[int]) -> str:
+            # Earlier releases stored only a count that includes the prompts without a pseudo-label.
+            bound = "" if labels.keys() >= set(steps) else "at most "
+            counts = [labels.get(step, references.get(step, 0)) for step in steps]
+            mean = fmean([values[step] for step in steps], None if bound else counts)
+            return f"{share(mean)} on {bound}{counted(round(sum(counts)), 'prompt')}"
+
+        return list(map(describe, self.end_steps(name))) if values else []
 
     def transitions(self, between: Between = None) -> Transitions | None:
         """Compare two evaluations and find the prompts whose majority answer became or stayed right or wrong.

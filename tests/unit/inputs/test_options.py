@@ -187,3 +187,14 @@ def test_probe_keeps_its_preset_wherever_that_can_run(monkeypatch):
     assert probe.default_preset(["cluster.device=cpu"]) == probe.default_preset(["cluster.address=auto"]) == "srt"
     monkeypatch.setattr(probe, "detect_device", lambda: "cuda")
     assert probe.default_preset([]) == "srt"
+
+
+def test_dry_run_in_a_terminal_is_short_and_ends_with_warnings(model, capsys, monkeypatch):
+    Path("p.csv").write_text("question,my_answer\n" + "".join(f"{i}+1=,{i + 1}\n" for i in range(30)))
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    limits = ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]
+    with pytest.raises(SystemExit):
+        run(["train", "stable", "--model", model, "--data", "p.csv", *limits, "--dry-run"])
+    output = capsys.readouterr().out
+    assert yaml.safe_load(output) is None
+    assert "my_answer" in output.partition("# summary")[2].partition("# notes and warnings")[2]

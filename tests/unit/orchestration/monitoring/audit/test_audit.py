@@ -13,6 +13,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
+from quorum.analysis.report.run_view import RunView
 from quorum.data.ground_truth.references import read_label_rows
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.audit.auditor import run as run_audit
@@ -39,6 +40,7 @@ def test_training_step_is_scored_against_ground_truth(run: Path) -> None:
     (row,) = read_rows(run / "audit/labels.jsonl")
     assert (row["step"], row["branch"], row["incarnation"]) == (0, 0, 0)
     assert row["audit/num_references"] == 3
+    assert RunView(run).label_accuracy()[0] == "50% on 2 prompts"
     assert row["audit/label_accuracy"] == 1 / 2
     assert row["audit/reward_accuracy"] == (4 + 1) / 8
     assert row["audit/average_accuracy"] == pytest.approx((3 / 4 + 1 / 4 + 0) / 3)

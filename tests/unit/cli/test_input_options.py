@@ -1,0 +1,111 @@
+"""`submit`, `plan` and `bench run` read `--model` and `--data` as `train` does. No cluster is contacted."""
+
+import shutil
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from quorum import load_config
+from quorum.cli.main import run
+from quorum.data.sources.rows import read_rows
+from quorum.inputs.options import with_options
+from quorum.orchestration.driver.startup.resume import config_of_run
+from quorum.orchestration.records.run_dir import RunDir
+
+MODEL = str(Path(load_config("demo").model.path).absolute())
+SUBMIT = ("submit", "stable", "--model", MODEL, "run.dir=/shared/a")
+
+
+@pytest.fixture(autouse=True)
+def submitted(tmp_path, monkeypatch):
+    (tmp_path / "project/sub").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "project")
+    for name in ("sub/p.csv", "../p.csv", "ignored.csv"):
+        Path(name).write_text("prompt\n" + "".join(f"{i}+1=\n" for i in range(50)))
+    Path(".gitignore").write_text("ignored.csv")
+    monkeypatch.setattr("quorum.orchestration.jobs.client.Jobs", Mock())
+    monkeypatch.setattr("quorum.cli.submit._submit", submit := Mock())
+    return submit
+
+
+def exit_code(*words):
+    with pytest.raises(SystemExit) as end:
+        run(list(words))
+    return end.value.code
+
+
+def split(overrides):
+    config = load_config("stable", overrides)
+    return [[row.key for row in read_rows(one, None)] for one in (*config.data.train, *config.evaluation.data)]
+
+
+def split_of_train():
+    return split(with_options("stable", [], model=MODEL, data="sub/p.csv"))
+
+
+@pytest.mark.parametrize(
+    ("data", "upload"),
+    [("sub/p.csv", "."), ("sub/p.csv", "sub"), ("p.csv", "sub"), ("{}/project/sub/p.csv", "."), ("{}/p.csv", ".")],
+)
+def test_job_finds_the_data_and_holds_out_the_same_prompts(data, upload, tmp_path, monkeypatch, submitted):
+    expected = split_of_train()
+    assert not exit_code(*SUBMIT, "--data", data.format(tmp_path), "--working-dir", upload)
+    monkeypatch.chdir(shutil.copytree(upload, tmp_path / "job"))
+    shutil.rmtree(tmp_path / "project")
+    assert split(submitted.call_args.args[1].words[1:]) == expected and len(expected[1]) == 5
+
+
+@pytest.mark.parametrize(
+    ("data", "upload", "reason"),
+    [
+        ("../p.csv", ".", "outside the uploaded directory"),
+        ("sub/p.csv", "none", "is not uploaded"),
+        ("ignored.csv", ".", "the upload leaves out"),
+        ("typo.csv", ".", "does not exist"),
+    ],
+)
+def test_data_that_the_job_would_lack_is_refused(data, upload, reason, submitted, capsys):
+    assert exit_code(*SUBMIT, "--data", data, "--working-dir", upload) == 2
+    assert reason in capsys.readouterr().err and not submitted.called
+
+
+@pytest.mark.parametrize("preset", ["stable", "auto"])
+def test_same_submission_can_resume_its_run(preset, tmp_path, submitted):
+    assert not exit_code("submit", preset, "--model", MODEL, "--data", "sub/p.csv", f"run.dir={tmp_path}/a", "--resume")
+    words = [*submitted.call_args.args[1].words[1:], "cluster.address=local"]
+    config, _ = config_of_run(preset, words, None)
+    RunDir.create(config)
+    resumed, _ = config_of_run(None, words, tmp_path / "a")
+    assert (resumed.data, resumed.evaluation) == (config.data, config.evaluation)
+
+
+def test_benchmark_has_the_same_split_and_repeatable_options(monkeypatch):
+    monkeypatch.setattr("quorum.cli.bench._measure_run", measure := Mock())
+    assert not exit_code("bench", "run", "stable", "--model", MODEL, "--data", "sub/p.csv")
+    options = measure.call_args.args[0]
+    assert options.keys() == {"config", "overrides", "samplers", "steps", "warm_up"}
+    assert split(options["overrides"]) == split_of_train()
+    assert load_config("stable", options["overrides"]).run.dir == "runs/bench"
+
+
+def test_plan_takes_the_options_for_cpus_and_gpus(capsys):
+    words = ["plan", "stable", "--model", MODEL, "--data", "sub/p.csv"]
+    words += ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]
+    assert not exit_code(*words, "--gpus", "1") and not exit_code(*words, "cluster.device=cpu")
+    assert "45 to train on" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("train stable --data sub/p.csv --dry-run", "--model NAME"),
+        ("train stable --model ./m --dry-run", "--data FILE"),
+        ("train demo num_train_epochs=1 --dry-run", "epochs x training prompts"),
+        ("train demo trainer.total_epochs=1 --dry-run", "epochs x training prompts"),
+        ("controls demo --data p.csv", "data.train.0.path=FILE"),
+        ("bench vote --data p.csv", "only with `quorum bench run`"),
+    ],
+)
+def test_common_mistakes_get_their_fix(command, advice, capsys):
+    assert exit_code(*command.split()) == 2 and advice in capsys.readouterr().err
