@@ -28,6 +28,18 @@ RatesSource = Annotated[
         "file of rates, or a run.",
     ),
 ]
+GpuMemory = Annotated[
+    float | None,
+    typer.Option(
+        "--gpu-memory", min=1, help="Memory per GPU in GB (10^9 bytes). The default depends on --device-name."
+    ),
+]
+ScaleResult = Annotated[
+    Path | None,
+    typer.Option(
+        "--fit", help="With --scale-study: estimate the driver's overhead from this output of `quorum bench scale`."
+    ),
+]
 HostMemory = Annotated[
     float | None,
     typer.Option("--host-memory", min=1, help="Host memory per node in GB (10^9 bytes). Not checked by default."),
@@ -40,12 +52,7 @@ def plan(
     model: Model = None,
     data: Data = None,
     gpus: Annotated[int | None, typer.Option("--gpus", min=1, help="Total number of GPUs. Defaults to 8.")] = None,
-    gpu_memory: Annotated[
-        float | None,
-        typer.Option(
-            "--gpu-memory", min=1, help="Memory per GPU in GB (10^9 bytes). The default depends on --device-name."
-        ),
-    ] = None,
+    gpu_memory: GpuMemory = None,
     gpus_per_node: Annotated[
         int | None, typer.Option("--gpus-per-node", min=1, help="Number of GPUs on each node. Defaults to 8.")
     ] = None,
@@ -67,12 +74,7 @@ def plan(
     scale_study: Annotated[
         bool, typer.Option("--scale-study", help="Estimate runs of 1.5B to 72B parameters on up to 1,000 GPUs.")
     ] = False,
-    fit: Annotated[
-        Path | None,
-        typer.Option(
-            "--fit", help="With --scale-study: estimate the driver's overhead from this output of `quorum bench scale`."
-        ),
-    ] = None,
+    fit: ScaleResult = None,
     seed: Annotated[int | None, typer.Option(min=0, help="With --check: random seed. Defaults to 0.")] = None,
 ) -> None:
     """Estimate a run's memory and step time from its configuration and the model's config.json.

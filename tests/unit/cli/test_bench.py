@@ -94,7 +94,7 @@ def test_every_fixed_workload_mode_takes_its_listed_options(typed: str) -> None:
         (["nothing"], "one of: run, elastic"),
         (["run"], "needs a preset name or a YAML file"),
         (["run", "demo", "learner.lr=1"], "learner.learning_rate"),
-        (["run", "demo", "--model", "tiny"], "does not take --model"),
+        (["vote", "--model", "tiny"], "does not take --model"),
         (["run", "demo", "--chart", "/proc/x/y.html"], "--chart /proc/x/y.html cannot be written"),
         (["run", "demo", "--env", "A=1"], "--env applies only to a Ray job"),
         (["rollout", "my.yaml"], "does not take a configuration (my.yaml). Use that only with `quorum bench run`"),
