@@ -15,9 +15,11 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from operator import attrgetter
 from pathlib import Path
 from statistics import fmean
 
+from quorum.configs.choices import describe_choices, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, StageError
@@ -47,6 +49,8 @@ WITHOUT_SIDE_EFFECTS = (
     "rollout.min_samplers=1",
 )
 """Overrides that turn off work between steps, writes to outside services, and automatic scaling."""
+_WORKLOAD = ("rollout.prompts_per_step", "rollout.completions_per_prompt", "learner.lora.rank")
+"""Settings that `run.auto` must not choose differently for a smaller layout."""
 POLL_SECONDS = 0.05
 
 StepMetrics = Mapping[str, float]
@@ -120,6 +124,14 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
     base = with_auto_defaults(load_run_config(source, overrides))
     if base.run.mode == "train_only":
         raise ConfigError("run.mode=train_only has no samplers to benchmark. Set run.mode to train or rollout_only.")
+    if base.run.auto:  # Every layout gets the settings that training would choose, so that all do the same work.
+        choices = preflight(base, new_run=True, is_preview=True).choices
+        choices = [one for one in choices if not one.setting.startswith(("evaluation.", "guard.", "checkpoint."))]
+        for line in describe_choices(choices):
+            report_progress(line)
+        base = with_choices(base, choices)
+        fixed = [f"{name}={attrgetter(name)(base)}" for name in _WORKLOAD]
+        overrides = [*overrides, *(one.override for one in choices), *fixed]
     if base.rollout.fleet:
         if samplers:
             raise ConfigError(

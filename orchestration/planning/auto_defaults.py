@@ -109,6 +109,8 @@ def _job_choices(config: RunConfig) -> list[Choice]:
 
 def with_gpu_layout(config: RunConfig, num_gpus: int) -> RunConfig:
     """Choose the numbers of samplers and learner ranks for `num_gpus` GPUs, unless the user has set either number."""
+    if config.run.auto and _is_laid_out(config):  # Mark the user's layout as final.
+        return changed(config, {name: _get(config, name) for name in _LAYOUT})
     return with_choices(config, _gpu_choices(config, num_gpus))
 
 

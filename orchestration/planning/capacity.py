@@ -19,18 +19,34 @@ from quorum.utils.storage import nearest_folder
 from ..cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
 from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
 from ..records.group_table import GroupFile, closed_files
-from .auto_defaults import MAX_AUTO_GPUS
+from .auto_defaults import LORA_RANK, LORA_RATE, MAX_AUTO_GPUS
 from .estimate import Planner, faster_layout, fp8_note
-from .fit_suggestions import GB, HOST_HEADROOM, Hardware, explain_memory_shortfall, format_overrides, memory_shortfalls
-from .gpu_budget import SAFE_DEDICATED_SHARE, learner_gpu_bytes, offloaded_bytes, sampler_memory
+from .fit_suggestions import (
+    GB,
+    HOST_HEADROOM,
+    Hardware,
+    explain_memory_shortfall,
+    format_overrides,
+    memory_shortfalls,
+    with_long_prompts,
+)
+from .gpu_budget import (
+    ENGINE_BYTES,
+    RANK_BYTES,
+    REST_BYTES,
+    SAFE_DEDICATED_SHARE,
+    learner_gpu_bytes,
+    offloaded_bytes,
+    sampler_memory,
+)
 from .memory import (
     FLOAT,
     GIB,
     HALF,
     MicroBatchSize,
     checkpoint_bytes,
-    largest_micro_batch,
     learner_memory,
+    long_prompt_micro_batch,
     max_checkpoints_on_disk,
 )
 from .shape import ModelShape, known_device, read_shape
@@ -209,17 +225,6 @@ def memory_limit(
     return MemoryLimit(shape, there, fits)
 
 
-def fits_in_memory(
-    config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu] = ()
-) -> bool:
-    """Return whether `check_memory` accepts the run."""
-    try:
-        check_memory(config, plan, model, longest_prompt, gpus)
-    except ResourceError:
-        return False
-    return True
-
-
 def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[list[str], list[str]]:
     """Check that the run fits on the largest available GPUs. Return lines about memory use, and notes about speed.
 
@@ -229,13 +234,16 @@ def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> t
     if known is None:
         return [], []
     config, (shape, room) = _with_mode_of(config, plan), known
-    if too_large := explain_memory_shortfall(config, shape, room):
+    too_large = explain_memory_shortfall(config, shape, room)
+    if too_large and memory_shortfalls(with_long_prompts(config), shape, room):
         raise ResourceError(f"The run does not fit on GPUs of {room.gpu_bytes / GB:.1f} GB. {too_large}")
     lines = [f"GPUs of {room.gpu_bytes / GB:.1f} GB"]
     if plan.num_ranks:
         lines.append(f"learner rank: {learner_gpu_bytes(config, shape) / GB:.1f} GB at its peak")
         if offloaded := offloaded_bytes(config, shape, room.gpu_bytes):
             lines.append(f"each rank offloads {offloaded / GB:.1f} GB to the host while the samplers generate")
+    if too_large:
+        return lines, [f"If its prompts are short, the run may have to restart with smaller micro-batches. {too_large}"]
     if room.device is None or config.run.mode != "train":
         return lines, []
     notes = faster_layout(config, shape, room), fp8_note(config, Planner(shape, room))
@@ -346,15 +354,9 @@ def check_gpu_dtypes(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu],
 
 # ---- Memory of a CPU run on one machine
 
-RANK_BYTES, ENGINE_BYTES, REST_BYTES = 0.8 * GB, 1.8 * GB, 1.2 * GB
-"""The memory that processes need before a model is loaded.
-
-RANK_BYTES is for one learner rank and ENGINE_BYTES for one inference engine. REST_BYTES covers Ray, the driver, the
-voting workers and the log writer together.
-"""
 LESS_MEMORY = (
     "Lower rollout.num_samplers, learner.num_ranks or cluster.kv_cache_gib, set learner.gradient_checkpointing=true or "
-    "learner.lora.rank=16, or use a smaller model"
+    f"learner.lora.rank={LORA_RANK} learner.learning_rate={LORA_RATE:g}, or use a smaller model"
 )
 
 
@@ -407,7 +409,7 @@ def largest_step_micro_batch(config: RunConfig, longest_prompt: int) -> MicroBat
     tokens that one rank trains on in a whole step.
     """
     prompt, rollout = max(1, min(longest_prompt, config.data.max_prompt_tokens)), config.rollout
-    load = largest_micro_batch(changed(config, {"data.max_prompt_tokens": prompt}), "cpu")
+    load = long_prompt_micro_batch(changed(config, {"data.max_prompt_tokens": prompt}), "cpu")
     rows = -(-rollout.prompts_per_step * rollout.completions_per_prompt // config.learner.num_ranks)
     whole = rows * (rollout.max_completion_tokens + prompt / rollout.completions_per_prompt)
     share = min(1.0, whole / load.num_tokens)

@@ -11,7 +11,7 @@ from quorum.configs.choices import Choice, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
-from .auto_defaults import MAX_AUTO_GPUS, layout_for, num_gpus
+from .auto_defaults import LORA_RANK, LORA_RATE, MAX_AUTO_GPUS, layout_for, num_gpus
 from .gpu_budget import (
     HEADROOM,
     bytes_beside_engine,
@@ -22,7 +22,7 @@ from .gpu_budget import (
     sampler_memory,
     share_left,
 )
-from .memory import learner_memory
+from .memory import learner_memory, long_prompt_micro_batch
 from .shape import Device, ModelShape
 
 GB = 1e9
@@ -76,13 +76,13 @@ def _learner_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
         offloaded = offloaded_bytes(config, shape, room.gpu_bytes)
         reason = f" Each rank offloads {offloaded / GB:.1f} GB while the samplers generate." if offloaded else ""
         yield (
-            f"The learner ranks of one node need {needed / GB:.1f} GB of host memory, but the node has "
+            f"The processes of one node need {needed / GB:.1f} GB of host memory, but the node has "
             f"{room.host_bytes / GB:.1f} GB.{reason}"
         )
 
 
 def _host_bytes(config: RunConfig, shape: ModelShape, room: Hardware) -> float:
-    """Return the CPU memory, in bytes, that a node needs for its learner ranks, including a safety margin."""
+    """Return the CPU memory, in bytes, that a node with learner ranks needs, including a safety margin."""
     return host_bytes_per_node(config, shape, room.gpu_bytes, room.gpus_per_node) / HOST_HEADROOM
 
 
@@ -116,10 +116,21 @@ def checkpointing_to_fit(config: RunConfig, fits: Callable[[RunConfig], bool]) -
 
     `fits` says whether a configuration fits in memory.
     """
-    choices = [CHECKPOINTING]
-    if "gradient_checkpointing" in config.learner.model_fields_set or fits(config):
-        return []
-    return choices if fits(with_choices(config, choices)) else []
+    if "gradient_checkpointing" not in config.learner.model_fields_set:
+        for one in (config, with_long_prompts(config)):
+            for choices in ([], [CHECKPOINTING]):
+                if fits(with_choices(one, choices)):
+                    return choices
+    return []
+
+
+def with_long_prompts(config: RunConfig) -> RunConfig:
+    """Return a configuration that needs as much GPU memory as `config` does if all prompts have the maximum length.
+
+    A run that fits only in this case gets a warning instead of an error.
+    """
+    tokens = long_prompt_micro_batch(config, "cuda").num_tokens * config.learner.sequence_parallel_size
+    return changed(config, {"learner.max_tokens_per_micro_batch": tokens})
 
 
 def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
@@ -127,13 +138,28 @@ def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardwar
     problems = " ".join(memory_shortfalls(config, shape, room))
     if not problems:
         return None
-    if (found := _find_overrides(config, shape, room)) is not None:
-        return f"{problems} To make it fit, set {format_overrides(config, found)}"
+    found, opening = _find_overrides(config, shape, room), f"{problems} To make it fit,"
+    lora = _lora_advice(config, shape, room) if found is None or "learner.offload" in found else None
+    if lora:
+        opening += f" {lora}. To train all weights instead,"
+    if found is not None:
+        return f"{opening} set {format_overrides(config, found)}"
     if (found := _find_overrides(config, shape, replace(room, host_bytes=math.inf))) is None:
-        return f"{problems} No setting makes it fit. Use LoRA (learner.lora.rank), a smaller model or more GPUs."
+        return (
+            f"{opening} use more GPUs."
+            if lora
+            else f"{problems} No setting makes it fit. Use a smaller model or more GPUs."
+        )
     needed = math.ceil(_host_bytes(changed(config, found), shape, room) / GB)
     settings = f", and set {words}" if (words := format_overrides(config, found)) else "."
-    return f"{problems} To make it fit, use nodes with at least {needed} GB of host memory{settings}"
+    return f"{opening} use nodes with at least {needed} GB of host memory{settings}"
+
+
+def _lora_advice(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
+    """Return advice to turn on LoRA, with all necessary settings, or None if that does not make the run fit."""
+    lora = {"learner.lora.rank": LORA_RANK, "learner.learning_rate": max(LORA_RATE, config.learner.learning_rate)}
+    found = None if config.learner.lora.rank else _find_overrides(changed(config, lora), shape, room)
+    return None if found is None else f"use LoRA ({format_overrides(config, lora | found)})"
 
 
 def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dict[str, Any] | None:

@@ -29,6 +29,12 @@ RUNTIME_BYTES = 2.0e9
 
 This is an estimate, not a measurement. The memory stays allocated while the engine sleeps to let the learner run.
 """
+RANK_BYTES, ENGINE_BYTES, REST_BYTES = 0.8e9, 1.8e9, 1.2e9
+"""The host memory that processes need before a model is loaded.
+
+RANK_BYTES is for one learner rank and ENGINE_BYTES for one inference engine. REST_BYTES covers Ray, the driver, the
+voting workers and the log writer together.
+"""
 BLOCK_TOKENS = 16
 """Tokens in one block of vLLM's KV cache on a GPU.
 
@@ -214,7 +220,7 @@ def offloaded_bytes(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> f
 
 
 def host_bytes_per_node(config: RunConfig, shape: ModelShape, gpu_bytes: float, gpus_per_node: int) -> float:
-    """Return the peak host memory that the learner ranks of one node use for tensors.
+    """Return the peak host memory of a node with learner ranks, for its processes and the ranks' tensors.
 
     The peak occurs either when a checkpoint is loaded or when the model is exported. During loading, DeepSpeed reads
     each rank's whole shard into host memory. During export, rank 0 gathers the model while the ranks' offloaded state
@@ -224,4 +230,7 @@ def host_bytes_per_node(config: RunConfig, shape: ModelShape, gpu_bytes: float, 
     ranks, permanent = min(section.num_ranks, gpus_per_node), learner_memory(config, shape, on_gpu=True).peak("host")
     exported = (FLOAT if config.rollout.dtype == "float32" else HALF) * shape.num_parameters
     loading = ranks * checkpoint_shard_bytes(config, shape)
-    return ranks * permanent + max(loading, ranks * offloaded_bytes(config, shape, gpu_bytes) + exported)
+    workers = config.rollout.num_started * config.rollout.tensor_parallel_size if config.run.mode == "train" else 0
+    engines = ranks if is_colocated(config) else min(workers, gpus_per_node - ranks)
+    processes = ranks * RANK_BYTES + engines * ENGINE_BYTES + REST_BYTES
+    return processes + ranks * permanent + max(loading, ranks * offloaded_bytes(config, shape, gpu_bytes) + exported)

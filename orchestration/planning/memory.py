@@ -116,7 +116,18 @@ class MicroBatchSize:
 
 
 def largest_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
-    """Return the largest micro-batch that the configuration allows, with prompts and completions of maximum length."""
+    """Return the largest micro-batch that the configuration allows.
+
+    It has very short prompts, because a reused prompt takes a part of the token limit but needs little memory.
+    """
+    longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
+    limit = max(longest, micro_batch_tokens(config.learner, device, config.data.max_prompt_tokens))
+    tokens = -(-limit // config.learner.sequence_parallel_size)
+    return MicroBatchSize(tokens, tokens)
+
+
+def long_prompt_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
+    """Return the size of a full micro-batch whose prompts and completions all have the maximum length."""
     section = config.learner
     prompt, completion = config.data.max_prompt_tokens, config.rollout.max_completion_tokens
     longest, part = prompt + completion, section.sequence_parallel_size

@@ -64,7 +64,7 @@ def _learner(plan: Estimate) -> Iterator[str]:
         yield f"  {recomputed} of {plan.shape.layers} layers are recomputed{others}"
     if plan.config.cluster.colocate:
         yield _size("offloaded while samplers generate", plan.offloaded_bytes)
-    yield _size("peak on the host, all ranks of a node", plan.host_bytes_per_node)
+    yield _size("peak on the host, for a whole node", plan.host_bytes_per_node)
     one = checkpoint_bytes(plan.config, plan.shape.num_parameters, plan.shape.num_trained(section.lora))
     yield _size("a checkpoint on disk", one, f"up to {max_checkpoints_on_disk(plan.config)} on disk at once")
 

@@ -126,6 +126,7 @@ def plan(
 def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None) -> Estimate:
     from quorum.configs.choices import describe_choices, with_choices
     from quorum.configs.safe_mode import with_safe_mode
+    from quorum.orchestration.driver.startup.auto_choices import planned_choices
     from quorum.orchestration.planning.auto_defaults import with_gpu_layout
     from quorum.orchestration.planning.estimate import Planner, make_estimate
     from quorum.orchestration.planning.fit_suggestions import (
@@ -142,7 +143,10 @@ def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tok
         )
     planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
     config = with_gpu_layout(with_safe_mode(config), hardware.gpus)
-    choices = checkpointing_to_fit(config, lambda one: not memory_shortfalls(one, planner.shape, hardware))
+    if config.run.auto:
+        choices = planned_choices(config, planner.shape, hardware)
+    else:
+        choices = checkpointing_to_fit(config, lambda one: not memory_shortfalls(one, planner.shape, hardware))
     for line in describe_choices(choices):
         print_status(line)
     return make_estimate(with_choices(config, choices), planner)
@@ -167,13 +171,14 @@ def _load_rates(source: str) -> Rates:
 
 def _print_machine(config: str, overrides: Sequence[str]) -> None:
     """Print the memory and disk that a CPU run would need on this machine."""
-    from quorum.configs.choices import describe_choices
+    from quorum.configs.choices import describe_choices, with_choices
     from quorum.orchestration.driver.startup.plan_text import note_lines, plan_lines
     from quorum.orchestration.driver.startup.preflight import preflight
     from quorum.orchestration.driver.startup.resume import config_of_run
 
     resolved, _ = config_of_run(config, overrides, None)
-    checked = preflight(resolved, new_run=False)
+    checked = preflight(resolved, new_run=True, is_preview=True)
+    resolved = with_choices(resolved, checked.choices)
     for line in (*plan_lines(resolved, checked), *describe_choices(checked.choices), *note_lines(resolved, checked)):
         print_escaped(line)
 

@@ -18,6 +18,7 @@ from quorum.utils.progress import Task, open_tasks
 from tests.simulation.gpu_node import GpuNode, SimulatedSampler
 from tests.simulation.settings import NO_GUARD, NUM_STEPS, SEVEN_B, SMALL, Faults, node_of, overrides_for
 from tests.support.kinds import others
+from tests.support.published_models import shape_of
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 GPU_PRESETS = [
@@ -127,6 +128,32 @@ def test_refused_layout_starts_nothing_and_fits_with_the_suggested_settings(
     assert node.actors == []
     suggested = str(refused.value).rpartition(" set ")[2].split()
     run_with_faults(node, tmp_path, monkeypatch, "srt", SEVEN_B, *overrides, *suggested)
+
+
+@pytest.mark.all
+@pytest.mark.parametrize(
+    ("model", "mib", "num_gpus", "host_gb", "capability", "rank"),
+    [
+        ("Qwen/Qwen3-0.6B", 15360, 1, 13, 7.5, 0),
+        (SMALL, 24564, 1, 32, 8.9, 16),
+        (SEVEN_B, 81559, 1, 128, 9.0, 16),
+        (SEVEN_B, 81559, 8, 1000, 9.0, 0),
+        ("Qwen/Qwen2.5-32B", 40960, 8, 1000, 8.0, 16),
+    ],
+)
+def test_auto_finishes_without_overrides(tmp_path, model, mib, num_gpus, host_gb, capability, rank):
+    node = GpuNode("gpu", mib << 20, num_gpus, shape_of(model), host_gb * 1e9, capability)
+    inputs = ("run.", "model.", "data.", "evaluation.data", "report.")
+    words = [word for word in overrides_for(tmp_path, load_config("srt"), model) if word.startswith(inputs)]
+    if "Qwen3" in model:
+        (tmp_path / "model/chat_template.jinja").write_text("{{ messages[-1].content }}<think>")
+    with node.running():
+        assert train("auto", words, live=False).num_steps == NUM_STEPS
+    config = load_config(tmp_path / "run/config.yaml")
+    assert node.failures == [] and config.learner.offload == "none"
+    assert (config.learner.lora.rank, config.learner.learning_rate) == (rank, 5e-5 if rank else 2e-6)
+    assert config.rollout.dtype == ("float16" if capability < 8 else "bfloat16")
+    assert config.rollout.max_completion_tokens == (4096 if "Qwen3" in model else 1024)
 
 
 def test_sigterm_saves_without_waiting_for_a_replacement_that_is_starting(tmp_path):

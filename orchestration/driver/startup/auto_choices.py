@@ -10,6 +10,7 @@ from quorum.configs.schema import RunConfig
 from quorum.data.model_files import check_model_dir
 from quorum.registry import built_in_name
 from quorum.utils.terminal import counted
+from quorum.voting.balance import MIN_GROUPS, is_balanced
 from quorum.voting.resolve import check as check_voting
 
 from ...cluster.diagnostics import Gpu
@@ -17,6 +18,8 @@ from ...cluster.resources import ResourcePlan
 from ...planning.auto_defaults import SMALL_BATCH, if_unset, unset_settings
 from ...planning.auto_fit import cpu_cache_choices, gpu_batch_choices, memory_choices, rate_choices
 from ...planning.capacity import MemoryLimit, memory_limit, supported_dtypes
+from ...planning.fit_suggestions import Hardware, memory_shortfalls
+from ...planning.shape import ModelShape, read_model_config
 from ..groups.adaptive import adaptive_problems
 from .token_limits import PromptSurvey, limit_choices, survey_prompts
 
@@ -27,25 +30,34 @@ _VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer"
 def auto_choices(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> list[Choice]:
     """Return the choices for a run that is about to start with the resources of `plan`."""
     model = check_model_dir(config.model)
-    context = context_of(config, model.max_positions)
+    context = _context_of(config, model.max_positions)
     survey = survey_prompts(config, context, with_training=bool(plan.num_ranks) or config.run.mode == "rollout_only")
     types = if_unset(config, supported_dtypes(config, plan, gpus, model.model_type), "the GPUs have no bfloat16")
     limit = memory_limit(config, plan, model, survey.longest or config.data.max_prompt_tokens, gpus)
-    return types + fitted_choices(with_choices(config, types), context, survey, plan.device, limit)
+    return types + _fitted_choices(with_choices(config, types), context, survey, plan.device, limit)
 
 
-def context_of(config: RunConfig, max_positions: int | None) -> int:
+def planned_choices(config: RunConfig, shape: ModelShape, room: Hardware) -> list[Choice]:
+    """Return the choices that a run would get on the GPUs of `room`. The weights and the data may be absent."""
+    positions = getattr(read_model_config(config.model).get_text_config(), "max_position_embeddings", None)
+    context = _context_of(config, positions)
+    survey = survey_prompts(config, context, with_training=True)
+    limit = MemoryLimit(shape, room.gpu_bytes, lambda one: not memory_shortfalls(one, shape, room))
+    return _fitted_choices(config, context, survey, "cuda", limit)
+
+
+def _context_of(config: RunConfig, max_positions: int | None) -> int:
     """Return the most tokens that the model and the settings allow in one sequence."""
     return min(config.rollout.max_model_len or sys.maxsize, max_positions or sys.maxsize)
 
 
-def fitted_choices(
+def _fitted_choices(
     config: RunConfig, context: int, survey: PromptSurvey, device: str, limit: MemoryLimit | None
 ) -> list[Choice]:
     """Choose the token limits, the batch, the memory settings, the learning rate and the equivalence.
 
     Args:
-        context: the result of `context_of`.
+        context: the result of `_context_of`.
         limit: the memory in which the run must fit, or None if it is unknown.
     """
     choices = limit_choices(config, context, survey, device)
@@ -53,13 +65,15 @@ def fitted_choices(
     def so_far() -> RunConfig:
         return with_choices(config, choices)
 
+    if is_balanced(config.voting):
+        choices += if_unset(config, {"rollout.prompts_per_step": MIN_GROUPS}, "the vote rule needs large batches")
     if device == "cpu":
         choices += if_unset(so_far(), SMALL_BATCH, "a run on CPUs needs small steps")
     if limit is not None:
         choices += cpu_cache_choices(so_far(), limit.shape) if device == "cpu" else []
         choices += memory_choices(so_far(), limit.shape, device, limit.fits)
         choices += gpu_batch_choices(so_far(), limit.shape, limit.num_bytes) if device == "cuda" else []
-    if 0 < survey.num_prompts < so_far().rollout.prompts_per_step:
+    if 0 < survey.num_prompts < so_far().rollout.prompts_per_step and not is_balanced(config.voting):
         reason = f"the data has only {counted(survey.num_prompts, 'prompt')}"
         choices += if_unset(config, {"rollout.prompts_per_step": survey.num_prompts}, reason)
     choices += rate_choices(so_far()) + _equivalence_choices(so_far())

@@ -12,12 +12,14 @@ from quorum.data.sources.identity import resolved
 from quorum.data.sources.rows import read_rows
 from quorum.learner.model.lora_lag import rounding_warning
 
+from ...planning.auto_defaults import LORA_RATE
 from ..evaluation_passes import health_notes
 from .balance_checks import balance_notes
 from .prompt_notes import instruction_notes
 
 _LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
 """Matches a literal backslash-n that was probably meant as a newline, but not a LaTeX command that starts with n."""
+MIN_LORA_RATE = 1e-5
 HIGH_RATE = 0.1
 """Learning rates at or above this value are assumed to be typing mistakes."""
 
@@ -37,6 +39,11 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
         notes.append(f"learner.learning_rate {rate:g} is likely to destroy the model. Use 1e-6 to 1e-3.")
     if (warning := rounding_warning(config)) is not None:
         notes.append(warning)
+    elif is_trained and config.learner.lora.rank and 0 < rate < MIN_LORA_RATE:
+        notes.append(
+            f"learner.learning_rate={rate:g} suits full training, and LoRA adapters learn very slowly at that rate. "
+            f"Try learner.learning_rate={LORA_RATE:g}."
+        )
     notes += _text_notes(config) + instruction_notes(config) + balance_notes(config)
     if config.rollout.adaptive and config.run.mode != "train_only":
         notes.append(

@@ -35,7 +35,7 @@ from ...planning.capacity import (
     check_disk_space,
     check_gpu_dtypes,
     check_memory,
-    fits_in_memory,
+    memory_limit,
     supported_dtypes,
     with_gpu_budget,
 )
@@ -234,8 +234,8 @@ def _fit_in_memory(
     # Another check refuses unsupported data types. The advice on memory must hold once they are corrected.
     config = changed(config, supported_dtypes(config, plan, gpus, model.model_type))
     choices: list[Choice] = []
-    if not config.run.auto:
-        choices = checkpointing_to_fit(config, lambda one: fits_in_memory(one, plan, model, longest_prompt, gpus))
+    if not config.run.auto and (limit := memory_limit(config, plan, model, longest_prompt, gpus)):
+        choices = checkpointing_to_fit(config, limit.fits)
     lines, notes = check_memory(with_choices(config, choices), plan, model, longest_prompt, gpus)
     return choices, lines, notes
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,11 +15,12 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import DataError
+from quorum.learner.micro_batches import Row, computed_tokens, plan_rows
 from quorum.orchestration.planning.auto_defaults import num_gpus, with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner, fp8_note
 from quorum.orchestration.planning.fit_suggestions import Hardware, explain_memory_shortfall
 from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, sampler_memory
-from quorum.orchestration.planning.memory import MicroBatchSize, activations, learner_memory
+from quorum.orchestration.planning.memory import MicroBatchSize, activations, largest_micro_batch, learner_memory
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
 from tests.support.builders import run_config
 
@@ -80,6 +82,18 @@ def test_checkpointing_keeps_one_hidden_state_per_layer_and_token(shape: ModelSh
     assert plain.num_bytes > 5 * saving.num_bytes
 
 
+def test_no_packed_micro_batch_exceeds_the_planned_one() -> None:
+    rng = random.Random(0)
+    for _ in range(30):
+        config = make_config({"max_completion_tokens": 256}, max_tokens_per_micro_batch=rng.choice([512, 16384]))
+        longest, planned = rng.choice([8, 60, 1024]), largest_micro_batch(config, "cuda")
+        prompts = enumerate(rng.randint(1, longest) for _ in range(16))
+        rows = [Row(group, n, size + rng.randint(1, 256), size) for group, size in prompts for n in range(16)]
+        for packed in plan_rows(rows, 1, config.learner.max_tokens_per_micro_batch, device="cuda")[0]:
+            assert computed_tokens(packed) <= planned.num_tokens
+            assert sum(row.completion_tokens for row in packed) <= planned.num_completion_tokens
+
+
 def with_remedy(config: RunConfig, words: str) -> RunConfig:
     """Return the configuration with the settings that an error message suggests."""
     named = words.rpartition(" set ")[2].split()
@@ -137,11 +151,12 @@ def test_offloaded_optimizer_and_a_loaded_checkpoint_must_fit_in_host_memory(lar
     config = changed(config, {"cluster.colocate": True})
     words = explain_memory_shortfall(config, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=64e9))
     # 20 bytes per parameter stay on the host (8 of them gradients), a checkpoint has 14, and 95% of the host is usable.
-    assert words is not None and "at least 273 GB of host memory, and set learner.offload=optimizer" in words
+    # The processes add 3.8 GB.
+    assert words is not None and "at least 277 GB of host memory, and set learner.offload=optimizer" in words
     offloaded = changed(config, {"learner.offload": "optimizer"})
-    assert explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=273e9)) is None
-    too_small = explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=272e9))
-    assert too_small is not None and "need 272.6 GB of host memory" in too_small
+    assert explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=277e9)) is None
+    too_small = explain_memory_shortfall(offloaded, large, Hardware(gpus=1, gpu_bytes=141e9, host_bytes=276e9))
+    assert too_small is not None and "need 276.6 GB of host memory" in too_small
 
 
 def test_colocated_kv_cache_holds_one_step_and_the_learner_is_not_offloaded(large: ModelShape) -> None:

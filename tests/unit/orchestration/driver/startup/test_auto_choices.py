@@ -8,14 +8,24 @@ from pathlib import Path
 
 import pytest
 
+from quorum.benchmarks.run import plan_layouts
+from quorum.configs.load import load_config
 from quorum.configs.sections import changed
-from quorum.errors import ConfigError
+from quorum.errors import ConfigError, ResourceError
+from quorum.orchestration.cluster.diagnostics import Check, Gpu
+from quorum.orchestration.driver.startup import preflight
+from quorum.orchestration.driver.startup.auto_choices import planned_choices
 from quorum.orchestration.driver.startup.checked_run import check_run
+from quorum.orchestration.planning.auto_defaults import with_gpu_layout
+from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.voting import vote
+from quorum.voting.balance import MIN_GROUPS
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
+from tests.support.published_models import shape_of, sizes_of
 
+SMALL = "Qwen/Qwen2.5-Math-1.5B"
 THINKING = "{{ messages[-1].content }}{% if enable_thinking is false %}<think></think>{% endif %}"
 
 
@@ -90,3 +100,82 @@ def test_value_equivalence_merges_numbers_and_formulas_but_no_text():
     pairs = equal + different
     groups = vote([[rf"\boxed{{{answer}}}" for answer in pair] for pair in pairs], equivalence="value")
     assert [pair for pair, group in zip(pairs, groups, strict=True) if group.agreement == 1] == equal
+
+
+@pytest.mark.all
+def test_balanced_vote_gets_the_batch_that_it_needs(tmp_path):
+    voting = ["voting.rule=balanced", "voting.extractor={name: label, options: {classes: [a, b]}}"]
+    assert check_run("auto", [*words_for(tmp_path), *voting], None).config.rollout.prompts_per_step == MIN_GROUPS
+
+
+def published(folder: Path, model: str) -> list[str]:
+    """Return the overrides for a model that has the sizes of a published one, but no weights."""
+    words = words_for(folder)
+    (folder / "model/model.safetensors").rename(folder / "model/pytorch_model.bin")
+    (folder / "model/config.json").write_text(json.dumps({**sizes_of(model), "max_position_embeddings": 32768}))
+    return words
+
+
+def use_gpu(monkeypatch, mib: int, host_gb: int, capability: float = 9.0) -> str:
+    """Give this machine one GPU, and return the override that selects it."""
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 1)
+    monkeypatch.setattr(preflight, "cuda_devices", lambda: [Gpu("gpu", "", f"{mib} MiB", capability, host_gb * 1e9, 1)])
+    monkeypatch.setattr(preflight, "blocking_problems", lambda *_: [])
+    monkeypatch.setattr(preflight, "check_disk_space", lambda *_: [])
+    return "cluster.device=cuda"
+
+
+@pytest.mark.all
+def test_small_cpu_host_gets_lora_in_training_and_in_the_benchmark(tmp_path, monkeypatch):
+    monkeypatch.setattr("quorum.orchestration.planning.capacity.memory_bytes", lambda: (24e9, 24e9))
+    words = published(tmp_path, SMALL)
+    config = check_run("auto", words, None).config
+    assert (config.learner.lora.rank, config.learner.learning_rate) == (16, 5e-5)
+    sections = {"learner", "rollout", "data", "voting"}
+    assert plan_layouts("auto", words, [])[0].config.model_dump(include=sections) == config.model_dump(include=sections)
+
+
+@pytest.mark.all
+def test_small_gpu_gets_lora_as_a_choice_in_the_plan_and_as_advice(tmp_path, monkeypatch):
+    words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 24564, 64)]
+    room = Hardware(gpus=1, gpu_bytes=24564 << 20)
+    planned = planned_choices(with_gpu_layout(load_config("auto", words), 1), shape_of(SMALL), room)
+    assert planned == check_run("auto", words, None).checked.choices
+    with pytest.raises(ResourceError, match=r"rank=16 learner.learning_rate=5e-05.*offload") as refused:
+        check_run("stable", words, None)
+    check_run("stable", words + str(refused.value).partition("LoRA (")[2].partition(")")[0].split(), None)
+
+
+@pytest.mark.all
+def test_t4_advice_is_for_the_supported_types_and_counts_the_processes(tmp_path, monkeypatch):
+    words = [*published(tmp_path, "Qwen/Qwen3-0.6B"), use_gpu(monkeypatch, 15360, 13, 7.5)]
+    with pytest.raises(ResourceError, match="dtype=float16") as refused:
+        check_run("stable", words, None)
+    assert "offload=" not in str(refused.value)
+    words += [word for word in str(refused.value).split() if "=" in word]
+    check_run("stable", words, None)
+    use_gpu(monkeypatch, 15360, 10, 7.5)
+    with pytest.raises(ResourceError, match=r"need 11\.\d GB of host memory"):
+        check_run("stable", words, None)
+
+
+@pytest.mark.all
+def test_run_that_fits_only_with_long_prompts_is_not_refused(tmp_path, monkeypatch):
+    words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 81559, 200)]
+    assert check_run("stable", words, None).config.learner.gradient_checkpointing
+    notes = check_run("stable", [*words, "learner.gradient_checkpointing=false"], None).checked.notes
+    assert any("If its prompts are short" in note for note in notes)
+
+
+@pytest.mark.all
+def test_other_presets_keep_their_values_and_get_warnings(tmp_path):
+    run = check_run("stable", [*words_for(tmp_path, 32768, THINKING), "learner.lora.rank=4"], None)
+    notes = " ".join(run.checked.notes)
+    assert "max_completion_tokens=256 may cut off" in notes and "learning_rate=2e-06 suits full training" in notes
+
+
+def test_missing_packages_with_one_fix_are_one_problem(tmp_path, monkeypatch):
+    missing = [Check(name, "missing", "not installed", "quorum install") for name in ("ray", "vllm")]
+    monkeypatch.setattr(preflight, "blocking_problems", lambda *_: missing)
+    with pytest.raises(ResourceError, match=r"^This machine .* ray: not installed, vllm: not installed; fix: quorum"):
+        check_run("auto", words_for(tmp_path), None)

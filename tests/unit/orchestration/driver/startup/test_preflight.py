@@ -61,7 +61,8 @@ def test_notes_warn_about_lora_updates_lost_to_rounding_only_in_training() -> No
     [note] = setting_notes(rounded, 6000)
     assert "learner.learning_rate=1e-06" in note and "rollout.dtype=float32" in note
     assert setting_notes(rounded, 0) == []
-    assert setting_notes(load_run_config("demo", [*lora, "rollout.dtype=float32"]), 6000) == []
+    (slow,) = setting_notes(load_run_config("demo", [*lora, "rollout.dtype=float32"]), 6000)
+    assert "suits full training" in slow
 
 
 def test_missing_answer_column_note_suggests_the_nearest_name(tmp_path) -> None:
@@ -180,7 +181,7 @@ def dry_run(tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch):
 
 def test_preset_too_large_for_one_gpu_is_rejected_with_a_fix(dry_run) -> None:
     code, output = dry_run(1)
-    assert code == 4 and "sleeping engine need 172.5 GB" in output and "set learner.offload=optimizer" in output, output
+    assert code == 4 and "sleeping engine need 173.1 GB" in output and "set learner.offload=optimizer" in output, output
     code, output = dry_run(1, "learner.offload=optimizer")
     assert code == 0 and "colocate: true" in output and "learner rank" in output, output
 
