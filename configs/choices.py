@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from operator import attrgetter
@@ -11,6 +12,9 @@ from pydantic_core import to_json
 
 from .schema import RunConfig
 from .sections import changed
+
+_PLAIN_PLUGIN = re.compile(r'\{"name":("\w+"),"options":\{\}\}')
+"""Matches the JSON of a plug-in without options, for which the name is enough."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +30,8 @@ class Choice:
     @property
     def override(self) -> str:
         """The choice as a user would write it on the command line."""
-        return f"{self.setting}={self.value if isinstance(self.value, str) else to_json(self.value).decode()}"
+        text = self.value if isinstance(self.value, str) else to_json(self.value).decode()
+        return f"{self.setting}={_PLAIN_PLUGIN.sub(lambda found: found[1], text)}"
 
     def holds_in(self, config: RunConfig) -> bool:
         """Return whether the setting has the chosen value in `config`."""

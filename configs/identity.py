@@ -93,6 +93,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "learner.flash_attention_4": False,
     "rollout.top_k": 0,
     "rollout.min_p": 0,
+    "evaluation.max_prompts": 0,
     "evaluation.top_k": 0,
     "evaluation.min_p": 0,
     "evaluation.max_completion_tokens": None,

@@ -23,6 +23,7 @@ from quorum.utils.text_files import read_text
 
 from . import trust
 from .aliases import canonical_name, canonicalize_names
+from .auto_holdout import with_auto_holdout
 from .places import Places
 from .schema import Plugin, RunConfig
 from .sections import merged
@@ -196,6 +197,7 @@ def load_config(
     config, found = _validate(tree)
     problems.extend(found)
     if config is not None:
+        config = with_auto_holdout(config)
         if home := stored[0] if stored else trust.run_of_config(source):
             config = read_places(home).with_moved_paths(home, config, overrides)
         if stored:

@@ -35,7 +35,7 @@ class RunSection(Section):
     """
     max_empty_steps: PositiveInt = 5
     """End the run with an error after this many consecutive steps that have no completions to train on. A value above
-    `num_steps` disables the check.
+    `num_steps` disables the check. It also disables the stops for too few answers in the first evaluation or step.
     """
     copy_to: str = ""
     """Object store URL, such as `s3://BUCKET/PREFIX`, to which the run directory is uploaded during training. `quorum

@@ -262,6 +262,8 @@ class EvaluationSection(Section):
     """Held-out data sets. Accuracy is reported for those that have ground-truth answers. Empty disables evaluation."""
     every_steps: NonNegativeInt = 0
     """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
+    max_prompts: NonNegativeInt = 0
+    """During training, evaluate a fixed random sample of at most this many prompts of each data set. 0 uses all."""
     on_warning: bool = False
     """Whether to run extra evaluations when a collapse may be starting, to notice a drop in accuracy early. They run
     while the collapse guard warns, and after a step in which the KL rose sharply. They are at least
@@ -307,11 +309,22 @@ class CheckpointSection(Section):
     evaluation result is among the best, a checkpoint is saved immediately.
     """
     best_metric: Literal[
-        "eval/health", "eval/agreement_mean", "eval/average_accuracy", "eval/majority_accuracy", "eval/pass_accuracy"
+        "auto",
+        "eval/health",
+        "eval/agreement_mean",
+        "eval/average_accuracy",
+        "eval/majority_accuracy",
+        "eval/pass_accuracy",
     ] = "eval/health"
     """Metric that ranks checkpoints for `keep_best`. `eval/health` is an estimate of accuracy that needs no labels.
     `eval/agreement_mean`, the majority's mean fraction of the votes, needs none either, but it is risky because it is
-    highest after a collapse. The accuracy metrics need ground-truth answers and `report.audit=true`.
+    highest after a collapse. The accuracy metrics need ground-truth answers and `report.audit=true`. `auto` uses
+    accuracy if there are answers and `eval/health` otherwise, and rules out models that show a sign of harm. Later
+    releases may improve `auto`.
+    """
+    export: Literal["last", "best"] = "last"
+    """The model that the run writes to `model/`. `best` ranks the base model and the evaluated checkpoints by
+    `best_metric`. With `best`, the guard's `stop` action also exports the model, and the run ends with exit code 0.
     """
 
 
@@ -493,6 +506,11 @@ class RunConfig(Section):
     def max_training_len(self) -> int:
         """Context length in tokens for training alone. `max_model_len` is larger if evaluation needs more."""
         return self.rollout.max_model_len or self.data.max_prompt_tokens + self.rollout.max_completion_tokens
+
+    @property
+    def selects_model(self) -> bool:
+        """Whether the run exports its best evaluated model instead of its last one."""
+        return self.checkpoint.export == "best" and self.run.mode == "train" and bool(self.evaluation.data)
 
     @property
     def evaluation_completion_tokens(self) -> int:
@@ -700,12 +718,13 @@ class RunConfig(Section):
         section = self.checkpoint
         if not section.keep_best or self.run.mode != "train":  # the other modes run no evaluation
             return
-        if not (self.evaluation.data and self.evaluation.every_steps):
+        filled = {"data", "every_steps"} - self.evaluation.model_fields_set if self.run.auto else set()
+        if not all(name in filled or getattr(self.evaluation, name) for name in ("data", "every_steps")):
             yield (
                 "checkpoint.keep_best needs evaluations during training; set evaluation.data and "
                 "evaluation.every_steps, or set keep_best to 0"
             )
-        if section.best_metric not in ("eval/agreement_mean", "eval/health") and not self.report.audit:
+        if section.best_metric not in ("auto", "eval/agreement_mean", "eval/health") and not self.report.audit:
             yield (
                 f"checkpoint.best_metric {section.best_metric} needs scoring against the ground truth, which is off; "
                 "set report.audit=true, or use eval/health"
@@ -719,8 +738,9 @@ class RunConfig(Section):
                     f"guard.{name}: switch_vote without rollback would keep training the collapsed policy; add "
                     "rollback to the list"
                 )
-        is_healthy_kept = self.checkpoint.keep_best and self.checkpoint.best_metric == "eval/health"
-        if "rollback" in actions and not is_healthy_kept:
+        is_healthy_kept = self.checkpoint.keep_best and self.checkpoint.best_metric in ("auto", "eval/health")
+        is_chosen_later = self.run.auto and not {"keep_best", "best_metric"} & self.checkpoint.model_fields_set
+        if "rollback" in actions and not (is_healthy_kept or is_chosen_later):
             yield (
                 "the guard's rollback action needs checkpoints ranked by estimated accuracy; set "
                 "checkpoint.keep_best=2 and checkpoint.best_metric=eval/health, or remove rollback"

@@ -47,6 +47,8 @@ class RunResult:
         All of them cover only the evaluation prompts that have ground truth. The final values are omitted if the last
         evaluation has not been scored. Gains are given for `accuracy` and `majority`, and only if at least two
         evaluations used the current evaluation prompts.
+
+        With `checkpoint.export=best`, `_after` describes the selected model, and `selected_step` gives its step.
         """
         view = RunReader(self.path)
         scored, ends, found = view.evaluations, {}, {"seconds": self.seconds}
@@ -54,6 +56,10 @@ class RunResult:
             ends["before"] = scored[0]
         if scored and scored[-1]["step"] == max(view.evaluation_files, default=None):
             ends["after"] = scored[-1]
+        if view.selection is not None:
+            found["selected_step"] = view.selection.step
+            if selected := [row for row in scored if row["step"] == view.selection.step]:
+                ends["after"] = selected[0]
         for when, row in ends.items():
             evaluation = read_evaluation(view, row["step"])
             values = {"accuracy": row["eval/average_accuracy"], "majority": row["eval/majority_accuracy"]}

@@ -35,6 +35,21 @@ class Interval(NamedTuple):
         return (self.low > 0) - (self.high < 0)
 
 
+def selected_interval(difference: Interval, num_candidates: int) -> Interval:
+    """Widen a normal 95% interval so that it holds for whichever of `num_candidates` differences was selected.
+
+    This is Bonferroni's correction.
+
+    Example:
+        >>> [round(value, 3) for value in selected_interval(Interval(0.05, 0.01, 0.09), 10)]
+        [0.05, -0.007, 0.107]
+    """
+    if num_candidates <= 1:
+        return difference
+    extra = (NormalDist().inv_cdf(1 - 0.025 / num_candidates) / _Z_95 - 1) * (difference.high - difference.low) / 2
+    return Interval(difference.value, max(-1.0, difference.low - extra), min(1.0, difference.high + extra))
+
+
 def format_difference(difference: Interval) -> str:
     """Format a difference between two fractions in percentage points, with its confidence interval.
 

@@ -15,7 +15,7 @@ CHART = DOCS / "images/accuracy.svg"
 ACCURACY = "eval/average_accuracy"
 """The plotted metric. It is greedy accuracy, because all experiments in `PANELS` evaluate at temperature 0."""
 PANELS = {
-    "Small updates (the recommended preset, stable)": [
+    "Small updates (the preset stable)": [
         ("Sums in words", "stable", "vote"),
         ("SQL queries", "stable-queries", "vote"),
         ("JSON records", "stable-records", "vote"),

@@ -1,4 +1,4 @@
-# The recommended start for your own runs. It makes small updates, so that the result depends little on the seed. Put
+# The small updates of `auto` with fixed settings. The run does not stop on a collapse, and exports its last weights. Put
 # `extends: stable` at the top of your configuration file, or name the model and the prompts on the command line:
 #   quorum train stable --model NAME --data prompts.csv
 # LoRA needs a higher rate. Try learner.learning_rate=5e-5.

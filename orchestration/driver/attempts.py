@@ -12,6 +12,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Self
 
 from quorum.configs.choices import Choice, describe_choices
@@ -25,7 +26,7 @@ from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
 from ..cluster.scaling import Scaling
 from ..monitoring.audit.audit import AuditProcess
 from ..monitoring.display import Display
-from ..records.checkpoint import checkpoint_steps
+from ..records.checkpoint import checkpoint_of_step, checkpoint_steps
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import RunDir
 from ..records.start_times import StartTimes
@@ -95,7 +96,7 @@ class Attempts:
             if self._run.actors.learner_failure is not None:
                 raise self._run.actors.learner_failure
         else:
-            self._restart_learner(self._run)
+            self._restart_learner(self._run, checkpoint_to_load(self.run_dir))
         if self._run.phase is Phase.START:
             self._run.phase = Phase.FIRST_STEPS
         with ExitStack() as cleanup:
@@ -123,6 +124,12 @@ class Attempts:
         complete_rollback(self.run_dir.path)
         self.run_dir.begin_branch(GuardRecord(self.run_dir.path).branch)
         self.settings.refresh()
+
+    def load_for_export(self, loop: TrainingLoop, step: int) -> None:
+        """Replace the finished `loop`'s learner by one with the weights after `step` steps. 0 is the base model."""
+        loop.weights.finish_joining()
+        self.run_dir.begin_incarnation()  # New ranks need a new namespace.
+        self._restart_learner(loop.run, checkpoint_of_step(self.run_dir.path, step)[0] if step else None)
 
     def recover(self, error: QuorumError) -> None:
         """Prepare the next attempt after `error`, or raise the error with advice if no further attempt can help."""
@@ -216,12 +223,12 @@ class Attempts:
             callbacks=self.callbacks,
         )
 
-    def _restart_learner(self, run: Run) -> None:
+    def _restart_learner(self, run: Run, checkpoint: Path | None) -> None:
         namespace = self.run_dir.info.rank_namespace
         run.actors.update_voting(run.config, namespace)
         run.actors.kill_learner()
         run.handover.to_learner(None)
-        run.actors.replace_learner(run.config, namespace, checkpoint_to_load(self.run_dir))
+        run.actors.replace_learner(run.config, namespace, checkpoint)
 
 
 def _end_audit(audit: AuditProcess, seconds: float) -> None:

@@ -17,13 +17,22 @@ from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 from quorum.utils.terminal import counted
 
 from ..guard.class_distribution import class_metrics
+from ..guard.diversity import diversity_at
 from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consistency, probe_metrics
 from ..monitoring.tool_metrics import tool_metrics
 from ..records.evaluation_identity import record_evaluation_settings
 from ..records.log_client import RecoveredGroup, WriteAheadLog
-from .evaluation_passes import EvaluationPasses, evaluation_passes, greedy_sampling, main_sampling, needs_greedy_pass
+from .evaluation_passes import (
+    EvaluationPasses,
+    evaluation_passes,
+    greedy_sampling,
+    main_sampling,
+    needs_diversity,
+    needs_greedy_pass,
+)
 from .groups.group_state import Group
 from .groups.rollout_manager import RolloutManager
+from .pilot import check_pilot
 
 # These sampling settings are always part of an evaluation's settings hash, even at their defaults.
 _ALWAYS_RECORDED = ("num_completions", "temperature", "top_p", "max_completion_tokens", "top_k", "stop")
@@ -122,6 +131,10 @@ class Evaluator:
         if self._book is None:
             return values
         found, names = self._with_prompt_ids(self._without_copies(drawn[health_role or Role.EVAL]))
+        if step == 0:
+            pilot = groups[health_role or Role.EVAL]
+            lengths = [length for group in pilot if group.receipt is not None for length in group.receipt.lengths]
+            check_pilot(self._config, [group.collected_tally for group in pilot], lengths)
         before = self._book.before(step)
         now = answered(found, names, is_greedy=health_role is None)
         self._book.write(step, self._branch, self._incarnation, now)
@@ -130,6 +143,8 @@ class Evaluator:
         compared.pop("eval/abstain_share", None)  # It must describe the completions on which accuracy is measured.
         values |= compared
         values |= class_metrics(self._prompts, self._config.voting, now.majorities, anchor.majorities)
+        if needs_diversity(self._config):
+            values |= diversity_at(self._config.run_path, step)
         if (again := drawn.get(Role.PROBE)) is not None:
             both = [index for index in tallies if index in again]
             share = consistency([tallies[index] for index in both], [again[index] for index in both])

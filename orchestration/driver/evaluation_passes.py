@@ -12,14 +12,17 @@ Some evaluations also have a greedy pass. It shows whether training beats what t
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION
 from quorum.configs.schema import DataSource, RunConfig
+from quorum.data.prompts.loading import PromptSet
 from quorum.data.sources.source_names import with_distinct_names
 from quorum.registry import built_in_name
-from quorum.types import Role, SamplingSettings
+from quorum.stats import question_key
+from quorum.types import Prompt, Role, SamplingSettings
 
 from ..records.jsonl import needs_reference
 from ..records.run_dir import readers_of
@@ -67,6 +70,24 @@ def evaluation_sources(config: RunConfig) -> Sequence[DataSource]:
     return with_distinct_names(sources) if readers_of(config.run_path) >= DISTINCT_SOURCES_VERSION else sources
 
 
+def evaluated_prompts(config: RunConfig, held_out: PromptSet | None) -> Sequence[Prompt]:
+    """Return the held-out prompts that a training run evaluates, which `evaluation.max_prompts` can limit.
+
+    The sample depends only on the prompts' texts. It takes a second copy of a question only after all first copies.
+    """
+    prompts, limit = held_out.prompts if held_out else (), config.evaluation.max_prompts
+    if not 0 < limit < len(prompts):
+        return prompts
+    copies: Counter[tuple[str, str]] = Counter()
+    ranked = defaultdict(list)
+    for index, prompt in enumerate(prompts):
+        source, question = prompt.data_source, question_key(prompt.text, prompt.prompt_id)
+        copies[source, question] += 1
+        ranked[source].append((copies[source, question], question, index))
+    kept = sorted(index for own in ranked.values() for *_, index in sorted(own)[:limit])
+    return [prompts[index] for index in kept]
+
+
 def main_sampling(config: RunConfig) -> SamplingSettings:
     """Return the sampling settings of the evaluation pass on which accuracy is measured."""
     return evaluation_sampling(config.evaluation, config.evaluation_completion_tokens, config.rollout.stop)
@@ -90,7 +111,13 @@ def needs_greedy_pass(config: RunConfig, step: int, num_rollbacks: int, may_stop
     actions = (*guard.on_alarm, *guard.on_warning)
     stops_instead = "rollback" in actions and guard.when_spent == "stop" and num_rollbacks >= guard.max_rollbacks
     may_be_last = step == config.run.num_steps or "stop" in actions or stops_instead or may_stop
-    return section.greedy == "always" or step == 0 or may_be_last
+    return section.greedy == "always" or step == 0 or may_be_last or needs_diversity(config)
+
+
+def needs_diversity(config: RunConfig) -> bool:
+    """Return whether the run asks for `eval/diversity`. Other runs omit it, so that it cannot trigger their guard."""
+    detectors = {built_in_name("detector", detector.name) for detector in config.guard.detectors}
+    return config.checkpoint.best_metric == "auto" or "diversity" in detectors
 
 
 def evaluation_passes(config: RunConfig) -> EvaluationPasses:
@@ -131,6 +158,7 @@ def _settings_that_need_health(config: RunConfig) -> list[str]:
     detectors = {built_in_name("detector", detector.name) for detector in guard.detectors}
     is_used = {
         "checkpoint.keep_best": checkpoint.keep_best and not needs_reference(checkpoint.best_metric),
+        "checkpoint.export": checkpoint.export == "best" and not needs_reference(checkpoint.best_metric),
         "guard.on_alarm": guard.on_alarm,
         "guard.on_warning": guard.on_warning,
         "guard.detectors": detectors & {"health", "support"},

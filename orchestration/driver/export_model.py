@@ -6,6 +6,7 @@ import logging
 import os
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from quorum.configs.load import given_value
@@ -21,14 +22,29 @@ from ..cluster.actors import reserve_learner_only
 from ..cluster.resources import resolve_device
 from ..cluster.stored_address import with_reachable_cluster
 from ..config_loader import registries
-from ..records.checkpoint import LoopState, checkpoint_of_step, latest_checkpoint
+from ..guard.selection import Candidates
+from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
 from ..records.run_config import stored_config, suffix_reader
 from ..records.run_dir import resolve_run
+from ..records.selection_record import Selection
 
 _LOG = logging.getLogger(__name__)
 
 
-def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
+def select_model(run_path: Path, config: RunConfig) -> Selection | None:
+    """Return the best of the run's saved models and its base model, or None if the last model is to be exported."""
+    if not config.selects_model:
+        return None
+    selection = Candidates.of_run(run_path, config).select(checkpoint_steps(run_path))
+    if selection is None:
+        _LOG.warning(
+            f"No saved model has a value for checkpoint.best_metric={config.checkpoint.best_metric}, so the last "
+            "weights are exported. Check them with `quorum eval` before you use them."
+        )
+    return selection
+
+
+def write_model(learner: LearnerRanks, final: Path, config: RunConfig, selection: Selection | None = None) -> None:
     """Write the policy to a temporary directory, then move it to `final`, replacing any existing directory.
 
     Raises:
@@ -42,6 +58,9 @@ def write_model(learner: LearnerRanks, final: Path, config: RunConfig) -> None:
         write_prompt_format(beside, config, final, suffix_reader(config))
         with open(beside / "README.md", "a", encoding="utf-8") as card:
             card.write(describe_rewards(config.voting))
+            if selection is not None:
+                weights = f"the weights of step {selection.step}" if selection.step else "the untrained base model"
+                card.write(f"\n## Selection\n\nThis directory holds {weights}, the best candidate of the run.\n")
         shutil.rmtree(final, ignore_errors=True)
         os.replace(beside, final)
         fsync_dir(final.parent)
@@ -63,7 +82,7 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     Args:
         run: the run's directory or name.
         out: the directory to create.
-        step: the step of the checkpoint. None selects the latest one.
+        step: the step of the checkpoint. None selects the latest one, or the best model if `checkpoint.export=best`.
         overrides: settings in the form `section.field=value` that do not affect results, such as where the ranks run.
 
     Returns:
@@ -79,6 +98,10 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     config = changed(stored_config(path, overrides, registries()), {"run.dir": str(path)})
     if final.exists():
         raise ConfigError(f"{final} already exists. Choose a new output directory.")
+    selection = select_model(path, config) if step is None and checkpoint_steps(path) else None
+    is_base = selection is not None and selection.step == 0
+    if selection is not None and not is_base:
+        step = selection.step
     found = latest_checkpoint(path) if step is None else checkpoint_of_step(path, step)
     if found is None:
         raise DataError(f"Run {path} has no checkpoint yet. Wait for the first one (see checkpoint.every_steps).")
@@ -91,9 +114,10 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         final.parent.mkdir(parents=True, exist_ok=True)
     config = _fitted_to_machine(config, overrides)
     with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:
-        learner.load(str(checkpoint))
-        write_model(learner, final, config)
-    return state
+        if not is_base:
+            learner.load(str(checkpoint))
+        write_model(learner, final, config, selection)
+    return replace(state, step=0, next_group_id=0, version=0, num_updates=0) if is_base else state
 
 
 def _fitted_to_machine(stored: RunConfig, overrides: Sequence[str]) -> RunConfig:

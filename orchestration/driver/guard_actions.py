@@ -138,6 +138,13 @@ class GuardActions:
         """
         return self._record.first_reusable_attempt(self._branch)
 
+    @property
+    def reason(self) -> str:
+        """What the detectors currently report."""
+        if self._verdict is not None and self._verdict.reason:
+            return self._verdict.reason
+        return f"detectors are near their thresholds ({_nearest(self._guard.levels())})"
+
     def act(self, step: int) -> None:
         """Respond to an active collapse warning or alarm with the configured actions, and log and record them.
 
@@ -234,7 +241,7 @@ class GuardActions:
             step=step,
             kind=kind,
             score=verdict.score,
-            reason=verdict.reason or f"detectors are near their thresholds ({_nearest(self._guard.levels())})",
+            reason=self.reason,
             actions=tuple(dict.fromkeys(actions)),
             rollback_to=back,
             wanted=tuple(wanted),

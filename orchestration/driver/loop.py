@@ -13,10 +13,11 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 
-from quorum.errors import StageError
+from quorum.errors import StageError, StoppedByGuard
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
 from quorum.utils.terminal import counted
 
+from ..guard.selection import Candidates
 from ..monitoring.trace import Tracer
 from ..records.checkpoint import Checkpoints
 from ..records.evaluation_identity import first_comparable_attempt
@@ -24,6 +25,7 @@ from ..records.label_history import Visit
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
 from .evaluation import Evaluator
+from .evaluation_passes import evaluated_prompts
 from .groups.batches import Batches
 from .groups.votes import StepVote, explain_empty_step, has_too_few_answers, unread
 from .guard_actions import GuardActions
@@ -54,7 +56,7 @@ class TrainingLoop:
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
         self.batches = Batches(run, self.log, self.state, self.history, recovered, self.weights, tracer)
         self.rollout, self.scheduler = self.batches.rollout, self.batches.scheduler
-        prompts = checked.evaluation.prompts if checked.evaluation else ()
+        prompts = evaluated_prompts(config, checked.evaluation)
         self.evaluator = Evaluator(config, self.rollout, self.log, prompts, branch, incarnation, is_compared=True)
         # Create these after the evaluator. They use its record of the evaluation setup to find comparable results.
         self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, actors.learner)
@@ -72,6 +74,12 @@ class TrainingLoop:
         """
         # Empty unless the policy was evaluated at the current step.
         self._eval_metrics: Mapping[str, float] = {}
+        self.stop_reason = ""
+        """The sign of collapse that ended training early, in a run that then exports its best model."""
+
+    @property
+    def _last_step(self) -> int:
+        return self.state.step if self.stop_reason else self.run.last_step
 
     def train(self) -> None:
         """Train until `run.num_steps` steps are complete, evaluating and checkpointing between steps.
@@ -86,7 +94,7 @@ class TrainingLoop:
             self._apply_guard_actions()
             if self.state.step and self._eval_metrics:  # A checkpoint saved on a signal lacks this evaluation.
                 self._begin_save()
-            while self.state.step < self.run.last_step:
+            while self.state.step < self._last_step:
                 self._wake_samplers_after_save()
                 stepped = self.step()
                 if not self.run.times.is_over:
@@ -96,11 +104,11 @@ class TrainingLoop:
                 self.checkpoints.poll()
                 self._evaluate_and_call_back(stepped)
                 self._apply_guard_actions()
-                is_last = self.state.step == self.run.last_step
+                is_last = self.state.step == self._last_step
                 if self.actors.cluster.is_learner_draining():
                     self._begin_save()
                     self.checkpoints.finish_pending()  # The node may vanish during the next step.
-                elif is_last or self.checkpoints.is_due(self.state.step, self._eval_metrics):
+                elif is_last or self.checkpoints.is_due(self.state.step, self._ranking()):
                     self._begin_save()
             self.log.flush()
             self.checkpoints.finish_pending()
@@ -214,7 +222,7 @@ class TrainingLoop:
         """Evaluate the policy and log the results, if an evaluation is scheduled or the collapse guard asks for one."""
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
-        is_last, is_suspect = step == self.run.last_step, self.guard.needs_evaluation(step)
+        is_last, is_suspect = step == self._last_step, self.guard.needs_evaluation(step)
         if is_same_again or not self.evaluator.is_due(step, is_suspect=is_suspect, is_last=is_last):
             if step == self._first_step:
                 self.guard.replay_evaluation(step)
@@ -243,7 +251,15 @@ class TrainingLoop:
 
     def _apply_guard_actions(self) -> None:
         """Apply the collapse guard's actions between two steps. May raise `RollbackOrdered` or `StoppedByGuard`."""
-        self.guard.act(self.state.step)
+        try:
+            self.guard.act(self.state.step)
+        except StoppedByGuard:
+            if not self.config.selects_model:
+                raise
+            if self.state.step < self.run.last_step:
+                self.stop_reason = self.guard.reason
+            if not self._eval_metrics:
+                self._evaluate_if_due()
         if self.guard.first_reusable_attempt == self.run_dir.info.incarnation and self.config.data.groups is None:
             self.scheduler.recovered = {}  # They came from policies trained with other settings.
         if self.actors.learner is not None:
@@ -270,7 +286,14 @@ class TrainingLoop:
         with self.clock.between("time/save_seconds"):
             if self.run.handover.is_needed_to_save:
                 self.run.handover.to_learner(self.weights)
-            self.checkpoints.save(state, self.history.state(), self._eval_metrics)
+            self.checkpoints.save(state, self.history.state(), self._ranking())
+
+    def _ranking(self) -> Mapping[str, float]:
+        """Return the metrics of the current step's evaluation, if any, with the value of `checkpoint.best_metric`."""
+        if not self._eval_metrics or self.config.checkpoint.best_metric != "auto":
+            return self._eval_metrics
+        score = Candidates.of_run(self.run_dir.path, self.config).score(self.state.step)
+        return {} if score is None else {"auto": score}
 
     def _wake_samplers_after_save(self) -> None:
         """Wake engines that slept during a checkpoint, and send them the current weights again."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -32,11 +32,13 @@ from ..monitoring.display import Display
 from ..records.choice_files import append_choices
 from ..records.copy_process import background_copy
 from ..records.run_dir import SAMPLE_FILE, RunDir
+from ..records.selection_record import write_selection
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
 from .attempts import Attempts
 from .callbacks import Callbacks
-from .export_model import write_model
+from .export_model import select_model, write_model
 from .guard_actions import RollbackOrdered
+from .loop import TrainingLoop
 from .settings import RunSettings, choices_in_force
 from .startup.checked_run import CheckedRun, check_run
 from .startup.data_summary import data_lines
@@ -156,9 +158,21 @@ def _attempt(attempts: Attempts) -> int:
                 else:  # A second signal interrupted the step.
                     _LOG.info("Stopped during an update. The last checkpoint and all saved completions are kept.")
             raise
+        if loop.actors.learner is not None:
+            _export(attempts, loop)
         with signals.ignored():
-            if loop.actors.learner is not None:
-                attempts.display.phase("export", "model/")
-                write_model(loop.actors.learner, loop.run_dir.path / "model", loop.config)
             loop.reporter.write_audited(loop.config.deadlines.vote_seconds)
         return loop.state.step
+
+
+def _export(attempts: Attempts, loop: TrainingLoop) -> None:
+    """Write the last model to `model/`, or the best one if `checkpoint.export` asks for that."""
+    path = loop.run_dir.path
+    selection = select_model(path, loop.config)
+    attempts.display.phase("export", "model/")
+    if selection is not None and selection.step != loop.state.step:
+        attempts.load_for_export(loop, selection.step)
+    assert loop.actors.learner is not None
+    with attempts.signals.ignored():
+        write_model(loop.actors.learner, path / "model", loop.config, selection)
+        write_selection(path, selection and replace(selection, stop_reason=loop.stop_reason))

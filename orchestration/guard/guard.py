@@ -414,6 +414,9 @@ DETECTORS: Registry = {
     "class_distribution": _detector_entry(
         PeakLoss, PeakLossOptions, "eval/class_overlap", noise="eval/class_overlap_noise", loss=0.2, weight=1.0
     ),
+    "diversity": _detector_entry(
+        PeakLoss, PeakLossOptions, "eval/diversity", noise="eval/diversity_noise", loss=0.15, weight=1.0
+    ),
     "distinct_answers": _detector_entry(
         Drift, DriftOptions, "vote/distinct_answers", direction="down", factor=2.0, persist=2, **_EARLY_BASELINE
     ),

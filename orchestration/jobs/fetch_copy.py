@@ -22,6 +22,7 @@ from ..records.copy_process import PENDING_FILE
 from ..records.remote_copy import fetch_run, holds_run
 from ..records.run_config import stored_config
 from ..records.run_dir import read_info
+from ..records.selection_record import read_selection
 
 _LOG = logging.getLogger(__name__)
 
@@ -53,7 +54,9 @@ def _mark_if_finished(run: Path) -> None:
     if read_info(run).state != "done":
         return
     settings = stored_config(run).run
-    has_last_checkpoint = settings.num_steps in checkpoint_steps(run)
+    selection = read_selection(run)
+    last_step = settings.num_steps if selection is None else selection.candidates[-1]
+    has_last_checkpoint = last_step in checkpoint_steps(run)
     # The results of a rollout-only run are its groups, which are uploaded before the checkpoint that follows them.
     has_results = has_last_checkpoint if settings.mode == "rollout_only" else (run / "model/config.json").is_file()
     if not has_results:
@@ -61,7 +64,7 @@ def _mark_if_finished(run: Path) -> None:
     if not has_last_checkpoint:
         _LOG.warning(
             "The copy restored from run.copy_to has the trained model, but no checkpoint of step "
-            f"{settings.num_steps}. The metrics and completions of the last steps may be missing too."
+            f"{last_step}. The metrics and completions of the last steps may be missing too."
         )
     with storage_errors(run / PENDING_FILE):
         (run / PENDING_FILE).touch()

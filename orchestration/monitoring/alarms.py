@@ -76,11 +76,11 @@ ADVICE = {
     "rollout/truncated_share": _TRUNCATION_ADVICE,
     "learn/update_kl": (
         "Updates this large make the result depend on the seed. Start a new run with a lower learner.learning_rate, or "
-        "with `extends: stable`, which sets learner.max_update_kl"
+        "with `extends: auto`, which sets learner.max_update_kl"
     ),
     "learn/update_lost_share": (
         "The model lags behind its training until many updates have added up. Start a new run with "
-        "`extends: stable`, or with learner.dither=true and learner.precision=bfloat16"
+        "`extends: auto`, or with learner.dither=true and learner.precision=bfloat16"
     ),
     FAILURE_SHARE: (
         "Fix this first, because failed calls can also cause truncation and look like a collapse. The file run.log has "

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import asdict
 from pathlib import Path
+
+from pydantic_core import to_jsonable_python
 
 from quorum.configs.choices import Choice
 from quorum.configs.schema import RunConfig
@@ -22,7 +23,7 @@ LEARNED_BUDGETS = "learned_budgets.json"
 
 def append_choices(run_path: Path, choices: Iterable[Choice]) -> None:
     """Add choices to the run's log of choices."""
-    if rows := [asdict(choice) for choice in choices]:
+    if rows := [to_jsonable_python(choice) for choice in choices]:
         append_rows(run_path / CHOICES, rows)
 
 

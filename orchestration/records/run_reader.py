@@ -20,6 +20,7 @@ from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
 from .rollbacks import Rollbacks
 from .run_config import stored_config
+from .selection_record import Selection, read_selection
 
 METRICS_FILE, EVALUATIONS_FILE = "metrics.jsonl", "audit/eval.jsonl"
 RUN_FILES = (METRICS_FILE, "audit/labels.jsonl", EVALUATIONS_FILE)
@@ -51,6 +52,17 @@ class RunReader:
             return dict(json.loads((self.path / "run.json").read_text(encoding="utf-8")))
         except (OSError, ValueError):
             return {}
+
+    @cached_property
+    def selection(self) -> Selection | None:
+        """The model that the finished run has selected. None if the run is unfinished or exported its last model."""
+        return read_selection(self.path) if self.info.get("state") == "done" else None
+
+    def compared_steps(self, steps: Sequence[int]) -> tuple[int, int]:
+        """Return the two evaluated `steps` that reports compare: the first, and the selected or else the last."""
+        if self.selection is not None and self.selection.step in steps[1:]:
+            return steps[0], self.selection.step
+        return steps[0], steps[-1]
 
     def files(self, role: Role = Role.TRAIN) -> dict[int, GroupFile]:
         """Return the Parquet file that holds each finished step's completions, keyed by step in ascending order.

@@ -14,7 +14,7 @@ from quorum.orchestration.records.group_table import row_groups
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
 
-from ..stats import Interval, paired_difference, question_key, source_mean
+from ..stats import Interval, paired_difference, question_key, selected_interval, source_mean
 from ..types import Role
 from ..utils.terminal import counted
 
@@ -51,6 +51,11 @@ MANY_CUT_OFF = 0.1
 """A note about the length limit is added if the limit cut off at least this fraction of the completions."""
 MOSTLY_TRUNCATION = 0.5
 """A verdict names truncation in its first sentence if truncation accounts for at least this fraction of a gain."""
+
+
+def model_name(step: int) -> str:
+    """Return a phrase that names the model after `step` training steps."""
+    return f"the model after {counted(step, 'step')}" if step else "the base model"
 
 
 def lacks_signal(run: RunReader) -> bool:
@@ -131,7 +136,7 @@ class Evaluation:
     @property
     def model_name(self) -> str:
         """A phrase that names the evaluated model."""
-        return f"the model after {counted(self.step, 'step')}" if self.step else "the base model"
+        return model_name(self.step)
 
     def mean(self, measure: Measure) -> float | None:
         """Return the mean of a measure, with equal weight for each evaluation set. Return None if it is unknown."""
@@ -211,6 +216,8 @@ class EvaluationPair:
 
     first: Evaluation
     last: Evaluation
+    num_candidates: int = 1
+    """The number of trained models from which `last` was selected on the same prompts. Intervals widen with it."""
 
     def change(self, measure: Measure, source: str | None = None, baseline: Measure | None = None) -> Change | None:
         """Return how a measure changed, over the prompts that have it in both evaluations, or None if there are none.
@@ -229,7 +236,8 @@ class EvaluationPair:
         cut_old, cut_new = self.first.truncated[baseline or measure], self.last.truncated[measure]
         parts = [truncation_gain(after[one] - before[one], cut_old.get(one, 0), cut_new.get(one, 0)) for one in common]
         mean_old, mean_new, part = (source_mean(values, sources, questions) for values in (old, new, parts))
-        return Change(mean_old, mean_new, paired_difference(new, old, sources, questions), len(set(questions)), part)
+        difference = selected_interval(paired_difference(new, old, sources, questions), self.num_candidates)
+        return Change(mean_old, mean_new, difference, len(set(questions)), part)
 
     def truncation_caveat(self) -> str:
         """Return a clause for a verdict if a gain in greedy, or else sampled, accuracy mostly comes from truncation."""
@@ -243,10 +251,14 @@ class EvaluationPair:
 
 
 def compare_evaluations(run: RunReader, between: Between = None) -> EvaluationPair | None:
-    """Compare the evaluations at the two steps in `between`, by default the run's first and last evaluation.
+    """Compare the evaluations at the two steps in `between`, by default those of `RunReader.compared_steps`.
 
     If any evaluation was scored against ground truth, the default considers only scored evaluations. The result is None
     if the run has fewer than two evaluations to compare.
     """
     steps = between or [row["step"] for row in run.evaluations] or [*run.evaluation_files]
-    return EvaluationPair(read_evaluation(run, steps[0]), read_evaluation(run, steps[-1])) if len(steps) > 1 else None
+    if len(steps) < 2:
+        return None
+    first, last = run.compared_steps(steps)
+    num_candidates = 1 if run.selection is None else len(run.selection.candidates) - 1
+    return EvaluationPair(read_evaluation(run, first), read_evaluation(run, last), num_candidates)

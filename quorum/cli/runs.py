@@ -74,11 +74,12 @@ def export(
     out_option: Annotated[str | None, typer.Option("--out", help="Alternative to the OUT argument.")] = None,
     step: Annotated[
         int | None,
-        typer.Option("--step", min=1, help="Export the checkpoint saved after this many steps.  [default: the newest]"),
+        typer.Option("--step", min=1, help="Export the checkpoint saved after this many steps."),
     ] = None,
 ) -> None:
     """Export one of a run's checkpoints as a Hugging Face model directory.
 
+    The default is the newest checkpoint, or the best model if the run has checkpoint.export=best.
     This starts the run's learner ranks, which load the checkpoint and verify its checksums. It starts no samplers.
     If the run's cluster has ended, the learner runs on this machine.
     """

@@ -23,7 +23,7 @@ def train(
     config: Annotated[
         str | None,
         typer.Argument(
-            help="Preset name (such as stable, guessing or srt) or YAML file. Optional with --resume, or when "
+            help="Preset name (such as auto, guessing or srt) or YAML file. Optional with --resume, or when "
             "overrides set every required setting."
         ),
     ] = None,

@@ -108,6 +108,8 @@ def controls_experiment(source: str, overrides: Sequence[str], config: RunConfig
     resets = [f"{name}={json.dumps(value)}" for name, value in reset_settings(config).items()]
     # A format-only control has nothing left to learn once every completion has an answer, which is not an error.
     resets.append(f"run.max_empty_steps={config.run.num_steps + 1}")
+    if config.run.auto:  # The run would choose these settings when it starts.
+        resets += ["guard.on_alarm=[]", "checkpoint.export=last"]
     experiment = ExperimentConfig.model_validate(
         {
             "title": f"{source} and its format-only and random controls",

@@ -41,7 +41,7 @@ from ...planning.capacity import (
 )
 from ...planning.fit_suggestions import checkpointing_to_fit
 from ...records.run_dir import already_exists_error, cannot_create_error
-from ..evaluation_passes import evaluation_sources
+from ..evaluation_passes import evaluated_prompts, evaluation_sources
 from ..groups.adaptive import adaptive_problems
 from ..groups.stored_groups import GroupSource
 from ..groups.votes import load_base_agreements
@@ -49,6 +49,7 @@ from .auto_choices import auto_choices
 from .balance_checks import check_balance
 from .database_checks import check_databases, sql_notes
 from .engine_checks import check_sampling, early_stop_notes
+from .evaluation_schedule import evaluation_choices
 from .inputs import choose_teacher, load_run_prompts, load_training_prompts, with_teacher_prompts
 from .labels import make_label_provider
 from .lora_checks import check_lora
@@ -173,7 +174,7 @@ def preflight(
     notes += thinking_notes(config, train, tokenizer) + (attempt(_check_answer_columns, config, mode) or [])
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     if with_learner and model is not None:
-        notes += attempt(check_disk_space, config, model, len(evaluation.prompts) if evaluation else 0) or []
+        notes += attempt(check_disk_space, config, model, len(evaluated_prompts(config, evaluation))) or []
     memory: list[str] = []
     if plan is not None and model is not None:
         longest = train.longest or (evaluation.longest if evaluation else 0) or config.data.max_prompt_tokens
@@ -195,7 +196,8 @@ def _choose(config: RunConfig, mode: str, with_learner: bool) -> list[Choice]:
     """Return the choices of `run.auto`, or none if a package is missing, which the checks then report."""
     teacher = choose_teacher(config) if with_learner else None
     try:
-        return auto_choices(config, *_plan(config, mode, teacher.num_samplers if teacher else 0))
+        choices = auto_choices(config, *_plan(config, mode, teacher.num_samplers if teacher else 0))
+        return choices + (evaluation_choices(with_choices(config, choices)) if with_learner else [])
     except ImportError:
         return []
 

@@ -145,7 +145,7 @@ class RunView(RunReader):
             DataError: a step in `between` has no scored evaluation.
         """
         steps = between or [row["step"] for row in self.evaluations]
-        return transitions(self.path, steps[0], steps[-1]) if len(steps) > 1 else None
+        return transitions(self.path, *self.compared_steps(steps)) if len(steps) > 1 else None
 
     @cached_property
     def histories(self) -> Mapping[str, Sequence[tuple[int, bool, str | None]]]:
@@ -202,7 +202,7 @@ class RunView(RunReader):
         files = files if len(files) > 1 else self.files(Role.TRAIN) or files
         if not files or count == 0:
             return []
-        first, last = files[min(files)], files[max(files)]
+        first, last = (files[step] for step in self.compared_steps(sorted(files)))
         before, after = _read_samples(first), _read_samples(last) if last != first else {}
         audited = [self.audited_prompts.get(file.step, {}) if file.role is Role.EVAL else {} for file in (first, last)]
 

@@ -18,6 +18,7 @@ from ..charts import number, share
 from ..evaluation import Between
 from .rewards import describe_rewards, label_warnings
 from .run_view import RunView, SamplePrompt
+from .selected_model import describe_selection
 from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, Verdict, describe_change, verdict
 
 COLLAPSE_SHARE = 0.5
@@ -39,7 +40,7 @@ def sentences(view: RunView) -> list[str]:
 
     The run does not need to have evaluations or ground-truth scores.
     """
-    parts = [_describe_training(view), *describe_rewards(view)]
+    parts = [*describe_selection(view), _describe_training(view), *describe_rewards(view)]
     if agreement := view.ends("vote/agreement_mean"):
         parts.append(f"Agreement with the majority answer {describe_change(*agreement)} during training.")
     if similarities := [*view.series("eval/reference_similarity").values()]:
@@ -137,7 +138,7 @@ def _describe_warnings(view: RunView) -> list[str]:
     signs = []
     record = GuardRecord(view.path)
     alarms = [row for row in record.standing if row.kind == "alarm"]
-    if alarms:
+    if alarms and view.selection is None:
         signs.append(
             f"Warning: the collapse guard raised {counted(len(alarms), 'alarm')}, most recently after "
             f"{alarms[-1].step} steps: {alarms[-1].reason}. Run `quorum guard --pick {shell_quote(view.path)}` to find "

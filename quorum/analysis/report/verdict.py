@@ -23,6 +23,7 @@ from ..evaluation import (
     Measure,
     compare_evaluations,
     lacks_signal,
+    model_name,
 )
 from .review_record import describe_review
 from .run_view import RunView
@@ -223,7 +224,14 @@ def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
         notes.append(f"It omits {last.num_unscored:,} more without usable ground truth.")
     if len(set(last.sources.values())) > 1:
         notes.append("All evaluation sets have equal weight.")
-    if last.step < view.steps_done:
+    if view.selection is not None and view.selection.step != last.step:
+        notes.append(f"model/ holds {model_name(view.selection.step)} instead.")
+    if found.num_candidates > 1:
+        notes.append(
+            f"The same prompts served to choose among {found.num_candidates} trained models, which favors the chosen "
+            "one. The intervals are widened to allow for that."
+        )
+    if last.step < view.steps_done and view.selection is None:
         notes.append(f"It does not cover the later training, up to {view.steps_done} steps.")
     file = view.evaluation_files.get(first.step)
     if file is not None and file.incarnation in attempts_with_other_sampling(view.path):

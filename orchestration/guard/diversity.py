@@ -1,0 +1,66 @@
+"""Measures whether a few answers are taking over the policy's greedy answers to the held-out prompts.
+
+`eval/health` counts any answer that the base model also gave, so it rewards a policy that always names the same class.
+This measure falls in that case, for any kind of answer. It does not fall if training corrects a bias of the base model.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from quorum.stats import question_key
+
+from ..monitoring.vote_metrics import majority_of
+from ..records.evaluation_identity import incomparable_attempts
+from ..records.group_table import read_file
+from ..records.run_reader import RunReader
+
+DIVERSITY, DIVERSITY_NOISE = "eval/diversity", "eval/diversity_noise"
+NUM_COMMON = 3
+"""The most answers that are counted together, because a policy with many classes can also collapse to two or three."""
+GreedyAnswers = Mapping[tuple[str, str], str]
+"""Maps (data source, question) to the greedy answer. Questions without an answer are omitted."""
+_COLUMNS = ("prompt_id", "prompt_text", "data_source", "answers", "cluster", "sizes", "representatives", "ineligible")
+
+
+def diversity_at(run_path: Path, step: int) -> dict[str, float]:
+    """Compare the stored greedy answers after `step` steps with the first ones that have the same settings."""
+    outdated = incomparable_attempts(run_path)
+    files = {at: file for at, file in RunReader(run_path).greedy_files().items() if file.incarnation not in outdated}
+    if step not in files:
+        return {}
+    return diversity_metrics(_read_answers(files[min(files)].path), _read_answers(files[step].path))
+
+
+def diversity_metrics(baseline: GreedyAnswers, now: GreedyAnswers) -> dict[str, float]:
+    """Return 1 minus the fraction of prompts that the most common answers have gained, with its sampling noise.
+
+    The data source with the clearest gain decides. The result is empty if no question was answered both times.
+    """
+    pairs = defaultdict(list)
+    for source, question in sorted(baseline.keys() & now.keys()):
+        pairs[source].append((baseline[source, question], now[source, question]))
+    gains = [_gain_of_common(own, count) for own in pairs.values() for count in range(1, NUM_COMMON + 1)]
+    if not gains:
+        return {}
+    gain, noise = max(gains, key=lambda one: one[0] - one[1])
+    return {DIVERSITY: 1 - max(gain, 0), DIVERSITY_NOISE: noise}
+
+
+def _gain_of_common(pairs: Sequence[tuple[str, str]], count: int) -> tuple[float, float]:
+    """Return the rise in the fraction of prompts that the `count` most common answers cover, and its noise."""
+    before, after = (dict(Counter(answers).most_common(count)) for answers in zip(*pairs, strict=True))
+    # If a prompt is as likely to enter these answers as to leave them, n moves change their count by about sqrt(n).
+    num_moves = sum((old in after) != (new in after) for old, new in pairs)
+    return (sum(after.values()) - sum(before.values())) / len(pairs), math.sqrt(num_moves) / len(pairs)
+
+
+def _read_answers(path: Path) -> GreedyAnswers:
+    return {
+        (row["data_source"], question_key(row["prompt_text"], row["prompt_id"])): answer
+        for row in read_file(path, _COLUMNS).to_pylist()
+        if row["answers"] and (answer := majority_of(row)) is not None
+    }

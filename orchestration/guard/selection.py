@@ -1,0 +1,93 @@
+"""Ranks a run's evaluated models, including the base model, for `checkpoint.keep_best` and `checkpoint.export=best`.
+
+The ranking reads only logged metrics. It sees ground truth only as the audit's mean scores.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+from typing import Self
+
+from quorum.configs.schema import RunConfig
+
+from ..records.jsonl import is_evaluation
+from ..records.selection_record import ACCURACY, Selection
+from .diversity import DIVERSITY, DIVERSITY_NOISE
+from .guard import HEALTH, rows_of_run
+
+Metrics = Mapping[str, float]
+GREEDY, SAMPLED = "eval/greedy_accuracy", "eval/average_accuracy"
+_SCORES = (GREEDY, SAMPLED, "eval/reference_similarity")
+MAX_GREEDY_LOSS = 0.015
+"""The most greedy accuracy that a candidate may lose. Sampled accuracy often still rises while a collapse begins."""
+MAX_DIVERSITY_LOSS = 0.04
+"""The largest fraction of prompts that may move to the most common answers. Each moved prompt can be a new error."""
+CLEAR = 1.5
+"""The number of standard deviations from which a change is not taken for noise. Two moved prompts stay below it."""
+
+
+@dataclass(frozen=True)
+class Candidates:
+    """The evaluated models of a run. The first one is the baseline, which is normally the base model."""
+
+    evaluations: Mapping[int, Metrics]
+    """The metrics of each evaluation, by step."""
+    metric: str = "auto"
+    """The value of `checkpoint.best_metric`."""
+    may_use_answers: bool = True
+
+    @classmethod
+    def of_run(cls, path: Path, config: RunConfig) -> Self:
+        """Read the evaluations that can be compared with the run's latest one."""
+        evaluations = {step: row for step, row in rows_of_run(path) if is_evaluation(row)}
+        # A rollback trains on from a kept checkpoint, so ground truth must not decide which ones are kept.
+        return cls(evaluations, config.checkpoint.best_metric, "rollback" not in config.guard.actions)
+
+    @property
+    def basis(self) -> str:
+        """What ranks the candidates: `ACCURACY`, or the name of one metric."""
+        if self.metric != "auto":
+            return self.metric
+        return ACCURACY if self.may_use_answers and SAMPLED in self._baseline else HEALTH
+
+    @property
+    def _baseline(self) -> Metrics:
+        return self.evaluations[min(self.evaluations)]
+
+    def score(self, step: int) -> float | None:
+        """Return the score of the model after `step` steps, or None if that model is unscored or ruled out."""
+        row = self.evaluations.get(step)
+        if row is None or self._objection(row):
+            return None
+        names = [name for name in _SCORES if name in self._baseline] if self.basis == ACCURACY else [self.basis]
+        return fmean(row[name] for name in names) if row.keys() >= set(names) else None
+
+    def select(self, saved: Collection[int]) -> Selection | None:
+        """Select among the base model and the steps in `saved`. The earlier one wins a tie. None if none is scored."""
+        scores = {step: score for step in sorted({0, *saved}) if (score := self.score(step)) is not None}
+        if not scores:
+            return None
+        return Selection(
+            step=max(scores, key=scores.__getitem__),
+            basis=self.basis,
+            candidates=sorted(self.evaluations),
+            ruled_out={step: why for step, row in self.evaluations.items() if (why := self._objection(row))},
+        )
+
+    def _objection(self, row: Metrics) -> str:
+        """Return the reason to rule out a candidate whatever its score, or "" if there is none."""
+        if self.metric != "auto":
+            return ""
+        gain = 0.0
+        if self.basis == ACCURACY and GREEDY in row and GREEDY in self._baseline:
+            gain = row[GREEDY] - self._baseline[GREEDY]
+        if gain < -MAX_GREEDY_LOSS:
+            return f"its greedy accuracy was {-100 * gain:.1f} points lower"
+        moved, margin = 1 - row.get(DIVERSITY, 1), CLEAR * row.get(DIVERSITY_NOISE, 0)
+        # On imbalanced data, a move to the common answers can be right. Only a clear gain in accuracy shows that.
+        if moved > max(MAX_DIVERSITY_LOSS, margin) and gain <= margin:
+            return f"its most common answers took over another {moved:.0%} of the held-out prompts"
+        return ""

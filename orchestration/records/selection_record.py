@@ -1,0 +1,52 @@
+"""Stores which model a run with `checkpoint.export=best` has written to `model/`, and why."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from quorum.errors import DataError, first_line
+from quorum.utils.storage import storage_errors, write_atomic
+
+FILE_NAME = "selection.json"
+ACCURACY = "accuracy"
+"""The basis of a selection that combines the scores against ground truth."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """The best of a run's evaluated models."""
+
+    step: int
+    """The number of steps that trained the model. 0 is the base model."""
+    basis: str
+    """What ranked the candidates: `ACCURACY`, or the name of one metric."""
+    candidates: list[int]
+    """The steps of all compared models, in ascending order. The first is the baseline."""
+    ruled_out: dict[int, str]
+    """Why candidates were excluded whatever their score, by step."""
+    stop_reason: str = ""
+    """The sign of collapse that ended training early, if any."""
+
+
+def write_selection(run_path: Path, selection: Selection | None) -> None:
+    """Record the selection that `model/` holds. None records that it holds the last weights."""
+    path = run_path / FILE_NAME
+    if selection is None:
+        with storage_errors(path):
+            path.unlink(missing_ok=True)
+    else:
+        write_atomic(path, TypeAdapter(Selection).dump_json(selection, indent=2).decode() + "\n")
+
+
+def read_selection(run_path: Path) -> Selection | None:
+    """Return the selection that `model/` holds, or None if the run made none. Raise DataError for a damaged file."""
+    path = run_path / FILE_NAME
+    try:
+        return TypeAdapter(Selection).validate_json(path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        raise DataError(f"{path} is not readable ({first_line(error)}). Restore or delete the file.") from error
