@@ -27,6 +27,7 @@ def import_hub() -> None:
     import huggingface_hub  # noqa: F401
 
 
+@pytest.mark.all
 def test_slow_download_succeeds_and_stalled_download_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -47,6 +47,7 @@ def test_pages_render_in_a_browser_and_untrusted_text_is_not_executed(server: In
     assert pair.count("<h2>run, step") == 2 and "<title>Side by side</title>" in pair
 
 
+@pytest.mark.all
 def test_screenshots_of_all_pages_and_the_report_are_distinct_and_not_blank(
     server: InspectServer, tmp_path: Path
 ) -> None:

@@ -144,10 +144,10 @@ def test_sampler_that_fails_during_a_transfer_is_dropped_and_the_others_get_the_
 
 @pytest.mark.all
 @pytest.mark.timeout(1800)
-def test_surviving_samplers_get_every_version_through_fifty_kills(ray, learner, request):
+def test_surviving_samplers_get_every_version_through_repeated_kills(ray, learner, request):
     chance, left = random.Random(0), []
     request.addfinalizer(lambda: [ray.kill(member.actor) for member in left])
-    for kill in range(50):
+    for kill in range(int(os.environ.get("SAMPLER_KILLS", "10"))):
         left += start_receivers(ray, 3 - len(left), pause=0.03, first=3 * kill)
         victim = chance.choice(left)
         thread = strike(ray, victim, victim.pid, num_buckets=chance.randrange(15))

@@ -1,4 +1,4 @@
-"""The README's command with the preset `stable`, as close to a GPU run as a CPU allows.
+"""The README's command with the preset `auto`, as close to a GPU run as a CPU allows.
 
 Training is asynchronous and in bfloat16. vLLM runs in the sampler's actor and spawns its core, as it does on GPUs.
 """
@@ -23,7 +23,7 @@ from quorum.types import EndState
 from tests.support.integration.chaos import TITLES, processes
 from tests.support.integration.exact_runs import data_folder
 from tests.support.integration.reference_gap import assert_gap_is_only_rounding
-from tests.support.integration.run_helpers import ROOT, RUN_SECONDS, finish, start
+from tests.support.integration.run_helpers import ROOT, RUN_SECONDS, finish, quorum, start
 from tests.support.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(1800)]
@@ -58,15 +58,16 @@ def python(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def run(python: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    path = tmp_path_factory.mktemp("stable") / "run"
+    path = tmp_path_factory.mktemp("auto") / "run"
     began = time.monotonic()
     process = start(
-        *("train", "stable", "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
+        *("train", "auto", "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
         *(f"run.dir={path}", f"run.num_steps={STEPS}", f"rollout.prompts_per_step={PROMPTS}"),
         *("data.max_prompt_tokens=24", "rollout.max_completion_tokens=24", "rollout.completions_per_prompt=8"),
         *("rollout.num_samplers=1", "learner.num_ranks=1", "cluster.cpus_per_sampler=1", "cluster.cpus_per_rank=1"),
         *("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"),
         *("rollout.dtype=bfloat16", "learner.precision=bfloat16", "cluster.device=cpu"),
+        "checkpoint.export=last",  # After so few steps, the base model could be the best one.
         env=os.environ | {"VLLM_WORKER_MULTIPROC_METHOD": "spawn"},
         python=python,
     )
@@ -105,3 +106,23 @@ def test_updates_stay_below_the_kl_limit_and_reach_the_exported_model(run: Run) 
     trained = load_file(run.path / "model/model.safetensors")
     matrices = {name: weight for name, weight in trained.items() if weight.ndim == 2}
     assert matrices and [name for name, weight in matrices.items() if weight.equal(base[name].to(weight))] == []
+
+
+@pytest.mark.all
+def test_a_ruined_run_stops_and_exports_the_exact_base_model(tmp_path: Path) -> None:
+    from safetensors.torch import load_file
+
+    done = quorum(
+        *("train", "auto", "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
+        *(f"run.dir={tmp_path / 'run'}", "run.num_steps=3", "evaluation.every_steps=1"),
+        *("rollout.max_completion_tokens=24", "learner.learning_rate=0.05", "learner.max_update_kl=null"),
+        *("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"),
+        *("rollout.dtype=bfloat16", "learner.precision=bfloat16", "cluster.device=cpu"),
+    )
+    assert done.code == 0, done.output[-3000:]
+    assert "model/ holds the base model" in done.output and "ended training after 1" in " ".join(done.output.split())
+    assert quorum("export", str(tmp_path / "run"), str(tmp_path / "again")).code == 0
+    base = load_file(BASE / "model.safetensors")
+    for folder in ("run/model", "again"):
+        exported = load_file(tmp_path / folder / "model.safetensors")
+        assert exported and all(weight.equal(base[name].to(weight)) for name, weight in exported.items())
