@@ -716,6 +716,15 @@ class RunConfig(Section):
 
     def _checkpoint_problems(self) -> Iterator[str]:
         section = self.checkpoint
+        is_automatic = section.best_metric == "auto" or (
+            self.run.auto and "best_metric" not in section.model_fields_set
+        )
+        may_select = section.export == "best" or (self.run.auto and "export" not in section.model_fields_set)
+        if is_automatic and may_select and self.evaluation.greedy == "never" and self.evaluation.temperature:
+            yield (
+                "selecting the best model needs greedy answers, but evaluation.greedy is never; remove that setting, "
+                "or set checkpoint.export=last"
+            )
         if not section.keep_best or self.run.mode != "train":  # the other modes run no evaluation
             return
         filled = {"data", "every_steps"} - self.evaluation.model_fields_set if self.run.auto else set()
@@ -739,7 +748,10 @@ class RunConfig(Section):
                     "rollback to the list"
                 )
         is_healthy_kept = self.checkpoint.keep_best and self.checkpoint.best_metric in ("auto", "eval/health")
-        is_chosen_later = self.run.auto and not {"keep_best", "best_metric"} & self.checkpoint.model_fields_set
+        is_periodic = self.evaluation.every_steps or "every_steps" not in self.evaluation.model_fields_set
+        is_chosen_later = (
+            self.run.auto and is_periodic and not {"keep_best", "best_metric"} & self.checkpoint.model_fields_set
+        )
         if "rollback" in actions and not (is_healthy_kept or is_chosen_later):
             yield (
                 "the guard's rollback action needs checkpoints ranked by estimated accuracy; set "

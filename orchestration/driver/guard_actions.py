@@ -31,6 +31,8 @@ KL_JUMP = DriftOptions(metric="learn/kl_mean", factor=3.0, change=0.02, sigmas=0
 
 Most collapses begin with such a jump. A jump is no proof of a collapse, so it only triggers an extra evaluation.
 """
+MIN_PROMPTS = 8
+"""Smaller steps are so noisy that a warning is logged only if a detector has tripped or an action is configured."""
 ATTEMPT_ENDING_ACTIONS = frozenset({"stop", "rollback", "switch_vote"})
 """The guard actions that leave the training loop, either to stop the run or to restart it from a checkpoint."""
 
@@ -72,6 +74,7 @@ class GuardActions:
         self._verdict: Verdict | None = None
         self._kl, self._has_jumped = Drift(KL_JUMP), False
         self._evaluated_at = 0
+        self._has_small_steps = False
         rows = rows_of_run(run_path, branch)
         self._replay([(at, row) for at, row in rows if at < step])
         # The stored evaluation of the step from which the run resumes, if there is one.
@@ -95,6 +98,8 @@ class GuardActions:
         self._verdict = self._guard.update(values, step)
         if is_evaluation(values):
             self._evaluated_at = step
+        if (num_prompts := values.get("rollout/num_groups")) is not None:
+            self._has_small_steps = num_prompts < MIN_PROMPTS
         kl = values.get(KL_JUMP.metric)
         if kl is not None and math.isfinite(kl):  # Match the stored metrics, which a resume replays.
             reading = self._kl.update({KL_JUMP.metric: kl}, step)
@@ -165,6 +170,8 @@ class GuardActions:
             return
         verdict, kind = self._verdict, due[-1]
         wanted = self._configured_actions(due)
+        if kind == WARNING and self._has_small_steps and not (wanted or verdict.tripped):
+            return
         known = self._record.at(self._branch, step, kind)
         # Retry a rollback that guard.max_rollbacks prevented, if a resume has raised that limit.
         refused = frozenset[str]() if self._has_no_rollbacks_left else {"rollback", "switch_vote"}

@@ -38,14 +38,17 @@ def diversity_at(run_path: Path, step: int) -> dict[str, float]:
 def diversity_metrics(baseline: GreedyAnswers, now: GreedyAnswers) -> dict[str, float]:
     """Return 1 minus the fraction of prompts that the most common answers have gained, with its sampling noise.
 
-    The data source with the clearest gain decides. The result is empty if no question was answered both times.
+    The data source with the clearest gain decides. A net loss of answers counts like such a gain. The result is empty
+    if the baseline has no answer.
     """
     pairs = defaultdict(list)
     for source, question in sorted(baseline.keys() & now.keys()):
         pairs[source].append((baseline[source, question], now[source, question]))
     gains = [_gain_of_common(own, count) for own in pairs.values() for count in range(1, NUM_COMMON + 1)]
-    if not gains:
+    if not baseline:
         return {}
+    num_changed = len(baseline.keys() ^ now.keys())
+    gains.append((1 - len(now) / len(baseline), math.sqrt(num_changed) / len(baseline)))
     gain, noise = max(gains, key=lambda one: one[0] - one[1])
     return {DIVERSITY: 1 - max(gain, 0), DIVERSITY_NOISE: noise}
 

@@ -497,8 +497,6 @@ REARMED_BELOW = 0.5
 
 A new alarm can be raised only after the previous one has ended.
 """
-MIN_PROMPTS = 8
-"""The fewest prompts that a step needs before a detector can cause a warning without having tripped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -514,7 +512,6 @@ class Verdict:
     - The sum of the weights of the tripped detectors. Detectors that watch the same metric count once, with the
       largest of their weights.
     - The highest partial score of a single detector, which is its weight times its closeness to tripping (0 to 1).
-      Outside an alarm, partial scores from steps with fewer than `MIN_PROMPTS` prompts do not count.
     """
     tripped: Mapping[str, Reading] = field(default_factory=dict)
     """The latest result of each detector that has reached its threshold, by name, with the highest weight first."""
@@ -556,7 +553,6 @@ class Guard:
         self._alarm_at = alarm_at
         # Detector name -> (its latest reading, the number of the row that the reading came from).
         self._readings: dict[str, tuple[Reading, int]] = {}
-        self._has_small_sample: dict[str, bool] = {}
         self._num_rows = 0
         self._is_alarmed = False
 
@@ -576,7 +572,6 @@ class Guard:
         for name, (detector, _) in self._detectors.items():
             if (reading := detector.update(seen, step)) is not None:
                 self._readings[name] = reading, self._num_rows
-                self._has_small_sample[name] = seen.get("rollout/num_groups", MIN_PROMPTS) < MIN_PROMPTS
         weights = {name: weight for name, (_, weight) in self._detectors.items()}
         names = [name for name, level in self.levels().items() if level >= 1.0]
         tripped = {name: self._readings[name][0] for name in sorted(names, key=lambda name: (-weights[name], name))}
@@ -587,9 +582,6 @@ class Guard:
         score = min(1.0, max(sum(by_metric.values()), *near.values(), 0.0))
         was_alarmed = self._is_alarmed
         self._is_alarmed = score >= (min(REARMED_BELOW, self._alarm_at) if was_alarmed else self._alarm_at)
-        if not self._is_alarmed:
-            near = {name: value for name, value in near.items() if not self._has_small_sample[name]}
-            score = max(sum(by_metric.values()), *near.values(), 0.0)
         deciding = tripped or ([max(near, key=near.__getitem__)] if near else [])
         newest = max((self._readings[name][1] for name in deciding), default=0)
         return Verdict(step, score, tripped, self._is_alarmed, self._is_alarmed and not was_alarmed, newest)

@@ -14,6 +14,7 @@ from typing import Self
 from quorum.configs.schema import RunConfig
 
 from ..records.jsonl import is_evaluation
+from ..records.run_reader import RunReader
 from ..records.selection_record import ACCURACY, Selection
 from .diversity import DIVERSITY, DIVERSITY_NOISE
 from .guard import HEALTH, rows_of_run
@@ -26,7 +27,7 @@ MAX_GREEDY_LOSS = 0.015
 MAX_DIVERSITY_LOSS = 0.04
 """The largest fraction of prompts that may move to the most common answers. Each moved prompt can be a new error."""
 CLEAR = 1.5
-"""The number of standard deviations from which a change is not taken for noise. Two moved prompts stay below it."""
+"""The number of standard deviations from which a change is not taken for noise."""
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,9 @@ class Candidates:
     def of_run(cls, path: Path, config: RunConfig) -> Self:
         """Read the evaluations that can be compared with the run's latest one."""
         evaluations = {step: row for step, row in rows_of_run(path) if is_evaluation(row)}
+        for scored in RunReader(path).evaluations:  # The audit may have finished after the driver logged its row.
+            if scored["step"] in evaluations:
+                evaluations[scored["step"]] |= {name: scored[name] for name in _SCORES if scored.get(name) is not None}
         # A rollback trains on from a kept checkpoint, so ground truth must not decide which ones are kept.
         return cls(evaluations, config.checkpoint.best_metric, "rollback" not in config.guard.actions)
 
@@ -70,12 +74,14 @@ class Candidates:
         scores = {step: score for step in sorted({0, *saved}) if (score := self.score(step)) is not None}
         if not scores:
             return None
-        return Selection(
-            step=max(scores, key=scores.__getitem__),
-            basis=self.basis,
-            candidates=sorted(self.evaluations),
-            ruled_out={step: why for step, row in self.evaluations.items() if (why := self._objection(row))},
-        )
+        best = max(scores, key=scores.__getitem__)
+        ruled_out = {}
+        for step, row in self.evaluations.items():
+            if (score := self.score(step)) is None:
+                ruled_out[step] = self._objection(row) or "its evaluation was not scored"
+            elif score > scores[best]:
+                ruled_out[step] = "it has no checkpoint (see checkpoint.keep_best)"
+        return Selection(step=best, basis=self.basis, candidates=sorted(self.evaluations), ruled_out=ruled_out)
 
     def _objection(self, row: Metrics) -> str:
         """Return the reason to rule out a candidate whatever its score, or "" if there is none."""
@@ -89,5 +95,5 @@ class Candidates:
         moved, margin = 1 - row.get(DIVERSITY, 1), CLEAR * row.get(DIVERSITY_NOISE, 0)
         # On imbalanced data, a move to the common answers can be right. Only a clear gain in accuracy shows that.
         if moved > max(MAX_DIVERSITY_LOSS, margin) and gain <= margin:
-            return f"its most common answers took over another {moved:.0%} of the held-out prompts"
+            return f"{moved:.0%} of its greedy answers moved to the most common ones or disappeared"
         return ""

@@ -25,6 +25,7 @@ from quorum.utils.ray_job import refuse_run_dir_in_upload
 from quorum.utils.storage import storage_errors
 
 from .run_dir import SUBDIRECTORIES, already_exists_error, read_info
+from .selection_record import FILE_NAME as SELECTION_FILE
 
 # ---- Access to an object store or any other file system that fsspec supports
 
@@ -261,7 +262,9 @@ class RemoteCopy:
         if "run.json" in files and "run.json" not in self._remote:
             self._put(self._run / "run.json", "run.json", files["run.json"])
         self._copy_folder("model")
-        for name, signature in sorted(files.items(), key=lambda item: item[0] != "run.json"):
+        for name, signature in sorted(
+            files.items(), key=lambda item: (item[0] != SELECTION_FILE, item[0] != "run.json")
+        ):
             if name == "checkpoints/best" or (name != "lock" and name.partition("/")[0] not in _MARKER_FILES):
                 self._put(self._run / name, name, signature)
 

@@ -114,9 +114,12 @@ def _pick(run: str) -> None:
     from quorum.orchestration.guard.guard import pick
     from quorum.orchestration.records.checkpoint import checkpoint_steps
     from quorum.orchestration.records.run_dir import resolve_run
+    from quorum.orchestration.records.selection_record import read_selection
 
     path = resolve_run(run)
-    ranked = pick(path)
+    selection = read_selection(path)
+    ruled_out = selection.ruled_out if selection else {}
+    ranked = [(step, health) for step, health in pick(path) if step not in ruled_out]
     kept = set(checkpoint_steps(path))
     print_escaped("steps done  eval/health  checkpoint")
     for step, health in [*ranked[:10], *(pair for pair in ranked[10:] if pair[0] in kept)]:

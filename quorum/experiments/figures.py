@@ -105,7 +105,8 @@ def read_run(arm: str, seed: int, path: Path) -> RunCurves:
     series = {name: run.series(name) for name in METRICS if name in run.metrics.column_names}
     scored = {row["step"]: row for row in run.evaluations}
     done = [f"{action} after {row.step}" for row in GuardRecord(path).standing for action in row.actions]
-    guard, compared = replay_run(path), compare_evaluations(run)
+    ends = (min(scored), max(scored)) if len(scored) > 1 else None  # The curves ignore any selection.
+    guard, compared = replay_run(path), compare_evaluations(run, ends)
     last = compared.last if compared else read_evaluation(run, max(scored, default=0))
     best = read_evaluation(run, guard.peak_step or 0)
     scores = last.values["average"], best.values["average"]

@@ -393,7 +393,7 @@ def evaluate_other_temperatures(
         path = root / "measured" / arm / f"seed-{seed}-{manifest}-{result_hash(config)[:8]}{method}{made_by}"
         if not is_measured(path):
             say(f"{arm} seed {seed}: evaluating at temperature {', '.join(shown)}")
-            at = changed(config_for(config, model, path), {"evaluation.greedy": "never"})
+            at = changed(config_for(config, model, path), {"evaluation.greedy": "never", "checkpoint.export": "last"})
             measure(at, others, experiment.evaluation.completions)
         rows = RunReader(path).rows(EVALUATIONS_FILE)
         for index, temperature in enumerate(others):

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.choices import with_choices
+from quorum.configs.choices import describe_choices, with_choices
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
@@ -76,6 +76,8 @@ class ModelSession:
     rollout: RolloutManager
     log: WriteAheadLog
     display: Display
+    config: RunConfig
+    """The configuration for requests. It is the caller's, with the automatic choices if `run.auto` is set."""
 
 
 @contextmanager
@@ -89,14 +91,14 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         StageError: generation or voting failed.
     """
     with StopSignals() as signals, ExitStack() as cleanup:
-        config = with_auto_defaults(config, with_learner=False)
+        given, config = config, with_auto_defaults(config, with_learner=False)
         checked = preflight(config, new_run=True, with_learner=False)
         config = with_choices(config, checked.choices)
         run_dir = RunDir.create(config)
         cleanup.enter_context(run_dir.recording_end())
         cleanup.enter_context(signals.translate_errors())
         display = cleanup.enter_context(Display(config, run_dir.path, live=live))
-        for note in checked.notes:
+        for note in (*describe_choices(checked.choices), *checked.notes):
             _LOG.info(note)
         display.phase("start", "samplers and voting workers")
         request = ActorsRequest(effective_config(config, run_dir.path), checked.plan, run_dir.info.namespace)
@@ -104,7 +106,9 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         log = WriteAheadLog.start(run_dir.path, 0, config.deadlines.save_seconds)
         rollout = RolloutManager(config, actors, log, signals.check)
         assert checked.evaluation is not None
-        yield ModelSession(run_dir.path, checked.evaluation.prompts, rollout, log, display)
+        yield ModelSession(
+            run_dir.path, checked.evaluation.prompts, rollout, log, display, config if config.run.auto else given
+        )
 
 
 # ---- The evaluation
@@ -213,7 +217,7 @@ def measure(
             track(temperatures, "temperatures", lambda one: num_completions if one else 1)
         ):
             asked = {"temperature": temperature, "completions_per_prompt": num_completions}
-            at = config.model_copy(update={"evaluation": config.evaluation.model_copy(update=asked)})
+            at = session.config.model_copy(update={"evaluation": config.evaluation.model_copy(update=asked)})
             session.display.phase("evaluate", f"temperature {temperature:g}")
             evaluator = Evaluator(at, session.rollout, session.log, prompts, branch=0)
             values = evaluator.run(index, version=0, with_greedy=True)

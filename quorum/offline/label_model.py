@@ -97,9 +97,9 @@ def label(
         for step, prompts in enumerate(track(batches, "batches", len)):
             start = step * GROUPS_AT_ONCE
             session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
-            rows += _label_batch(config, session, prompts, step, start)
+            rows += _label_batch(session.config, session, prompts, step, start)
             # Rewrite the table after each batch, so that an interruption keeps the labels so far.
-            write_labels(path, rows, _provenance(config))
+            write_labels(path, rows, _provenance(session.config))
     rated = write_pass_rates(path.parent, config) if config.report.audit else None
     agreements = [row["agreement"] for row in rows if row["label"] is not None]
     return LabelResult(

@@ -12,7 +12,7 @@ from quorum import read_ledger
 from quorum.analysis.report.report import story
 from quorum.api import train
 from quorum.configs.load import load_config
-from quorum.errors import Interrupted, NothingToLearn
+from quorum.errors import ConfigError, Interrupted, NothingToLearn
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.types import Role
@@ -109,6 +109,9 @@ def test_ground_truth_changes_the_selection_but_not_the_training(run):
 def test_the_selection_survives_a_stop_and_an_extension(run):
     with pytest.raises(Interrupted):
         run(improves_then_collapses, stop_at=1)
+    for override, advice in (("evaluation.max_prompts=5", "export=last"), ("guard.on_alarm=[rollback]", "new run")):
+        with pytest.raises(ConfigError, match=advice):
+            run(improves_then_collapses, override)
     for overrides, num_steps in (((), 2), ((), 2), (("guard.on_alarm=[]",), 4)):
         result = run(improves_then_collapses, *overrides)
         assert (result.num_steps, (result.model / "origin").read_text()) == (num_steps, "step-000001")

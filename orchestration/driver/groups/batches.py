@@ -92,7 +92,7 @@ class Batches:
     def _vote(self, new: Sequence[Group], vote: StepVote, step: int) -> None:
         """Give each new group its pseudo-label and rewards. Raise `VotingError` or `StorageError` on a failure.
 
-        A balanced vote includes the step's earlier rounds, which `vote` holds. Only their weights change.
+        A balanced vote includes the step's earlier rounds, which `vote` holds. Only their loss weights change.
         """
         section, earlier = self._config.voting, list[Group]()
         if is_balanced(section):

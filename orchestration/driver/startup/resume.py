@@ -125,6 +125,8 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
         notes.append("This run keeps scoring evaluation sets with the same name as one set, as its first release did.")
     old = stored_config(path)
     check_same_rope(old, new, "resume")
+    if found is not None:
+        _check_selection(old, new)
     if different := bit_differences(old, new):
         notes.append(f"Changing {', '.join(different)} ends bitwise reproducibility with the original run.")
     if found is not None and new.run.mode != "rollout_only":
@@ -137,6 +139,22 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
                 "Later updates will round differently."
             )
     return [*notes, *_describe_changes(path, old, new), *code_changes(path, old, new, read_info(path).started_at)]
+
+
+def _check_selection(old: RunConfig, new: RunConfig) -> None:
+    """Refuse changes that would drop the base model from the selection, or let ground truth steer a rollback."""
+    names = [change.name for change in setting_changes(old, new) if change.name.startswith("evaluation.")]
+    names = [name for name in names if not name.endswith((".every_steps", ".on_warning", ".path", ".references"))]
+    if names and old.selects_model and new.selects_model:
+        raise ConfigError(
+            f"After a change of {', '.join(names)}, later models could not be compared with the base model. Keep the "
+            "evaluation as it was, or resume with checkpoint.export=last."
+        )
+    if old.checkpoint.best_metric == "auto" and "rollback" in new.guard.actions - old.guard.actions:
+        raise ConfigError(
+            "The guard's rollback cannot be added to this run, because ground truth may have selected its checkpoints "
+            "(checkpoint.best_metric=auto). Start a new run with the rollback action."
+        )
 
 
 def _describe_changes(path: Path, old: RunConfig, new: RunConfig) -> Iterator[str]:

@@ -169,6 +169,7 @@ def _tiles(view: RunView) -> str:
     tiles = []
     if view.evaluations:
         first, last = view.evaluations[0], view.evaluations[-1]
+        last = next((row for row in view.evaluations if view.selection and row["step"] == view.selection.step), last)
         n = last["macro"]["num_completions"]
         for kind, title in (("greedy", "greedy accuracy"), ("average", f"avg@{n}"), ("majority", f"maj@{n}")):
             if (name := f"eval/{kind}_accuracy") in first and name in last:

@@ -23,12 +23,13 @@ def describe_selection(run: RunReader) -> list[str]:
     if not selection.ruled_out:
         reason = f"it has the highest {measure} of {counted(num_left, 'evaluated model')}"
     elif num_left > 1:
-        reason = f"it has the highest {measure} of the {num_left} evaluated models that show no sign of harm"
+        reason = f"it has the highest {measure} of the {num_left} evaluated models that were not ruled out"
     else:
-        reason = "every later model that was evaluated shows a sign of harm"
+        reason = "every other evaluated model was ruled out"
     said = [f"model/ holds {model_name(selection.step)}, because {reason}."]
-    if last in selection.ruled_out:
-        said.append(f"{model_name(last).capitalize()} was ruled out, because {selection.ruled_out[last]}.")
+    if selection.ruled_out:
+        step, objection = max(selection.ruled_out.items())
+        said.append(f"{model_name(step).capitalize()} was ruled out, because {objection}.")
     if first:
         said.append(f"Warning: a resume changed the evaluation, so no model before step {first} was a candidate.")
     if selection.stop_reason:

@@ -138,7 +138,7 @@ def _describe_warnings(view: RunView) -> list[str]:
     signs = []
     record = GuardRecord(view.path)
     alarms = [row for row in record.standing if row.kind == "alarm"]
-    if alarms and view.selection is None:
+    if alarms and not (view.selection and view.selection.stop_reason):
         signs.append(
             f"Warning: the collapse guard raised {counted(len(alarms), 'alarm')}, most recently after "
             f"{alarms[-1].step} steps: {alarms[-1].reason}. Run `quorum guard --pick {shell_quote(view.path)}` to find "

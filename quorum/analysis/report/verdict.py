@@ -23,7 +23,6 @@ from ..evaluation import (
     Measure,
     compare_evaluations,
     lacks_signal,
-    model_name,
 )
 from .review_record import describe_review
 from .run_view import RunView
@@ -66,6 +65,8 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     rows, notes = ([], []) if found is None else (_table_rows(found), _comparison_notes(view, found))
     opening = [f"{NO_SIGNAL.capitalize()}.", NO_SIGNAL_ADVICE] if lacks_signal(view) else []
     is_trained &= not opening
+    if found is not None and view.selection is not None and view.selection.step != found.last.step:
+        opening.append(f"This section describes {found.last.model_name}, which was not exported.")
     review = describe_review(view.path)
     if not view.evaluations:
         said = review or ["Accuracy is unknown because no evaluation was scored against ground truth."]
@@ -224,8 +225,6 @@ def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
         notes.append(f"It omits {last.num_unscored:,} more without usable ground truth.")
     if len(set(last.sources.values())) > 1:
         notes.append("All evaluation sets have equal weight.")
-    if view.selection is not None and view.selection.step != last.step:
-        notes.append(f"model/ holds {model_name(view.selection.step)} instead.")
     if found.num_candidates > 1:
         notes.append(
             f"The same prompts served to choose among {found.num_candidates} trained models, which favors the chosen "

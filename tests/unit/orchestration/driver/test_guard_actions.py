@@ -247,3 +247,12 @@ def test_alarm_stop_takes_precedence_over_warning_rollback(tmp_path: Path) -> No
     with pytest.raises(StoppedByGuard, match="guard.on_warning"):
         drive(guarding, tmp_path, {0: 0.9, 1: 0.9, 2: 0.4})
     assert GuardRecord(tmp_path).rows[-1].actions == ("lower_lr", "stop")
+
+
+@pytest.mark.parametrize(("num_prompts", "actions", "warns"), [(4, (), False), (8, (), True), (4, ("lower_lr",), True)])
+def test_tiny_steps_give_no_early_warning_unless_it_has_an_action(tmp_path, num_prompts, actions, warns):
+    guard = GuardActions(GuardSection(on_warning=actions), tmp_path, 0, 0, lambda: None)
+    for step, share in enumerate((1.0, 0.5)):
+        guard.see(step, {"rollout/num_groups": num_prompts, "vote/supported_noise": 0.2, "vote/supported_share": share})
+        guard.act(step + 1)
+    assert (tmp_path / "guard.jsonl").exists() == warns

@@ -244,12 +244,3 @@ def test_estimated_noise_matches_the_spread_of_repeated_evaluations() -> None:
     rows = [probe_metrics(draw(policy, generator), NAMES, anchor, {}) for _ in range(150)]
     told, real = np.mean([row["eval/health_noise"] for row in rows]), np.std([row["eval/health"] for row in rows])
     assert told == pytest.approx(real, rel=0.2)
-
-
-@pytest.mark.parametrize("num_prompts", [4, 8])
-def test_tiny_steps_give_no_early_warning_but_the_same_alarms(num_prompts: int) -> None:
-    guard, row = Guard(), {"rollout/num_groups": num_prompts, "vote/supported_noise": 0.2}
-    shares = [1.0, 0.5, 1.0, 0.0, 0.5]
-    verdicts = [guard.update(row | {"vote/supported_share": share}, step) for step, share in enumerate(shares)]
-    assert (verdicts[1].score >= 0.5) == (num_prompts == 8)
-    assert [one.is_alarmed for one in verdicts] == [False, False, False, True, True]

@@ -31,6 +31,7 @@ def selected(*rows, **options):
         pytest.param("a" * 100, EVEN, 1, id="a bias is corrected"),
         pytest.param("aaaabbcc" * 10, "aaaabbbb" * 10, 0.75, id="the second class grows"),
         pytest.param(range(100), range(100, 200), 1, id="all open answers change"),
+        pytest.param(EVEN, "a" * 50 + "-" * 50, 0.5, id="answers disappear"),
         pytest.param("--ab" * 10, "aaab" * 10, 1, id="more prompts are answered"),
     ],
 )
@@ -67,6 +68,7 @@ def test_only_a_clear_gain_overrules_a_drift():
 def test_a_deleted_checkpoint_is_not_selected():
     candidates = Candidates({0: {HEALTH: 0.1}, 4: {HEALTH: 0.9}, 8: {HEALTH: 0.5}})
     assert (candidates.select([4, 8]).step, candidates.select([8]).step) == (4, 8)
+    assert "no checkpoint" in candidates.select([8]).ruled_out[4]
 
 
 def false_gains(num_trials, num_prompts, num_candidates, is_widened=True):
