@@ -33,7 +33,7 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
     if not num_prompts:
         return []
     rate, wanted = config.learner.learning_rate, config.rollout.prompts_per_step
-    notes = health_notes(config) + _unwatched_notes(config)
+    notes = health_notes(config)
     is_trained = config.run.mode != "rollout_only"
     if is_trained and rate >= HIGH_RATE:
         notes.append(f"learner.learning_rate {rate:g} is likely to destroy the model. Use 1e-6 to 1e-3.")
@@ -63,7 +63,7 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
     return notes
 
 
-def _unwatched_notes(config: RunConfig) -> list[str]:
+def unwatched_notes(config: RunConfig) -> list[str]:
     """Warn if a run on its own vote could export a collapsed model without ever having evaluated a good one."""
     is_watched = config.selects_model or (config.evaluation.data and config.evaluation.every_steps)
     if is_watched or config.run.mode != "train" or not config.voting.uses_own_vote:

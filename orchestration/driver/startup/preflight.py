@@ -54,7 +54,7 @@ from .inputs import choose_teacher, load_run_prompts, load_training_prompts, wit
 from .labels import make_label_provider
 from .lora_checks import check_lora
 from .model_checks import check_fit, check_sampler_parity, check_tokens, check_torchvision, check_weights
-from .notes import answer_notes, setting_notes
+from .notes import answer_notes, setting_notes, unwatched_notes
 from .prompt_notes import check_formats, prompt_notes
 from .reward_trial import reward_notes
 from .token_limits import thinking_notes
@@ -170,7 +170,7 @@ def preflight(
             evaluation = attempt(load_run_prompts, config, evaluation_sources(config), tokenizer)
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
-    notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
+    notes = _run_notes(config, train, evaluation)
     notes += thinking_notes(config, train, tokenizer) + (attempt(_check_answer_columns, config, mode) or [])
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     if with_learner and model is not None:
@@ -190,6 +190,12 @@ def preflight(
     return Preflight(
         plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, choices
     )
+
+
+def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None) -> list[str]:
+    """Return the warnings about the prompts and the settings."""
+    notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
+    return notes + (unwatched_notes(config) if train.prompts else [])
 
 
 def _choose(config: RunConfig, mode: str, with_learner: bool) -> list[Choice]:

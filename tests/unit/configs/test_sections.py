@@ -164,7 +164,7 @@ def test_valid_guard_and_checkpoint_settings_are_accepted():
 
 def test_best_metric_is_registered_and_label_free_by_default():
     names = get_args(CheckpointSection.model_fields["best_metric"].annotation)
-    assert set(names) <= METRICS.keys()
+    assert set(names) - METRICS.keys() == {"auto"}
     assert not needs_reference(CheckpointSection().best_metric)
 
 

@@ -64,7 +64,8 @@ class Policy:
             answers = [wrong, right, right, wrong, right] + [wrong] * 3
         if self._is_collapsed:
             answers = [f"new {key.group_id}"] * 8
-        return SimpleNamespace(key=key, collected_tally=make_tally(0, (answers * 2)[: sampling.num_completions]))
+        tally = make_tally(0, (answers * 2)[: sampling.num_completions])
+        return SimpleNamespace(key=key, collected_tally=tally, receipt=None)
 
     def run(self, requests, *_):
         return requests

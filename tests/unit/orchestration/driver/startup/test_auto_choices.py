@@ -61,7 +61,7 @@ def words_for(folder: Path, context: int = 256, template: str = "", terms: int =
 def test_token_limits_fit_the_model_and_the_data(tmp_path, files, overrides, limits):
     run = check_run("auto", [*words_for(tmp_path, **files), *overrides], None)
     assert (run.config.data.max_prompt_tokens, run.config.rollout.max_completion_tokens) == limits
-    assert len(run.checked.train.prompts) == 20
+    assert (len(run.checked.train.prompts), len(run.checked.evaluation.prompts)) == (18, 2)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_token_limits_fit_the_model_and_the_data(tmp_path, files, overrides, lim
 def test_only_unset_settings_are_chosen(tmp_path, overrides, rate, equivalence):
     config = check_run("auto", [*words_for(tmp_path, rows=5), *overrides], None).config
     assert (config.learner.learning_rate, config.voting.equivalence.name) == (rate, equivalence)
-    assert (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) == (5, 8)
+    assert (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) == (4, 8)
 
 
 def test_resume_and_stored_configuration_choose_nothing_anew(tmp_path):
@@ -179,3 +179,12 @@ def test_missing_packages_with_one_fix_are_one_problem(tmp_path, monkeypatch):
     monkeypatch.setattr(preflight, "blocking_problems", lambda *_: missing)
     with pytest.raises(ResourceError, match=r"^This machine .* ray: not installed, vllm: not installed; fix: quorum"):
         check_run("auto", words_for(tmp_path), None)
+
+
+@pytest.mark.parametrize(("num_steps", "schedule"), [(20, (100, 20)), (1000, (0, 100))])
+def test_a_short_run_evaluates_fewer_prompts_less_often(tmp_path, num_steps, schedule):
+    words = [*words_for(tmp_path, rows=150), f"evaluation.data.0.path={tmp_path}/p.jsonl", f"run.num_steps={num_steps}"]
+    run = check_run("auto", words, None)
+    assert (run.config.evaluation.max_prompts, run.config.evaluation.every_steps) == schedule
+    assert run.config.selects_model and "can miss a collapse" not in str(run.checked.notes)
+    assert "can miss a collapse" in str(check_run("auto", [*words, "evaluation.data=[]"], None).checked.notes)
