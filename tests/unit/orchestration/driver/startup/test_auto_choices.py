@@ -132,6 +132,7 @@ def test_small_cpu_host_gets_lora_in_training_and_in_the_benchmark(tmp_path, mon
     config = check_run("auto", words, None).config
     assert (config.learner.lora.rank, config.learner.learning_rate) == (16, 5e-5)
     sections = {"learner", "rollout", "data", "voting"}
+    config = check_run("auto", [*words, "evaluation.data=[]"], None).config  # A benchmark holds out no prompts.
     assert plan_layouts("auto", words, [])[0].config.model_dump(include=sections) == config.model_dump(include=sections)
 
 
@@ -140,7 +141,7 @@ def test_small_gpu_gets_lora_as_a_choice_in_the_plan_and_as_advice(tmp_path, mon
     words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 24564, 64)]
     room = Hardware(gpus=1, gpu_bytes=24564 << 20)
     planned = planned_choices(with_gpu_layout(load_config("auto", words), 1), shape_of(SMALL), room)
-    assert planned == check_run("auto", words, None).checked.choices
+    assert planned == check_run("auto", [*words, "evaluation.data=[]"], None).checked.choices
     with pytest.raises(ResourceError, match=r"rank=16 learner.learning_rate=5e-05.*offload") as refused:
         check_run("stable", words, None)
     check_run("stable", words + str(refused.value).partition("LoRA (")[2].partition(")")[0].split(), None)
