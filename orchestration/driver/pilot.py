@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Sequence
 
 from quorum.configs.run_sections import RunSection
@@ -18,8 +19,9 @@ _LOG = logging.getLogger(__name__)
 
 MOST = 0.5
 ALMOST_NONE = 0.05
-MIN_PROMPTS_FOR_LENGTH, MIN_PROMPTS_FOR_MAJORITY = 4, 20
-"""The fewest held-out prompts from which each conclusion is drawn."""
+MIN_PROMPTS_FOR_LENGTH = 4
+MANY_PROMPTS = 100
+"""If this many prompts have no majority at all, that is conclusive for any group size."""
 
 
 def check_pilot(config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int]) -> None:
@@ -63,10 +65,14 @@ def _majority_problem(config: RunConfig, tallies: Sequence[Tally]) -> str:
     # With partial credit, answers earn rewards without being equal.
     votes = [tally for tally in tallies if len(tally.answers) >= MIN_COMPLETIONS and not tally.similarities]
     num_decided = sum(bool(majority_texts(tally)) and max(tally.sizes) > 1 for tally in votes)
-    is_rare = len(votes) >= MIN_PROMPTS_FOR_MAJORITY and num_decided < ALMOST_NONE * len(votes)
-    if not is_rare or not config.voting.uses_own_vote:
+    if not votes or not config.voting.uses_own_vote:
         return ""
     size = len(votes[0].answers)
+    # Training's larger groups have more pairs of completions, so a rare majority becomes that much more likely.
+    factor = max(1, math.comb(config.rollout.completions_per_prompt, 2) / math.comb(size, 2))
+    has_enough_prompts = len(votes) >= min(factor / ALMOST_NONE, MANY_PROMPTS)
+    if not has_enough_prompts or factor * num_decided >= ALMOST_NONE * len(votes):
+        return ""
     answered = sum(sum(tally.sizes) for tally in votes) / (size * len(votes))
     problem = f"Only {num_decided:,} of {len(votes):,} held-out prompts have a majority among {size} completions."
     if answered < MOST:
