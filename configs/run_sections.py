@@ -17,7 +17,7 @@ class RunSection(Section):
     dir: UserPath
     """Local directory for the run's output. It must not exist yet, unless the run is resumed."""
     mode: Literal["train", "rollout_only", "train_only"] = "train"
-    """Which parts of training the run performs. `train` generates completions, votes and updates the weights.
+    """The parts of training that the run performs. `train` generates completions, votes and updates the weights.
     `rollout_only` only generates and votes, and records each prompt's outcome as `dropped:vote_only`. `train_only`
     starts no samplers. It votes and trains on the stored completions of the run that `data.groups` names.
     """

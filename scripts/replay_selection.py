@@ -27,7 +27,7 @@ Series = dict[str, dict[int, float]]
 
 
 class Outcome(NamedTuple):
-    """What the stop and the selection make of one run. The numbers are sampled accuracies."""
+    """The result of stopping and selecting in one run. The numbers are sampled accuracies."""
 
     has_collapsed: bool
     is_stopped: bool

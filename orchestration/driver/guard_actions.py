@@ -145,7 +145,7 @@ class GuardActions:
 
     @property
     def reason(self) -> str:
-        """What the detectors currently report."""
+        """The reason for the current warning or alarm."""
         if self._verdict is not None and self._verdict.reason:
             return self._verdict.reason
         return f"detectors are near their thresholds ({_nearest(self._guard.levels())})"

@@ -52,7 +52,7 @@ class Candidates:
 
     @property
     def basis(self) -> str:
-        """What ranks the candidates: `ACCURACY`, or the name of one metric."""
+        """The measure that ranks the candidates: `ACCURACY`, or the name of one metric."""
         if self.metric != "auto":
             return self.metric
         return ACCURACY if self.may_use_answers and SAMPLED in self._baseline else HEALTH

@@ -22,11 +22,11 @@ class Selection:
     step: int
     """The number of steps that trained the model. 0 is the base model."""
     basis: str
-    """What ranked the candidates: `ACCURACY`, or the name of one metric."""
+    """The measure that ranked the candidates: `ACCURACY`, or the name of one metric."""
     candidates: list[int]
     """The steps of all compared models, in ascending order. The first is the baseline."""
     ruled_out: dict[int, str]
-    """Why candidates were excluded whatever their score, by step."""
+    """The reason for excluding a candidate, by step."""
     stop_reason: str = ""
     """The sign of collapse that ended training early, if any."""
 
