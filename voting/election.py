@@ -53,7 +53,7 @@ class Ballots:
     ineligible: Mapping[str, float] = field(default_factory=dict, repr=False, compare=False)
     """The total weight of the votes for each ineligible answer. These votes are not part of `votes`."""
     offsets: tuple[float, ...] = field(default=(), repr=False)
-    """For each cluster, the share of the parsed votes that is subtracted to select the winner. Empty subtracts none."""
+    """The vote share that is subtracted from each cluster before the winner is selected. Empty subtracts none."""
 
     @property
     def scores(self) -> dict[int, float]:
