@@ -65,17 +65,16 @@ def _fitted_choices(
     def so_far() -> RunConfig:
         return with_choices(config, choices)
 
-    if is_balanced(config.voting):
-        choices += if_unset(config, {"rollout.prompts_per_step": MIN_GROUPS}, "the vote rule needs large batches")
     if device == "cpu":
         choices += if_unset(so_far(), SMALL_BATCH, "a run on CPUs needs small steps")
     if limit is not None:
         choices += cpu_cache_choices(so_far(), limit.shape) if device == "cpu" else []
         choices += memory_choices(so_far(), limit.shape, device, limit.fits)
         choices += gpu_batch_choices(so_far(), limit.shape, limit.num_bytes) if device == "cuda" else []
-    if 0 < survey.num_prompts < so_far().rollout.prompts_per_step and not is_balanced(config.voting):
+    if 0 < survey.num_prompts < so_far().rollout.prompts_per_step:
+        size = max(survey.num_prompts, MIN_GROUPS if is_balanced(config.voting) else 1)
         reason = f"the data has only {counted(survey.num_prompts, 'prompt')}"
-        choices += if_unset(config, {"rollout.prompts_per_step": survey.num_prompts}, reason)
+        choices += if_unset(config, {"rollout.prompts_per_step": size}, reason)
     choices += rate_choices(so_far()) + _equivalence_choices(so_far())
     latest = {choice.setting: choice for choice in choices}
     return [choice for choice in latest.values() if not choice.holds_in(config)]

@@ -105,7 +105,8 @@ def test_value_equivalence_merges_numbers_and_formulas_but_no_text():
 @pytest.mark.all
 def test_balanced_vote_gets_the_batch_that_it_needs(tmp_path):
     voting = ["voting.rule=balanced", "voting.extractor={name: label, options: {classes: [a, b]}}"]
-    assert check_run("auto", [*words_for(tmp_path), *voting], None).config.rollout.prompts_per_step == MIN_GROUPS
+    run = check_run("auto", [*words_for(tmp_path, rows=6), *voting], None)
+    assert run.config.rollout.prompts_per_step == MIN_GROUPS
 
 
 def published(folder: Path, model: str) -> list[str]:
@@ -134,6 +135,12 @@ def test_small_cpu_host_gets_lora_in_training_and_in_the_benchmark(tmp_path, mon
     sections = {"learner", "rollout", "data", "voting"}
     config = check_run("auto", [*words, "evaluation.data=[]"], None).config  # A benchmark holds out no prompts.
     assert plan_layouts("auto", words, [])[0].config.model_dump(include=sections) == config.model_dump(include=sections)
+
+
+@pytest.mark.all
+def test_balanced_vote_keeps_the_usual_batch_on_a_large_gpu(tmp_path, monkeypatch):
+    words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 81559, 256), "voting.rule=balanced"]
+    assert check_run("auto", [*words, "voting.extractor=choice"], None).config.rollout.prompts_per_step == 16
 
 
 @pytest.mark.all
