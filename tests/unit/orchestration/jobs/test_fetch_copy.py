@@ -9,9 +9,11 @@ import pytest
 from typer.testing import CliRunner
 
 from quorum.cli.main import app
+from quorum.cli.train import _finish_upload
 from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.orchestration.jobs import fetch_copy
 from quorum.orchestration.records.copy_process import PENDING_FILE
+from quorum.orchestration.records.jsonl import append_rows
 from quorum.orchestration.records.remote_copy import RemoteCopy, Store
 from quorum.orchestration.records.run_dir import RunDir
 from tests.support.builders import run_config
@@ -41,6 +43,13 @@ def test_retry_of_a_finished_run_succeeds(tmp_path: Path, caplog: pytest.LogCapt
     done = CliRunner().invoke(app, ["train", "--resume", str(run)])
     assert done.exit_code == 0 and "RESULT" in done.output, done.output
     assert (tmp_path / "store/report.html").exists() and not (run / PENDING_FILE).exists()
+
+
+def test_retry_of_a_run_that_ended_early_reports_its_trained_steps(tmp_path: Path) -> None:
+    run = fetch_finished_run(tmp_path, has_model=True)
+    append_rows(run / "metrics.jsonl", [{"step": 6, "branch": 0, "incarnation": 0, "time/step_seconds": 1.0}])
+    result = _finish_upload(None, [], str(run))
+    assert result.num_steps == 7
 
 
 @pytest.mark.parametrize("mode", ["train", "rollout_only"])
