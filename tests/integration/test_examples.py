@@ -21,7 +21,7 @@ def test_reward_function_gets_the_majority_answer(tmp_path):
     assert re.findall(r"^\d\.\d", run_example("try_a_reward.py", tmp_path), re.MULTILINE) == ["1.5", "1.0", "0.0"]
 
 
-@pytest.mark.all
+@pytest.mark.release
 @pytest.mark.stack
 @pytest.mark.timeout(RUN_SECONDS)
 def test_callback_stops_the_demo_early(tmp_path):

@@ -18,6 +18,7 @@ SHARED = [
     "rollout.prompts_per_step=16",
     "rollout.completions_per_prompt=4",
     "rollout.num_samplers=1",
+    "learner.num_ranks=1",
     "report.tensorboard=false",
 ]
 DATA = load_config("demo").evaluation.data[0].model_dump(exclude_defaults=True) | {"size": 24}

@@ -23,6 +23,7 @@ def test_samplers_with_one_and_two_workers_serve_one_run(tmp_path: Path) -> None
         "rollout.fleet=[{num_samplers: 1, tensor_parallel_size: 2}, {num_samplers: 1}]",
         "learner.num_ranks=1",
         "checkpoint.every_steps=0",
+        "evaluation.data=[]",
     )
     assert done.code == 0, done.output[-3000:]
     assert len(read_ledger(tmp_path / "run")) == STEPS * PROMPTS

@@ -51,6 +51,7 @@ def three_samplers(root: Path, name: str, *overrides: str) -> list[str]:
         root / name,
         f"run.num_steps={STEPS}",
         "checkpoint.every_steps=0",
+        "evaluation.data=[]",
         "rollout.num_samplers=3",
         "learner.num_ranks=1",
         *overrides,

@@ -46,6 +46,7 @@ def mitigation_arguments(run: Path, data: Path) -> list[str]:
         "voting.gate.max_agreement={start: 1.0, end: 0.9, steps: 3}",
         "voting.prompts.flips={window: 2, threshold: 0.4, skip_share: 0.0, minority_votes: 0.1}",
         "learner.learning_rate=1e-3",
+        "learner.num_ranks=1",
         "checkpoint.every_steps=1",
         "checkpoint.keep=9",
     )

@@ -18,12 +18,27 @@ from quorum.utils.progress import Task, open_tasks
 from tests.simulation.gpu_node import GpuNode, SimulatedSampler
 from tests.simulation.settings import NO_GUARD, NUM_STEPS, SEVEN_B, SMALL, Faults, node_of, overrides_for
 from tests.support.kinds import others
-from tests.support.published_models import shape_of
+from tests.support.published_models import shape_of, sizes_of
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
-GPU_PRESETS = [
-    name for name in preset_names() if name not in ("auto", "stable") and load_config(name).cluster.device == "cuda"
-]
+
+
+def distinct_gpu_presets() -> list[str]:
+    """Return the GPU presets, with only one of those that differ in nothing that affects memory."""
+    found = {}
+    for name in preset_names():
+        if name in ("auto", "stable") or (config := load_config(name)).cluster.device != "cuda":
+            continue
+        learner = config.learner.model_dump(exclude={"learning_rate", "schedule", "warmup_steps", "decay_updates"})
+        learner["kl"]["coefficient"] = bool(learner["kl"]["coefficient"])
+        learner["entropy_coefficient"] = bool(learner["entropy_coefficient"])
+        labels = config.voting.labels
+        teacher = None if labels.name in ("vote", "table", "ground_truth") else labels
+        model = sizes_of(config.model.path), config.model.model_dump(exclude={"path"})
+        lengths = config.data.max_prompt_tokens, config.evaluation_completion_tokens
+        sections = config.rollout.model_dump(exclude={"temperature"}), config.voting.train, config.sync, config.cluster
+        found.setdefault(repr((config.run.mode, model, lengths, learner, teacher, sections)), name)
+    return list(found.values())
 
 
 def run_with_faults(node: GpuNode, folder: Path, monkeypatch, preset: str, model: str, *overrides: str) -> None:
@@ -98,7 +113,7 @@ def test_every_attempt_counts_its_work_and_shows_the_time_left(tmp_path, monkeyp
 
 
 @pytest.mark.all
-@pytest.mark.parametrize("preset", GPU_PRESETS)
+@pytest.mark.parametrize("preset", distinct_gpu_presets())
 def test_every_gpu_preset_fits_on_eight_h200(tmp_path, monkeypatch, preset):
     config = load_config(preset)
     node = node_of(config.model.path, "h200", 8)
