@@ -345,6 +345,12 @@ def _translate_server_error(address: str, exc: Exception) -> Exception:
             f"The working directory is too large for {address} or a proxy in front of it ({text[:200]}). "
             f"{HOW_TO_EXCLUDE}"
         )
+    if "No available agent" in text:
+        return ResourceError(
+            f"Ray's job server at {address} has no agent to start the job. If the cluster has just started, try "
+            "again. Otherwise, another Ray instance on the head node, such as a local run, may have taken the agent's "
+            "port. Restart the head with `--dashboard-agent-listen-port` set to a free port."
+        )
     if _SERVER_ERROR.match(text):
         return ResourceError(
             f"Ray's job server at {address} failed ({text[:600]}). Try again. If the error persists, see "

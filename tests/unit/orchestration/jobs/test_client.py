@@ -60,6 +60,7 @@ def test_server_errors_are_retryable_and_refusals_are_not(ray: FakeRay, jobs: Jo
     refusal = RuntimeError("Request failed with status code 404: Job status code 500 does not exist.")
     errors = (
         (RuntimeError(SERVER_ERROR), ResourceError, "Try again"),
+        (RuntimeError("Request failed with status code 500: No available agent"), ResourceError, "agent-listen-port"),
         (refusal, DataError, "refused"),
         (ConnectionError("reset"), ResourceError, "Cannot reach"),
     )
