@@ -18,7 +18,7 @@ from tests.simulation.settings import SMALL, node_of, overrides_for
 from tests.support.kinds import others
 from tests.support.sql_databases import create_staff
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]
 
 SQL = "voting.equivalence={name: sql, options: {databases: [staff.db]}}"
 TASKS = {

@@ -14,7 +14,7 @@ from quorum.orchestration.records.jsonl import is_evaluation, read_rows
 from quorum.types import Role
 from tests.simulation.settings import SMALL, node_of, overrides_for
 
-pytestmark = [pytest.mark.stack, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
 
 def run(folder: Path, *overrides: str) -> set[tuple[Role, int, float, int]]:
@@ -34,7 +34,6 @@ def run(folder: Path, *overrides: str) -> set[tuple[Role, int, float, int]]:
     return {(role, how.num_completions, how.temperature, how.max_completion_tokens) for role, how in sent}
 
 
-@pytest.mark.ci
 def test_greedy_run_samples_for_health_scores_each_set_and_trains_as_without_evaluation(tmp_path: Path) -> None:
     greedy = ["evaluation.temperature=0", "evaluation.max_completion_tokens=64", "report.audit=true"]
     assert run(tmp_path / "a", *greedy) == {(Role.TRAIN, 5, 1, 32), (Role.EVAL, 1, 0, 64), (Role.HEALTH, 8, 1, 64)}
@@ -60,7 +59,6 @@ def test_greedy_pass_is_scored_and_changes_nothing_else(tmp_path: Path) -> None:
         assert all(row[name] == value for name, value in other.items() if name.startswith("eval/"))
 
 
-@pytest.mark.ci
 def test_run_that_began_without_greedy_passes_resumes_and_reports_no_baseline(tmp_path: Path) -> None:
     run(tmp_path, "evaluation.temperature=1", "evaluation.greedy=never", "guard.on_alarm=[]", "report.audit=true")
     config = tmp_path / "run/config.yaml"

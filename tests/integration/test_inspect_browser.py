@@ -35,6 +35,7 @@ def server(tmp_path: Path) -> Iterator[InspectServer]:
     thread.join(timeout=10)
 
 
+@pytest.mark.ci
 def test_pages_render_in_a_browser_and_untrusted_text_is_not_executed(server: InspectServer, tmp_path: Path) -> None:
     listed = chromium(tmp_path, "--dump-dom", f"{server.url}?verdict=wrong")
     assert listed.count("<tr><td>") == 3 and "3 of 4 groups" in listed

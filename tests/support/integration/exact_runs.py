@@ -13,7 +13,7 @@ from quorum.orchestration.monitoring.metrics import METRICS, read_metrics
 from tests.support.integration.demo_data import write_data
 from tests.support.integration.run_helpers import history
 
-STEPS, PROMPTS, K, SAVED_EVERY = 8, 48, 8, 2
+STEPS, PROMPTS, K, SAVED_EVERY = 8, 32, 8, 2
 OF_THE_AUDIT = {f"eval/{name}_accuracy" for name in ("average", "majority", "pass", "greedy")} | {
     "eval/generation_verification_gap",
     "eval/num_prompts",

@@ -115,6 +115,7 @@ def test_arms_publish_separately_and_record_the_command_without_arm_options(trai
     assert set(pq.read_table(RESULTS / "mine.parquet")["arm"].to_pylist()) == {"soft"}
 
 
+@pytest.mark.ci
 def test_curves_without_run_metadata_are_ignored_and_a_broken_file_is_rejected(trainer):
     RESULTS.mkdir(parents=True)
     (RESULTS / "mine.parquet").write_text("version https://git-lfs")

@@ -70,6 +70,7 @@ def test_pip_constraints_in_the_environment_are_ignored(wheel, tmp_path, monkeyp
     assert (tmp_path / "there/own.py").is_file()
 
 
+@pytest.mark.ci
 def test_uv_and_pip_refuse_a_file_with_another_hash(wheel, tmp_path, capsys):
     uv = shutil.which("uv", path=Path(sys.executable).parent) or pytest.skip("uv is not installed")
     options = ("--require-hashes", "--no-index", "--target", str(tmp_path / "there"))
