@@ -21,7 +21,8 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
-STEPS = 5
+STEPS = 12
+"""Enough steps for the run to outlast the removal of a node."""
 
 
 @pytest.fixture(scope="module")

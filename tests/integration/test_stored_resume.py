@@ -52,9 +52,15 @@ def test_sigterm_to_all_processes_leaves_a_checkpoint(resumed: tuple[Path, dict[
 def test_resume_from_a_remote_copy_gives_the_weights_of_a_fault_free_run(undisturbed: Path, tmp_path: Path) -> None:
     run, back, url = tmp_path / "run", tmp_path / "back", f"file://{tmp_path / 'store'}"
     process, began = start(*plain_arguments(run, f"run.copy_to={url}", "rollout.num_samplers=1")), time.monotonic()
-    while not (tmp_path / "store" / "checkpoints" / "latest").exists():
-        assert process.poll() is None and time.monotonic() - began < RUN_SECONDS
-        time.sleep(0.2)
+
+    def wait_for_checkpoint(folder: Path) -> None:
+        while not (folder / "checkpoints" / "latest").exists():
+            assert process.poll() is None and time.monotonic() - began < RUN_SECONDS
+            time.sleep(0.2)
+
+    wait_for_checkpoint(run)
+    os.kill(process.pid, signal.SIGSTOP)  # The upload continues in another process, so the run cannot finish first.
+    wait_for_checkpoint(tmp_path / "store")
     os.kill(process.pid, signal.SIGKILL)
     finish(process, began)
     shutil.rmtree(run)
