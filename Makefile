@@ -34,7 +34,7 @@ else
 	@$(PYTEST) -m "$(IN_CI)" --durations=25 $(ARGS)
 endif
 
-test-fast: setup ## Run only the unit and contract tests (about four minutes)
+test-fast: setup ## Run only the unit and contract tests (about three minutes)
 	@$(PYTEST) tests/unit tests/contracts $(FAST) $(PARALLEL) -q $(ARGS)
 
 test-ci: setup ## Run the slower tests that CI adds to `make test`
