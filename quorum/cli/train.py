@@ -103,11 +103,11 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         StorageError: The upload is still incomplete.
     """
     from quorum.orchestration.driver.startup.resume import config_of_run
-    from quorum.orchestration.monitoring.metrics import read_metrics
     from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
     from quorum.orchestration.records.remote_copy import check_copy_to, is_url
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
+    from quorum.orchestration.records.run_reader import RunReader
 
     from ..analysis.report.report import write_report
     from ..api import RunResult
@@ -126,9 +126,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         resolved, path, lambda name, detail: print_status(f"Training has already finished; {detail}.")
     ):
         report = write_report(path)
-    # A collapse or a callback can end a run before its last step.
-    trained = [row["step"] + 1 for row in read_metrics(path).to_pylist() if row.get("time/step_seconds") is not None]
-    num_steps = max(trained, default=resolved.run.num_steps)
+    num_steps = RunReader(path).steps_done  # A collapse or a callback can end a run before its last step.
     return RunResult(path, num_steps, path / "model", report, time.monotonic() - began, resolved.run.seed)
 
 

@@ -13,10 +13,11 @@ from quorum.cli.train import _finish_upload
 from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.orchestration.jobs import fetch_copy
 from quorum.orchestration.records.copy_process import PENDING_FILE
-from quorum.orchestration.records.jsonl import append_rows
 from quorum.orchestration.records.remote_copy import RemoteCopy, Store
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.types import Role
 from tests.support.builders import run_config
+from tests.support.run_builder import close_step, make_run
 
 
 @pytest.fixture(autouse=True)
@@ -47,7 +48,7 @@ def test_retry_of_a_finished_run_succeeds(tmp_path: Path, caplog: pytest.LogCapt
 
 def test_retry_of_a_run_that_ended_early_reports_its_trained_steps(tmp_path: Path) -> None:
     run = fetch_finished_run(tmp_path, has_model=True)
-    append_rows(run / "metrics.jsonl", [{"step": 6, "branch": 0, "incarnation": 0, "time/step_seconds": 1.0}])
+    close_step(run, make_run(tmp_path / "other"), 6, {0: ["7", "7", "9"]}, Role.TRAIN)
     result = _finish_upload(None, [], str(run))
     assert result.num_steps == 7
 
