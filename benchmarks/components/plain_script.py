@@ -48,8 +48,8 @@ def serve_plain_script(
 ) -> None:
     """Take one training step for each result of `step_prompts` that arrives through `pipe`, and reply with its timings.
 
-    With several `candidates`, the first step only tries them on a part of the batch, and later steps use the fastest.
-    The groups at the positions `skipped` are generated but not trained on.
+    The first step only tries the `candidates` on a part of the batch, and later steps use the fastest.
+    Later steps generate the groups at the positions `skipped`, but do not train on them.
     """
     import torch
     from vllm import LLM, SamplingParams
@@ -71,7 +71,7 @@ def serve_plain_script(
         disable_log_stats=True,
     )
     trainer = PlainTrainer(config)
-    best = candidates[0] if len(candidates) == 1 else None
+    best = None
     sampling = {"n": rollout.completions_per_prompt, "max_tokens": rollout.max_completion_tokens, "logprobs": 0}
     while True:
         prompts = next_request(pipe)
@@ -82,7 +82,7 @@ def serve_plain_script(
             use_tqdm=False,
         )
         generated = time.monotonic()
-        trained = [group for position, group in enumerate(outputs) if position not in skipped]
+        trained = [group for position, group in enumerate(outputs) if best is None or position not in skipped]
         episodes = [(list(group.prompt_token_ids), list(one.token_ids)) for group in trained for one in group.outputs]
         episodes.sort(key=lambda episode: sum(map(len, episode)))
         if best is None:
