@@ -74,6 +74,8 @@ class ArmSection(Section):
     """Overrides in the form `section.field=value`, applied after the base overrides."""
     distill: DistillSection | None = None
     """Settings for training this variant offline, as `quorum distill` does. None uses reinforcement learning."""
+    seeds: PositiveInt | None = None
+    """Number of runs of this variant. None uses the experiment's `seeds`. The option `--seeds` replaces both."""
 
     @model_validator(mode="before")
     @classmethod
@@ -137,7 +139,10 @@ class ExperimentConfig(Section):
             problems.append(
                 f"arms: the name {BASE!r} is reserved for the untrained model in tables; choose another name"
             )
-        lists = {"base.overrides": self.base.overrides}
+        shared = self.base.overrides
+        if not self.evaluation.data:  # The evaluation sets then come from the base configuration.
+            shared = tuple(word for word in shared if not _field(word).startswith("evaluation.data"))
+        lists = {"base.overrides": shared}
         lists |= {f"arms.{name}": arm.overrides for name, arm in self.arms.items()}
         for place, words in lists.items():
             problems += [
@@ -164,8 +169,12 @@ class ExperimentConfig(Section):
 
     @property
     def run_seeds(self) -> range:
-        """The `run.seed` values with which each arm (variant) of the experiment is run."""
-        return range(self.first_seed, self.first_seed + self.seeds)
+        """The `run.seed` values with which any arm (variant) of the experiment is run."""
+        return max(map(self.seeds_of, self.arms), key=len)
+
+    def seeds_of(self, arm: str) -> range:
+        """Return the `run.seed` values of the variant named `arm`."""
+        return range(self.first_seed, self.first_seed + (self.arms[arm].seeds or self.seeds))
 
     @property
     def needs_models(self) -> bool:
@@ -225,7 +234,7 @@ def load_experiment(
         source: Name of a built-in experiment, or path of a YAML file.
         figures: Registry of the available summary metrics.
         overrides: Applied to every arm after the base overrides. They may not change a setting that an arm sets.
-        seeds: Number of runs per arm, replacing the value in the file.
+        seeds: Number of runs per arm, replacing the values in the file.
 
     Raises:
         ConfigError: The experiment is invalid. The error lists all problems found.
@@ -237,7 +246,10 @@ def load_experiment(
     try:
         found = ExperimentConfig.model_validate(tree)
         base = {"preset": found.base.preset, "overrides": [*found.base.overrides, *overrides]}
-        changed = tree | {"base": base} | ({} if seeds is None else {"seeds": seeds})
+        changed = tree | {"base": base}
+        if seeds is not None:
+            arms = {name: arm.model_copy(update={"seeds": None}) for name, arm in found.arms.items()}
+            changed |= {"seeds": seeds, "arms": arms}
         found = ExperimentConfig.model_validate(changed)
     except ValidationError as error:
         raise ConfigError([f"{path}: {line}" for line in describe(error, root=ExperimentConfig)]) from error

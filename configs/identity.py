@@ -52,6 +52,7 @@ _OPERATIONAL = (
     "run.num_steps",
     "run.max_empty_steps",
     "run.copy_to",
+    "run.baseline_dir",
     "rollout.num_samplers",
     "rollout.min_samplers",
     "rollout.dispatch",
@@ -76,6 +77,7 @@ _OPERATIONAL = (
 # the hashes of older runs do not change. "SOURCE" stands for any entry of data.train or evaluation.data.
 _ADDED_DEFAULTS: dict[str, Any] = {
     "run.auto": False,
+    "run.baseline_dir": "",
     "voting.keep_stop_string": False,
     "voting.ineligible": "block",
     "voting.columns": [],

@@ -41,6 +41,11 @@ class RunSection(Section):
     """Object store URL, such as `s3://BUCKET/PREFIX`, to which the run directory is uploaded during training. `quorum
     train --resume URL` resumes from that copy. Empty disables uploading.
     """
+    baseline_dir: UserPath = ""
+    """Folder in which runs share the base model's evaluation. A relative path starts at `run.dir`. A run reuses the
+    completions of an earlier run with the same model, prompts and generation settings, even if its seed differs. Delete
+    the folder after you edit a tool. Empty disables sharing.
+    """
     safe_mode: Literal["auto", "always", "never"] | tuple[SafePart, ...] = "auto"
     """When to trade speed for robustness. Safe mode has three parts. `learner` uses plain kernels, full activation
     checkpointing and no overlapped communication. `engine` runs vLLM eagerly. `memory` gives the engine a smaller share

@@ -7,6 +7,7 @@ evaluations. A separate process scores the stored completions against ground tru
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from typing import Any
@@ -33,6 +34,7 @@ from .evaluation_passes import (
 from .groups.group_state import Group
 from .groups.rollout_manager import RolloutManager
 from .pilot import check_pilot
+from .shared_baseline import SharedBaseline
 
 # These sampling settings are always part of an evaluation's settings hash, even at their defaults.
 _ALWAYS_RECORDED = ("num_completions", "temperature", "top_p", "max_completion_tokens", "top_k", "stop")
@@ -122,7 +124,13 @@ class Evaluator:
         passes = dict(self._passes.sampling)
         if (with_greedy or self._book is not None) and needs_greedy_pass(self._config, step, self._branch, may_stop):
             passes[Role.GREEDY] = greedy_sampling(self._config)
-        groups = self._draw(passes, step, version, recovered, show_progress)
+        if step == 0 and self._book is not None and self._config.run.baseline_dir:
+            shared = SharedBaseline(self._config, self._prompts, passes)
+            stored: list[Any] = [recovered or {}, *shared.load(self._branch)]
+            groups = self._draw(passes, step, version, ChainMap(*stored), show_progress)
+            shared.store()
+        else:
+            groups = self._draw(passes, step, version, recovered, show_progress)
         drawn = {role: {one.key.group_id: one.collected_tally for one in own} for role, own in groups.items()}
         tallies, health_role = drawn[Role.EVAL], self._passes.health_role
         values = probe_metrics(*self._with_prompt_ids(tallies), Answered(), {})

@@ -346,7 +346,7 @@ def _write(
     print_escaped("\n".join(f"wrote {path}" for path in written))
     origin = {"experiment": name, "config_hash": results.origin.config_hash, "commit": results.origin.commit}
     values = {**origin, **results.figures}
-    print_result_line("experiment", values, seed=loaded.first_seed, repeats=loaded.seeds)
+    print_result_line("experiment", values, seed=loaded.first_seed, repeats=len(loaded.run_seeds))
 
 
 def _exit_on_failure(outcomes: list[Outcome]) -> None:

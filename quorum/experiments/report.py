@@ -115,6 +115,8 @@ PLOTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("True accuracy of the training groups", "audit/average_accuracy", share),
     ("Label accuracy", "audit/label_accuracy", share),
     ("Reward accuracy", "audit/reward_accuracy", share),
+    ("Tokens per completion", "rollout/completion_tokens_mean", number),
+    ("Truncated completions", "rollout/truncated_share", share),
     ("KL to the reference model, nats per token", "learn/kl_mean", number),
     ("Entropy, nats per token", "learn/entropy_mean", number),
     ("Distinct answers per prompt", "vote/distinct_answers_per_prompt", number),
@@ -236,7 +238,8 @@ class Results:
 
     def lines(self) -> list[str]:
         """Return the report's header lines: warnings about runs, the provenance and the numbers of runs and prompts."""
-        wanted, runs = len(self.experiment.arms) * self.experiment.seeds, [*chain.from_iterable(self.runs.values())]
+        wanted = sum(len(self.experiment.seeds_of(arm)) for arm in self.experiment.arms)
+        runs = [*chain.from_iterable(self.runs.values())]
         lines = [f"Warning: in {run.arm} seed {run.seed}, {run.caveat}." for run in runs if run.caveat]
         lines += [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}"]
         counts = " or ".join(f"{count:,}" for count in sorted({len(run.last_scores) for run in runs} - {0}))
@@ -556,7 +559,7 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
         pq.write_table(curves_table(results.runs), beside, compression="zstd")
     origin = results.origin
     known = {name: value for name, value in asdict(origin).items() if name != "name"}
-    seeds = {"seeds": results.experiment.seeds, "first_seed": results.experiment.first_seed}
+    seeds = {"seeds": len(results.experiment.run_seeds), "first_seed": results.experiment.first_seed}
     entry = {"figures": dict(results.figures), "preset": results.experiment.base.preset} | known | seeds
     return [*written, update_summary(folder, origin.name, entry)]
 

@@ -105,6 +105,8 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
     runs: list[ArmRun] = []
     problems: list[str] = []
     for seed, arm in product(experiment.run_seeds, experiment.arms):
+        if seed not in experiment.seeds_of(arm):
+            continue
         try:
             runs.append(ArmRun(arm, seed, experiment.config_of(arm, seed, root / arm / f"seed-{seed}", known)))
         except ConfigError as error:

@@ -38,8 +38,9 @@ FILE = {
 def test_identical_arms_give_identical_results_and_the_summary_matches_the_runs(tmp_path: Path) -> None:
     file, out = tmp_path / "three.yaml", tmp_path / "three"
     file.write_text(write_yaml(FILE))
-    done = quorum("experiment", str(file), "--out", str(out))
+    done = quorum("experiment", str(file), "run.baseline_dir=../../base", "--out", str(out))
     assert done.code == 0, done.output[-3000:]
+    assert done.output.count("Reusing the base model's completions") == 4, "two later runs with two passes each"
     first, other, last = (out / arm / "seed-0" for arm in FILE["arms"])
     assert_same(first, last)
     assert history(first).weights != history(other).weights, "all arms are the same run: nothing was compared"

@@ -7,7 +7,7 @@ tokens. The stored votes are ignored, and every group is voted on again. No grou
 from __future__ import annotations
 
 from collections import ChainMap, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from heapq import merge
 from operator import itemgetter
@@ -188,8 +188,13 @@ def with_stored_groups(
     """
     if source is None:
         return recovered
+    keys = (GroupKey(branch, Role.TRAIN, number) for number in range(len(source.places)))
+    return ChainMap(recovered, open_stored_groups(source.places, keys))  # type: ignore[arg-type]
+
+
+def open_stored_groups(places: Sequence[tuple[str, int]], keys: Iterable[GroupKey]) -> RecoveredGroups:
+    """Start a `StoredGroupReader` for `places`, and return its groups. The actor ends when the result is dropped."""
     import ray
 
     actor = ray.remote(StoredGroupReader).options(num_cpus=0, scheduling_strategy=on_this_node())
-    keys = (GroupKey(branch, Role.TRAIN, number) for number in range(len(source.places)))
-    return ChainMap(recovered, RecoveredGroups(actor.remote(source.places), keys))  # type: ignore[arg-type]
+    return RecoveredGroups(actor.remote(places), keys)

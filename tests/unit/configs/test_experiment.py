@@ -11,6 +11,7 @@ from quorum.configs.identity import result_differences, result_hash
 from quorum.configs.load import write_yaml
 from quorum.errors import ConfigError
 from quorum.experiments.figures import FIGURES
+from quorum.experiments.runner import arm_runs
 from quorum.orchestration.config_loader import registries
 
 GOOD = {
@@ -119,3 +120,18 @@ def test_unknown_experiment_suggests_the_closest_name():
     with pytest.raises(ConfigError, match=f"did you mean {experiment_names()[0]}"):
         load_experiment(nearby, FIGURES)
     assert (EXPERIMENT_DIR / f"{experiment_names()[0]}.yaml").is_file()
+
+
+@pytest.mark.parametrize(("seeds", "wanted"), [(None, "vote/0 control/0 vote/1"), (1, "vote/0 control/0")])
+def test_arm_has_its_own_number_of_seeds_unless_the_command_gives_one(tmp_path, seeds, wanted):
+    arms = {"vote": {"seeds": 2}, "control": ["voting.rule=format_only"]}
+    runs = arm_runs(*load_experiment(write(tmp_path, arms=arms, seeds=1, figures={}), FIGURES, seeds=seeds))
+    assert [f"{run.arm}/{run.seed}" for run in runs] == wanted.split()
+
+
+def test_override_moves_the_evaluation_data_unless_the_experiment_names_it(tmp_path):
+    moved = ["evaluation.data.0.path=test.jsonl"]
+    runs = arm_runs(*load_experiment("gsm8k", FIGURES, overrides=moved))
+    assert [run.config.evaluation.data[0].path for run in runs] == ["test.jsonl"] * 4
+    with pytest.raises(ConfigError, match="use the section `evaluation`"):
+        load_experiment(write(tmp_path, evaluation={"data": [{"path": "a.jsonl"}]}), FIGURES, overrides=moved)
