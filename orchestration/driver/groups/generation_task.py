@@ -40,6 +40,8 @@ class GenerationTask(Task):
                 has_other_work = True
         done = min(max(done, self.done), self.total)
         # Completions of one batch end at nearly the same time. Until then, only the tokens show how far it is.
-        token_share = 0.0 if has_other_work else self._num_tokens / max(1, self._max_tokens)
+        # The first token of each completion says nothing about the speed, because it waits for the prompts.
+        is_measured = not has_other_work and self._num_tokens > self.total
+        token_share = self._num_tokens / max(1, self._max_tokens) if is_measured else 0.0
         self.update(done, max(done / max(1, self.total), token_share))
         self.note = counted(self._num_tokens, "token") if self._num_tokens else "waiting for the first token"

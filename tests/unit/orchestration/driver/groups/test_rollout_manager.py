@@ -141,7 +141,8 @@ def test_unfinished_group_shows_progress_and_stalls_only_when_tokens_stop(make_m
 
     monkeypatch.setattr(manager, "poll", poll)
     manager.wait(lambda: [KEY] if now[0] < 300 else [])
-    assert shown[10][0].startswith(f"0/{size} completions, 10 tokens, up to ")
+    assert shown[10][0] == f"0/{size} completions, 10 tokens", "first tokens must not give an estimate of the time left"
+    assert shown[20][0].startswith(f"0/{size} completions, 20 tokens, up to ")
     assert shown[200][0].startswith(f"2/{size} completions, 200 tokens")
     assert shown[260][1] == 0 and len(said) == 1 and "No new token for 70 s" in said[0]
 
