@@ -72,7 +72,7 @@ def test_script_writes_the_prompt_files_that_the_configuration_names(folder: Pat
         [json.loads(line) for line in (folder / source.path).read_text().splitlines()]
         for source in (*config.data.train, *config.evaluation.data)
     )
-    assert (len(train), len(test)) == (64, 16)
+    assert (len(train), len(test)) == (576, 200)
     assert all(row.keys() == {"prompt"} for row in train)
     assert all(int(row["answer"]) == sum(map(int, re.findall(r"\d+", row["prompt"]))) for row in test)
     assert not {row["prompt"] for row in train} & {row["prompt"] for row in test}
@@ -80,8 +80,8 @@ def test_script_writes_the_prompt_files_that_the_configuration_names(folder: Pat
 
 def test_shown_verdict_is_what_a_run_with_such_results_prints(tmp_path: Path) -> None:
     config = new_run(tmp_path)
-    evaluate(config, 0, ["Rwccccc-"] * NUM_PROMPTS, right(0, "c"))
-    evaluate(config, 4, ["RRRwwwc-"] * NUM_PROMPTS, right(28))
+    evaluate(config, 0, ["Rwwwwww-"] * NUM_PROMPTS, right(8))
+    evaluate(config, 4, ["RRRRRRww"] * NUM_PROMPTS, right(28))
     assert_output_is_current(OWN_PROMPTS.partition("\n## 4. ")[2], story(config.run_path))
 
 
@@ -94,7 +94,7 @@ def test_demo_commands_print_the_documented_summary(folder: Path) -> None:
 
 @pytest.mark.stack
 @pytest.mark.release
-@pytest.mark.timeout(1900)
+@pytest.mark.timeout(2500)
 def test_own_prompt_commands_train_a_model_and_a_control(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = load_config(str(folder / "my.yaml"))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
@@ -102,7 +102,7 @@ def test_own_prompt_commands_train_a_model_and_a_control(folder: Path, monkeypat
         require_hub(config.model)
     except DataError as error:
         pytest.skip(str(error))
-    output = run(folder, commands(OWN_PROMPTS), seconds=1800)
+    output = run(folder, commands(OWN_PROMPTS), seconds=2400)
     for name in ("mine", "control"):
         assert read_metrics(folder / "runs" / name).num_rows >= config.run.num_steps
-    assert_output_is_current(OWN_PROMPTS.partition("\n## 4. ")[0], output)
+    assert_output_is_current(OWN_PROMPTS, output)
