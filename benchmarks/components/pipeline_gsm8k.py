@@ -47,13 +47,13 @@ def gsm8k_config(root: Path, seed: int, workload: str, data: Sequence[str] | Non
 def run(root: Path, repeats: int, seed: int, workload: str, data: Sequence[str] | None) -> Figures:
     """Time steps of Quorum and of the plain script in turn, and return the measurements by name."""
     require_cpu(workload)
-    steps, first_peaks, peaks = [], [], []
+    steps, peaks = [], []
     for repeat in range(repeats):
         config = gsm8k_config(root / f"repeat-{repeat}", seed + repeat, workload, data)
-        with training_loop(config) as loop, sample_memory(os.getpid()) as memory:
+        with training_loop(config) as loop:
             warm_up, timed = step_prompts(loop, 0), step_prompts(loop, 1)
-            take_step(loop)
-            first_peaks.append(max(memory))
+            with sample_memory(os.getpid()) as memory:  # Sampling takes CPU time, so it omits the timed step.
+                take_step(loop)
             ours = take_step(loop)
         peaks.append(max(memory))
         skipped = groups_without_gradient(config.run_path, 1) if config.learner.skip.enabled else set()
@@ -70,8 +70,7 @@ def run(root: Path, repeats: int, seed: int, workload: str, data: Sequence[str] 
         )
     return {
         **figures(steps, NUM_PARAMETERS),
-        "first_step_peak_gib": Median(first_peaks),
-        "peak_gib": Median(peaks),
+        "first_step_peak_gib": Median(peaks),
         "precision": config.learner.precision,
     }
 
