@@ -94,7 +94,7 @@ def test_demo_commands_print_the_documented_summary(folder: Path) -> None:
 
 @pytest.mark.stack
 @pytest.mark.release
-@pytest.mark.timeout(2500)
+@pytest.mark.timeout(1900)
 def test_own_prompt_commands_train_a_model_and_a_control(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = load_config(str(folder / "my.yaml"))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
@@ -102,7 +102,7 @@ def test_own_prompt_commands_train_a_model_and_a_control(folder: Path, monkeypat
         require_hub(config.model)
     except DataError as error:
         pytest.skip(str(error))
-    output = run(folder, commands(OWN_PROMPTS), seconds=2400)
+    output = run(folder, commands(OWN_PROMPTS), seconds=1800)
     for name in ("mine", "control"):
         assert read_metrics(folder / "runs" / name).num_rows >= config.run.num_steps
     assert_output_is_current(OWN_PROMPTS, output)
