@@ -33,6 +33,11 @@ Most collapses begin with such a jump. A jump is no proof of a collapse, so it o
 """
 MIN_PROMPTS = 8
 """Smaller steps are so noisy that a warning is logged only if a detector has tripped or an action is configured."""
+MIN_SHARING_PROMPTS = 3
+"""If fewer prompts of a step share an answer, an early warning from `modal_answer` alone counts as noise.
+
+Two of eight GSM8K problems have the same answer so often that every second run of 32 steps would warn.
+"""
 ATTEMPT_ENDING_ACTIONS = frozenset({"stop", "rollback", "switch_vote"})
 """The guard actions that leave the training loop, either to stop the run or to restart it from a checkpoint."""
 
@@ -74,7 +79,7 @@ class GuardActions:
         self._verdict: Verdict | None = None
         self._kl, self._has_jumped = Drift(KL_JUMP), False
         self._evaluated_at = 0
-        self._has_small_steps = False
+        self._has_small_steps = self._few_prompts_share_answer = False
         rows = rows_of_run(run_path, branch)
         self._replay([(at, row) for at, row in rows if at < step])
         # The stored evaluation of the step from which the run resumes, if there is one.
@@ -100,6 +105,8 @@ class GuardActions:
             self._evaluated_at = step
         if (num_prompts := values.get("rollout/num_groups")) is not None:
             self._has_small_steps = num_prompts < MIN_PROMPTS
+            num_sharing = round(num_prompts * (values.get("vote/modal_answer_share") or 0.0))
+            self._few_prompts_share_answer = num_sharing < MIN_SHARING_PROMPTS
         kl = values.get(KL_JUMP.metric)
         if kl is not None and math.isfinite(kl):  # Match the stored metrics, which a resume replays.
             reading = self._kl.update({KL_JUMP.metric: kl}, step)
@@ -148,7 +155,7 @@ class GuardActions:
         """The reason for the current warning or alarm."""
         if self._verdict is not None and self._verdict.reason:
             return self._verdict.reason
-        return f"detectors are near their thresholds ({_nearest(self._guard.levels())})"
+        return f"detectors are near their thresholds ({_nearest(self._guard.partial_scores())})"
 
     def act(self, step: int) -> None:
         """Respond to an active collapse warning or alarm with the configured actions, and log and record them.
@@ -170,7 +177,7 @@ class GuardActions:
             return
         verdict, kind = self._verdict, due[-1]
         wanted = self._configured_actions(due)
-        if kind == WARNING and self._has_small_steps and not (wanted or verdict.tripped):
+        if kind == WARNING and self._is_warning_noise() and not (wanted or verdict.tripped):
             return
         known = self._record.at(self._branch, step, kind)
         # Retry a rollback that guard.max_rollbacks prevented, if a resume has raised that limit.
@@ -210,6 +217,11 @@ class GuardActions:
         if not ATTEMPT_ENDING_ACTIONS.isdisjoint(alarm):
             warning = tuple(action for action in warning if action not in ATTEMPT_ENDING_ACTIONS)
         return [*warning, *alarm]
+
+    def _is_warning_noise(self) -> bool:
+        """Return whether chance can explain why detectors are near their thresholds."""
+        near = [name for name, score in self._guard.partial_scores().items() if score >= self._section.warn_at]
+        return self._has_small_steps or (near == ["modal_answer"] and self._few_prompts_share_answer)
 
     def _take_due_alerts(self, step: int) -> list[str]:
         """Return the alerts ("warning", then "alarm") that need action now, and mark them as handled at `step`.
@@ -305,5 +317,5 @@ def switched(config: RunConfig) -> RunConfig:
     return changed(config, {"voting.labels": config.guard.safe_labels})
 
 
-def _nearest(levels: Mapping[str, float]) -> str:
-    return max(levels, key=lambda name: (levels[name], name), default="none")
+def _nearest(scores: Mapping[str, float]) -> str:
+    return max(scores, key=lambda name: (scores[name], name), default="none")

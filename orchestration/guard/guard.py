@@ -578,7 +578,7 @@ class Guard:
         by_metric: dict[str, float] = {}
         for name, reading in tripped.items():  # Two detectors on the same metric are not independent evidence.
             by_metric[reading.metric] = max(weights[name], by_metric.get(reading.metric, 0.0))
-        near = {name: weights[name] * level for name, level in self.levels().items()}
+        near = self.partial_scores()
         score = min(1.0, max(sum(by_metric.values()), *near.values(), 0.0))
         was_alarmed = self._is_alarmed
         self._is_alarmed = score >= (min(REARMED_BELOW, self._alarm_at) if was_alarmed else self._alarm_at)
@@ -593,6 +593,10 @@ class Guard:
     def levels(self) -> dict[str, float]:
         """Return how close each detector is to tripping, from 0 to 1, by name. Detectors without data are omitted."""
         return {name: reading.level for name, (reading, _) in self._readings.items()}
+
+    def partial_scores(self) -> dict[str, float]:
+        """Return each detector's weight times its closeness to tripping, by name."""
+        return {name: self._detectors[name][1] * level for name, level in self.levels().items()}
 
 
 # ---- Reading a run's metrics as input for the guard

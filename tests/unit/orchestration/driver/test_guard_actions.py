@@ -256,3 +256,18 @@ def test_tiny_steps_give_no_early_warning_unless_it_has_an_action(tmp_path, num_
         guard.see(step, {"rollout/num_groups": num_prompts, "vote/supported_noise": 0.2, "vote/supported_share": share})
         guard.act(step + 1)
     assert (tmp_path / "guard.jsonl").exists() == warns
+
+
+@pytest.mark.parametrize(
+    ("num_prompts", "support", "actions", "warns"),
+    [(8, 1.0, (), False), (16, 1.0, (), True), (8, 0.5, (), True), (8, 1.0, ("lower_lr",), True)],
+    ids=["two prompts", "four prompts", "second detector", "action"],
+)
+def test_two_prompts_may_share_an_answer_by_chance(tmp_path, num_prompts, support, actions, warns):
+    guard = GuardActions(GuardSection(on_warning=actions), tmp_path, 0, 0, lambda: None)
+    for step, (modal, supported) in enumerate([(0.125, 1.0)] * 5 + [(0.25, 1.0), (0.25, support)]):
+        votes = {"vote/modal_answer_share": modal, "vote/supported_share": supported, "vote/supported_noise": 0.2}
+        score = guard.see(step, {"rollout/num_groups": num_prompts, **votes})
+        guard.act(step + 1)
+    assert 0.5 <= score < 1
+    assert (tmp_path / "guard.jsonl").exists() == warns
