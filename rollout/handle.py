@@ -41,6 +41,8 @@ MEAN_WEIGHT = 0.1
 """The weight of the newest value in the exponential moving averages of completion length and sampler speed."""
 MAX_TIMINGS = 256
 """The number of finished requests whose timings are kept for each sampler."""
+RATE_PROBES = 16
+"""The number of recent health checks over which a sampler's throughput is measured."""
 ALIVE = (SamplerState.STALE, SamplerState.READY, SamplerState.SUSPECT)
 """The states of a sampler that has finished starting, has not failed and is not being removed from the pool."""
 
@@ -164,6 +166,8 @@ class SamplerHandle:
     # The engine's token count at the last health check, and the total tokens of the finished requests.
     _probed_tokens: int = 0
     _returned_tokens: int = 0
+    # Recent values of `num_tokens` since the sampler was last idle, as (monotonic time, count).
+    _token_counts: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=RATE_PROBES))
     # The actor's generation method with its Ray call options, cached after the first call.
     _generate: Any = None
 
@@ -179,6 +183,13 @@ class SamplerHandle:
     @property
     def is_idle(self) -> bool:
         return not self.calls
+
+    def tokens_per_second(self) -> float | None:
+        """Return the sampler's recent throughput, or None if it is idle or has not reported a token yet."""
+        if self.is_idle:
+            return None
+        began, before = self._token_counts[0]
+        return (self.num_tokens - before) / (time.monotonic() - began) if self.num_tokens > before else None
 
     def enter(self, state: SamplerState) -> None:
         self.state, self.since = state, time.monotonic()
@@ -205,6 +216,8 @@ class SamplerHandle:
         self.count_busy()
         if not self.calls:
             self.record_progress()
+            self._token_counts.clear()
+            self._token_counts.append((time.monotonic(), self.num_tokens))
         self.calls[number] = work
         self.load += work.expected_tokens
         self.num_completions += work.num_completions
@@ -242,6 +255,7 @@ class SamplerHandle:
             self.num_completed = max(0, min(num_sent, self.num_completions) - unfinished)
         self._probed_tokens = probe.tokens_generated
         self.num_tokens = max(self.num_tokens, probe.tokens_generated)
+        self._token_counts.append((self.last_token_at, self.num_tokens))
 
     def note_finished(self, receipt: RolloutMetadata) -> None:
         """Record that the sampler finished a request, and update its speed estimate from the metadata in `receipt`."""

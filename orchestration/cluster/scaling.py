@@ -355,7 +355,7 @@ class Scaling:
                 one.sampler_id: {
                     "version": one.version,
                     "groups": len(one.calls),
-                    "tokens_per_second": one.num_completions / one.seconds_per_token if one.seconds_per_token else None,
+                    "tokens_per_second": one.tokens_per_second(),
                 }
                 for one in pool.samplers
             },

@@ -147,6 +147,22 @@ def test_unfinished_group_shows_progress_and_stalls_only_when_tokens_stop(make_m
     assert shown[260][1] == 0 and len(said) == 1 and "No new token for 70 s" in said[0]
 
 
+def test_throughput_ignores_queued_completions_and_idle_time(make_manager, monkeypatch) -> None:
+    now = [0]
+    monkeypatch.setattr("time.monotonic", lambda: now[0])
+    sampler, work = SamplerHandle(0, None, None), Work(make_manager(Pool(), Future()).groups[KEY].request, ())
+    for num_requests in (1, 100):
+        for number in range(num_requests):
+            sampler.add(number, work)
+        assert sampler.tokens_per_second() is None
+        now[0] += 2
+        sampler.note_probe(EngineProbe(tokens_generated=sampler.num_tokens + 150, num_running=1), 1)
+        assert sampler.tokens_per_second() == 75
+        sampler.take_all()
+        now[0] += 500
+        assert sampler.tokens_per_second() is None
+
+
 def test_group_lost_during_shutdown_is_not_resubmitted(make_manager) -> None:
     manager = make_manager(pool := Pool(), written := Future())
     manager.poll(0.0)
