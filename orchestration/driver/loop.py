@@ -54,13 +54,13 @@ class TrainingLoop:
         # `history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them.
         self.state, self.history, recovered = restore(config, run_dir, actors, self.log)
         branch, self._first_step = self.state.branch, self.state.step
-        run.display.begin_attempt(self._first_step)
+        prompts = evaluated_prompts(config, checked.evaluation)
+        run.display.begin_attempt(self._first_step, len(prompts))
         self.clock = StepClock()
         self.weights = Weights(config, actors, incarnation, run.teacher, run.scaling)
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
         self.batches = Batches(run, self.log, self.state, self.history, recovered, self.weights, tracer)
         self.rollout, self.scheduler = self.batches.rollout, self.batches.scheduler
-        prompts = evaluated_prompts(config, checked.evaluation)
         self.evaluator = Evaluator(config, self.rollout, self.log, prompts, branch, incarnation, is_compared=True)
         # Create these after the evaluator. They use its record of the evaluation setup to find comparable results.
         self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, actors.learner)

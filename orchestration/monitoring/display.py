@@ -146,12 +146,12 @@ class Display(Heartbeat):
                 self._live.stop()
             self._live = None
 
-    def begin_attempt(self, steps_done: int) -> None:
+    def begin_attempt(self, steps_done: int, num_evaluation_prompts: int = 0) -> None:
         """Start counting training steps from `steps_done`. Call this again after a restart or a rollback."""
         if self._training not in open_tasks():
             self._training.restore(row for _, row in rows_from(self._run_path / METRICS_FILE, 0))
             self._cleanup.enter_context(self._training)
-        self._training.begin_attempt(steps_done)
+        self._training.begin_attempt(steps_done, num_evaluation_prompts)
 
     def tick(self) -> None:
         """Write the progress to each place where it is due: the plain output, `run.log` and the progress file."""
@@ -164,7 +164,9 @@ class Display(Heartbeat):
             self._log.handle(logging.LogRecord("quorum.progress", logging.INFO, "", 0, self.describe(), None, None))
         if now - self._published_at >= PUBLISH_SECONDS:
             self._published_at = now
-            write_progress(self._run_path, RunProgress(text=self.describe(), steps_done=self._training.done))
+            training = self._training
+            progress = RunProgress(text=self.describe(), steps_done=training.done, seconds_left=training.seconds_left())
+            write_progress(self._run_path, progress)
 
     def describe(self) -> str:
         """Return the current phase and its duration, followed by the progress of all open tasks."""

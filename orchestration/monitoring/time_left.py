@@ -38,6 +38,7 @@ class TrainingTask(Task):
         self._evaluations: deque[float] = deque(maxlen=RECENT_PAUSES)
         self._saves: deque[float] = deque(maxlen=RECENT_PAUSES)
         self._steps_in_attempt = 0
+        self._num_evaluation_prompts = 0
         # The monotonic time at which the next step should end, and the seconds needed after that. Other threads read
         # the pair, so it is replaced as a whole.
         self._forecast: tuple[float, float] | None = None
@@ -50,9 +51,10 @@ class TrainingTask(Task):
                 attempt, self._steps_in_attempt = supersession(row), 0
             self._measure({name: value for name, value in row.items() if isinstance(value, int | float)})
 
-    def begin_attempt(self, steps_done: int) -> None:
+    def begin_attempt(self, steps_done: int, num_evaluation_prompts: int = 0) -> None:
         """Continue from the checkpoint after `steps_done` steps. The next step counts as warm-up."""
         self._steps_in_attempt = 0
+        self._num_evaluation_prompts = num_evaluation_prompts
         self._advance(steps_done)
 
     def finish_step(self, steps_done: int, values: Mapping[str, float]) -> None:
@@ -76,9 +78,12 @@ class TrainingTask(Task):
         self._steps.append(_Step(learn, values["time/step_seconds"] - learn, tokens, is_first))
         if self._steps_in_attempt == 2:
             self._forget_other_hardware()
-        for name, durations in (("time/evaluation_seconds", self._evaluations), ("time/save_seconds", self._saves)):
-            if name in values and not (is_first and durations):  # A restart reuses stored work.
-                durations.append(values[name])
+        # Before an attempt's first step, a run may reuse work that it stored earlier or that another run shares.
+        may_be_reused = is_first and (self._evaluations or self._config.run.baseline_dir)
+        if "time/evaluation_seconds" in values and not may_be_reused:
+            self._evaluations.append(values["time/evaluation_seconds"])
+        if "time/save_seconds" in values and not (is_first and self._saves):
+            self._saves.append(values["time/save_seconds"])
 
     def _forget_other_hardware(self) -> None:
         """Drop the steps of earlier attempts if this attempt runs at a clearly different speed."""
@@ -106,9 +111,18 @@ class TrainingTask(Task):
         num_saves = max(count(config.checkpoint.every_steps), num_evaluations if config.checkpoint.keep_best else 0)
         return (
             (self.total - steps_done) * _mean_step_seconds(self._steps)
-            + num_evaluations * fmean(self._evaluations or [0.0])
+            + num_evaluations * self._evaluation_seconds()
             + (num_saves + 1) * fmean(self._saves or [0.0])  # The export counts as one checkpoint.
         )
+
+    def _evaluation_seconds(self) -> float:
+        """Return the mean duration of an evaluation. If none was timed, assume the steps' time per completion."""
+        if self._evaluations:
+            return fmean(self._evaluations)
+        rollout = self._config.rollout
+        per_evaluation = self._num_evaluation_prompts * self._config.evaluation.completions_per_prompt
+        per_step = rollout.prompts_per_step * rollout.completions_per_prompt
+        return fmean(step.other_seconds for step in self._steps) * per_evaluation / per_step
 
 
 def _mean_step_seconds(steps: Sequence[_Step]) -> float:

@@ -12,10 +12,11 @@ PROGRESS_FILE = ".progress.json"
 
 
 class RunProgress(BaseModel):
-    """A run's latest progress line and its number of completed steps."""
+    """A run's latest progress line, its number of completed steps and its estimated time left."""
 
     text: str = ""
     steps_done: int = 0
+    seconds_left: float | None = None
 
 
 def write_progress(run: Path, progress: RunProgress) -> None:

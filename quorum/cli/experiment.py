@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import shlex
 import sys
+from collections.abc import Callable
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -126,12 +128,11 @@ def experiment(
     _check_needs(loaded, left, root, is_here=address is None)
     if dry_run:
         return
+    on_done = partial(_results, found, loaded, runs, root, [], publish=True) if incremental else lambda: None
     if address is not None:
-        outcomes = _on_cluster(found, loaded, left, address, at_once, working_dir)
+        outcomes = _on_cluster(found, loaded, left, address, at_once, working_dir, on_done)
     else:
-        outcomes = run_all(
-            left, print_status, lambda: incremental and _results(found, loaded, runs, root, [], publish=True)
-        )
+        outcomes = run_all(left, print_status, on_done)
     if arm and not publish:
         print_status(
             "When all arms have finished, run the command again without --arm to write the plots and the table."
@@ -301,7 +302,13 @@ def _print_runs(loaded: ExperimentConfig, runs: list[ArmRun]) -> None:
 
 
 def _on_cluster(
-    name: str, loaded: ExperimentConfig, runs: list[ArmRun], address: str, at_once: int, working_dir: str
+    name: str,
+    loaded: ExperimentConfig,
+    runs: list[ArmRun],
+    address: str,
+    at_once: int,
+    working_dir: str,
+    on_done: Callable[[], object] = lambda: None,
 ) -> list[Outcome]:
     from quorum.orchestration.jobs.client import Jobs
 
@@ -309,7 +316,9 @@ def _on_cluster(
     from .submit import parse_working_dir
 
     where = parse_working_dir(working_dir)
-    return run_on_cluster(name, loaded, runs, Jobs(address), print_status, at_once=at_once, working_dir=where)
+    return run_on_cluster(
+        name, loaded, runs, Jobs(address), print_status, at_once=at_once, working_dir=where, on_done=on_done
+    )
 
 
 def _results(

@@ -46,9 +46,10 @@ from ..errors import ConfigError, DataError, Interrupted, QuorumError, ResourceE
 from ..offline.distill import FILE_NAME as DESCRIPTION
 from ..offline.distill import DistillOptions, check_installed, distill
 from ..offline.evaluate_model import measure
-from ..utils.progress import Task, track
+from ..utils.progress import track
 from ..utils.signals import StopSignals
 from .figures import RunCurves
+from .job_progress import JobsTask
 
 # ---- Listing an experiment's runs, and checking their status and prerequisites.
 
@@ -245,11 +246,13 @@ def run_on_cluster(
     *,
     at_once: int,
     working_dir: Path | None,
+    on_done: Callable[[], object] = lambda: None,
 ) -> list[Outcome]:
     """Submit the unfinished runs as cluster jobs, at most `at_once` at a time, and return their outcomes in order.
 
     Runs that already have an active job are not submitted again. The call waits until all jobs end. It has no overall
-    timeout, because each run enforces its own timeouts. All nodes must share the run directories.
+    timeout, because each run enforces its own timeouts. All nodes must share the run directories. `on_done` is called
+    after each job that finishes its run.
 
     Raises:
         ConfigError: a run's configuration cannot be submitted.
@@ -260,12 +263,12 @@ def run_on_cluster(
     line = OutageTolerantCaller(
         "submitted jobs may still be running. Run the same command again to wait for them and submit the rest."
     )
-    steps_left = [_steps_left(run) for run in runs]
-    with Task(sum(steps_left), "steps of all runs") as task:
+    with JobsTask([_steps_left(run) for run in runs]) as task:
         while waiting or active:
             while waiting and len(active) < at_once:
                 run = runs[waiting[0]]
                 if run.status() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
+                    task.finish(waiting[0])
                     outcomes[waiting.popleft()] = Outcome(run)
                     continue
                 job = line.ask(partial(submit, name, experiment, run, jobs, working_dir, say))
@@ -273,17 +276,17 @@ def run_on_cluster(
                     break
                 active[waiting.popleft()] = job, time.monotonic()
             for index, (job, began) in list(active.items()):
-                now = line.ask(partial(jobs.job, job.id))
+                run, now = runs[index], line.ask(partial(jobs.job, job.id))
                 if now is None or now.is_live:
+                    task.observe(index, run.config.run.num_steps, read_progress(run.path), time.monotonic() - began)
                     continue
                 del active[index]
+                task.finish(index)
                 error = None if now.exit_code in (0, StoppedByGuard.exit_code) else _failure(now)
-                say(f"{runs[index].name}: {now.state}, exit code {now.exit_code}")
-                outcomes[index] = Outcome(runs[index], error, time.monotonic() - began)
-            for index in active:
-                untaken = runs[index].config.run.num_steps - read_progress(runs[index].path).steps_done
-                steps_left[index] = min(steps_left[index], untaken)
-            task.update(task.total - sum(steps_left[index] for index in (*waiting, *active)))
+                say(f"{run.name}: {now.state}, exit code {now.exit_code}")
+                outcomes[index] = Outcome(run, error, time.monotonic() - began)
+                if error is None:
+                    on_done()
             if waiting or active:
                 time.sleep(LOOK_SECONDS)
     return [outcomes[index] for index in range(len(runs))]

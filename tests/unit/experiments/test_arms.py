@@ -117,6 +117,17 @@ def test_each_run_becomes_a_job_and_a_failure_does_not_block_the_others(
     assert f"--run {tmp_path}/gold/seed-0" in entry and "voting.labels=ground_truth" in entry and "--resume" in entry
 
 
+def test_each_finished_job_is_reported_before_the_next_one_starts(ray, jobs, tmp_path):
+    name, experiment = load_experiment("srt-vs-gold", FIGURES, seeds=1)
+    runs = arm_runs(name, experiment, tmp_path)[:3]
+    ray.ends = [("SUCCEEDED", None, 0), ("FAILED", None, 3), ("SUCCEEDED", None, 0)]
+    submitted = []
+    run_on_cluster(
+        name, experiment, runs, jobs, str, at_once=1, working_dir=None, on_done=lambda: submitted.append(len(ray.sent))
+    )
+    assert submitted == [1, 3]
+
+
 def test_connection_errors_are_retried_without_duplicate_submissions(ray: FakeRay, jobs: Jobs, tmp_path: Path) -> None:
     name, experiment = load_experiment("srt-vs-gold", FIGURES, seeds=1)
     runs = arm_runs(name, experiment, tmp_path)[:2]

@@ -10,6 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from quorum.cli.submit import _print_progress
+from quorum.configs.sections import changed
+from quorum.experiments.job_progress import JobsTask
 from quorum.learner.rank import Progress, Rank
 from quorum.learner.rank_group import LearnerRanks, _micro_batch_costs
 from quorum.orchestration.monitoring.display import Display
@@ -78,6 +80,32 @@ def test_resume_ignores_reused_work_and_follows_new_hardware(clock, slowdown):
     task.finish_step(21, step(rollout=0, learn=200, evaluation=1))
     task.finish_step(22, step(40 * slowdown, 60 * slowdown))
     assert task.seconds_left() == pytest.approx(7800 * slowdown + 8 * 300, rel=0.05)
+
+
+def test_reused_baseline_does_not_time_the_later_evaluations(clock):
+    sizes = {"rollout.prompts_per_step": 8, "rollout.completions_per_prompt": 8, "evaluation.completions_per_prompt": 4}
+    task = TrainingTask(changed(CONFIG, {"run.baseline_dir": "../base", **sizes}))
+    task.begin_attempt(0, num_evaluation_prompts=160)
+    task.finish_step(1, step(rollout=40, evaluation=2))
+    assert task.seconds_left() == 9900 + 10 * 400
+    task.finish_step(11, step(evaluation=300))
+    assert task.seconds_left() == 8900 + 9 * 300
+
+
+def test_jobs_count_the_first_evaluation_once_per_run(clock, tmp_path):
+    """Each run takes 100 steps of 100 s and 11 evaluations of 1,000 s."""
+    jobs = JobsTask([100, 100])
+    with Display(CONFIG, tmp_path, stream=io.StringIO()) as display:
+        display.begin_attempt(0)
+        clock.now = 1100
+        display.step(0, step(evaluation=1000))
+        display.tick()
+        jobs.observe(0, 100, read_progress(tmp_path), 1100)
+    jobs.observe(0, 100, read_progress(tmp_path), 1100)  # The file is missing while a driver restarts.
+    assert (jobs.done, jobs.seconds_left()) == (1, pytest.approx(2 * 21_000 - 1100))
+    clock.now = 21_000
+    jobs.finish(0)
+    assert (jobs.done, jobs.seconds_left()) == (100, 21_000)
 
 
 def test_slow_phase_of_a_resumed_run_is_shown_everywhere(clock, tmp_path, capsys):
