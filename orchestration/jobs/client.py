@@ -43,6 +43,8 @@ DEADLINES, CHANGES = "quorum_deadlines", "quorum_changes"
 """
 RUNTIME_ENV = "quorum_runtime_env"
 """The key in a Ray job's metadata that holds the user's runtime environment as JSON, for `quorum resume` to reuse."""
+UPLOADED_FROM = "quorum_uploaded_from"
+"""The key in a Ray job's metadata that holds `Job.uploaded_from` as JSON."""
 ENDED = ("succeeded", "failed", "stopped")
 SUPERVISOR = ("python", "-m", "quorum.orchestration.jobs.supervisor")
 _LOST = ("JOB_SUPERVISOR_ACTOR_DIED", "JOB_SUPERVISOR_ACTOR_UNKNOWN_FAILURE")
@@ -135,6 +137,8 @@ class Job:
     """The setting overrides, such as "run.num_steps=200", with which this job resumed an existing run."""
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
     """The Ray runtime environment that the user gave for this submission."""
+    uploaded_from: str | None = None
+    """The absolute path that the uploaded directory has on the submitting machine, if it is known."""
 
     @property
     def working_dir(self) -> str | None:
@@ -196,6 +200,8 @@ class Jobs:
         metadata = {NAME: wanted.name, RUN: wanted.run, WORDS: json.dumps(wanted.words), NUMBER: str(number)}
         metadata |= {DEADLINES: json.dumps(dict(wanted.deadlines)), CHANGES: json.dumps(wanted.changes)}
         metadata[RUNTIME_ENV] = json.dumps(dict(wanted.runtime_env))
+        if wanted.working_dir is not None:
+            metadata[UPLOADED_FROM] = json.dumps(str(Path(wanted.working_dir).resolve()))
         return self._send(
             f"quorum-{wanted.name}-{number}",  # IDs are unique, so only one of two simultaneous clients succeeds.
             wanted.entrypoint,
@@ -409,6 +415,7 @@ def _parse_job(details: Any) -> Job:
         deadlines=json.loads(metadata.get(DEADLINES, "{}")),
         changes=tuple(json.loads(metadata.get(CHANGES, "[]"))),
         runtime_env=json.loads(metadata.get(RUNTIME_ENV, "{}")),
+        uploaded_from=json.loads(metadata.get(UPLOADED_FROM, "null")),
     )
 
 

@@ -134,17 +134,17 @@ def directory_to_upload(job: Job) -> Path | None:
     Return the current directory if the earlier job uploaded one, and None (no upload) otherwise.
 
     Raises:
-        ConfigError: The current directory lacks the earlier job's configuration file. Uploading that directory
-            could run different code.
+        ConfigError: The current directory is not the uploaded one and lacks the earlier job's configuration file.
+            Uploading it could run different code.
     """
     if not job.working_dir:
         return None
-    if job.words and Path(job.words[0]).is_file():
+    if job.uploaded_from == str(Path.cwd()) or (job.words and Path(job.words[0]).is_file()):
         return Path()
     raise ConfigError(
-        f"Run {job.name!r} was submitted with an uploaded directory, but the current directory does not contain its "
-        f"configuration file ({job.words[0] if job.words else 'unknown'}). Pass --working-dir DIRECTORY, or "
-        "--working-dir none if the nodes have everything."
+        f"Run {job.name!r} was submitted with an upload of {job.uploaded_from or 'an unknown directory'}, but the "
+        f"current directory is {Path.cwd()}. Pass --working-dir DIRECTORY, or --working-dir none if the nodes have "
+        "everything."
     )
 
 

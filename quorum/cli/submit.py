@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import time
@@ -247,7 +248,8 @@ def stop(
     print_escaped(
         f"Run {name} {job.end} after {time.monotonic() - began:.1f} s. Continue it with `quorum resume {name}`."
     )
-    print_escaped(f"To get the model of its last checkpoint, run `quorum export {shell_quote(job.run)} OUT`.")
+    if steps_done(job.run) or not os.path.isdir(job.run):  # This machine may not mount the run directory.
+        print_escaped(f"To get the model of its last checkpoint, run `quorum export {shell_quote(job.run)} OUT`.")
 
 
 def status(
@@ -347,8 +349,8 @@ def resume(
     """Resume a submitted run from its last checkpoint, reusing the completions that it saved after that checkpoint.
 
     If the original submission uploaded a directory, this command uploads the current directory. That directory must
-    contain the run's CONFIG file. To upload a different one, use --working-dir. The --env and --runtime-env options of
-    the earlier submission still apply.
+    be the same one or contain the run's CONFIG file. To upload a different one, use --working-dir. The --env and
+    --runtime-env options of the earlier submission still apply.
 
     Run names are known only to the cluster that the run was submitted to. To resume on a new cluster, use `quorum
     submit CONFIG run.dir=... --resume`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -51,6 +52,15 @@ def test_resume_uploads_the_current_directory_only_if_it_has_the_config(ray: Fak
     done = quorum("resume", "a", "--no-wait")
     assert done.exit_code == 0 and f"Uploading {folder}" in done.output.replace("\n", ""), done.output
     assert ray.sent[1]["runtime_env"]["working_dir"] == "."
+
+
+def test_run_of_a_preset_resumes_from_the_directory_that_it_uploaded(ray, jobs, folder, monkeypatch):
+    ray.end(jobs.submit(replace(WANTED, words=("auto",), working_dir=".")).id, "STOPPED")
+    monkeypatch.chdir(folder.parent)
+    refused = quorum("resume", "a", "--no-wait")
+    assert refused.exit_code == 2 and f"an upload of {folder}" in refused.output
+    monkeypatch.chdir(folder)
+    assert quorum("resume", "a", "--no-wait").exit_code == 0 and ray.sent[-1]["runtime_env"]["working_dir"] == "."
 
 
 def test_scaling_a_submitted_run_names_the_run(ray: FakeRay, jobs: Jobs) -> None:
@@ -104,6 +114,16 @@ def test_ended_run_is_neither_scaled_nor_stopped(ray: FakeRay, jobs: Jobs, state
     assert scaled.exit_code == 2 and f"Run a {words}" in scaled.output and len(ray.sent) == 1, scaled.output
     stopped = quorum("stop", "a")
     assert stopped.exit_code == 0 and f"Nothing to stop: run a {words}" in stopped.output
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_stop_offers_an_export_only_after_the_first_step(ray, jobs, folder, has_trained):
+    jobs.submit(replace(WANTED, run=str(folder)))
+    ray.stop_job = lambda job_id: ray.end(job_id, "STOPPED")
+    row = {"step": 0, "branch": 0, "incarnation": 0, "time/step_seconds" if has_trained else "eval/health": 1.0}
+    (folder / "metrics.jsonl").write_text(json.dumps(row) + "\n")
+    stopped = quorum("stop", "a")
+    assert stopped.exit_code == 0 and ("quorum export" in stopped.output) == has_trained
 
 
 def test_status_shows_steps_only_for_the_last_submission(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
