@@ -266,7 +266,7 @@ class Interrupted(QuorumError):
 
     def __str__(self) -> str:
         way_on = f"; continue with `{self.way_on}`" if self.way_on else ""
-        when = "" if self.has_saved else " before the first step finished, so there was nothing to save"
+        when = "" if self.has_saved else " before the first step finished, so there is no checkpoint yet"
         return f"stopped by {signal.Signals(self.signum).name}{when}{way_on}"
 
 

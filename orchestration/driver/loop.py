@@ -56,6 +56,8 @@ class TrainingLoop:
         branch, self._first_step = self.state.branch, self.state.step
         prompts = evaluated_prompts(config, checked.evaluation)
         run.display.begin_attempt(self._first_step, len(prompts))
+        if run.scaling is not None:
+            run.scaling.step = self._first_step
         self.clock = StepClock()
         self.weights = Weights(config, actors, incarnation, run.teacher, run.scaling)
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
@@ -263,7 +265,10 @@ class TrainingLoop:
         is_other_policy = self.config.rollout.carried_groups > 0 and self.state.step != self._first_step
         if since == self.run_dir.info.incarnation or is_other_policy:
             return {}
-        return self.log.recover(self.state.branch, self.evaluator.roles, self.state.step, since)
+        recovered = self.log.recover(self.state.branch, self.evaluator.roles, self.state.step, since)
+        if recovered:
+            _LOG.info(f"The evaluation reuses {counted(len(recovered), 'saved group')} of completions.")
+        return recovered
 
     def _apply_guard_actions(self) -> None:
         """Apply the collapse guard's actions between two steps. May raise `RollbackOrdered` or `StoppedByGuard`."""

@@ -34,6 +34,8 @@ class Task:
         self.done, self.share, self.note = 0, 0.0, ""
         self.current_share = 0.0
         """The fraction of the work that the next inner task covers, or 0 if that is unknown."""
+        self.is_upper_bound = False
+        """Whether the time left assumes that every unit has its largest possible size."""
         self._began = self._advanced = time.monotonic()
 
     def __enter__(self) -> Self:
@@ -63,8 +65,7 @@ class Task:
         """Return a text such as "3/12 runs, about 5 min left"."""
         parts = [f"{self.done:,}/{self.total:,} {self.unit}", self.note]
         if left := self.seconds_left():
-            is_upper_bound = self.share and not self.done  # The size of a unit is not known yet.
-            parts.append(f"{'up to' if is_upper_bound else 'about'} {format_duration(left)} left")
+            parts.append(f"{'up to' if self.is_upper_bound else 'about'} {format_duration(left)} left")
         return ", ".join(filter(None, parts))
 
 

@@ -127,7 +127,7 @@ def test_sigterm_to_all_processes_always_leaves_a_checkpoint(tmp_path: Path) -> 
         seen = saved
 
 
-def test_stop_before_the_first_step_reports_nothing_to_save(tmp_path: Path) -> None:
+def test_stop_before_the_first_step_reports_no_checkpoint(tmp_path: Path) -> None:
     process = begin(tmp_path / "run", *SIMULATED, "rollout.engine.options.start_seconds=200")
     began = time.monotonic()
     while not processes(process.pid, "voter"):  # Wait until Ray is running, but before any group finishes.

@@ -43,5 +43,6 @@ class GenerationTask(Task):
         # The first token of each completion says nothing about the speed, because it waits for the prompts.
         is_measured = not has_other_work and self._num_tokens > self.total
         token_share = self._num_tokens / max(1, self._max_tokens) if is_measured else 0.0
-        self.update(done, max(done / max(1, self.total), token_share))
+        self.is_upper_bound = token_share > done / max(1, self.total)
+        self.update(done, token_share if self.is_upper_bound else None)
         self.note = counted(self._num_tokens, "token") if self._num_tokens else "waiting for the first token"

@@ -216,5 +216,7 @@ def restore(
     given_up = quarantined_groups(run_dir.path, state.branch, config.rollout.prompts_per_step)
     recovered = log.recover(state.branch, roles, state.step, record.first_reusable_attempt(state.branch), given_up)
     num_own = sum(key.role is Role.TRAIN for key in recovered.keys() - set(given_up))
-    _LOG.info(f"Resumed after step {state.step}. The saved completions of {num_own} prompts were recovered.")
+    _LOG.info(
+        f"Resumed after step {state.step}. The saved completions of {num_own} prompts were recovered for training."
+    )
     return state, history, recovered

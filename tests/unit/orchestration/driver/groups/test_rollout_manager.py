@@ -13,6 +13,7 @@ import pytest
 from quorum.configs.load import load_config
 from quorum.errors import DataError, StageError, StorageError, storage_error
 from quorum.orchestration.driver.groups import rollout_manager
+from quorum.orchestration.driver.groups.generation_task import GenerationTask
 from quorum.orchestration.driver.groups.group_state import Group
 from quorum.orchestration.driver.groups.rollout_manager import DraftCache, RolloutManager
 from quorum.orchestration.driver.sampling import train_key, train_sampling
@@ -145,6 +146,18 @@ def test_unfinished_group_shows_progress_and_stalls_only_when_tokens_stop(make_m
     assert shown[20][0].startswith(f"0/{size} completions, 20 tokens, up to ")
     assert shown[200][0].startswith(f"2/{size} completions, 200 tokens")
     assert shown[260][1] == 0 and len(said) == 1 and "No new token for 70 s" in said[0]
+
+
+def test_time_left_is_an_upper_bound_while_it_assumes_the_length_limit(make_manager) -> None:
+    request = make_manager(pool := Pool(), Future()).groups[KEY].request
+    size, limit = request.sampling.num_completions, request.sampling.max_completion_tokens
+    pool.samplers.append(sampler := SamplerHandle(0, None, None))
+    sampler.add(0, Work(request, ()))
+    task = GenerationTask([request], [pool])
+    for num_done, word in ((1, "up to"), (3, "about")):
+        sampler.note_probe(EngineProbe(tokens_generated=2 * limit + num_done, num_running=size - num_done), size)
+        task.refresh([KEY])
+        assert word in task.describe()
 
 
 def test_throughput_ignores_queued_completions_and_idle_time(make_manager, monkeypatch) -> None:
