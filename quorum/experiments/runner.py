@@ -64,6 +64,8 @@ class ArmRun:
     arm: str
     seed: int
     config: RunConfig
+    overrides: tuple[str, ...] = ()
+    """The overrides that produced `config`."""
 
     @property
     def path(self) -> Path:
@@ -108,8 +110,10 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
     for seed, arm in product(experiment.run_seeds, experiment.arms):
         if seed not in experiment.seeds_of(arm):
             continue
+        path = root / arm / f"seed-{seed}"
         try:
-            runs.append(ArmRun(arm, seed, experiment.config_of(arm, seed, root / arm / f"seed-{seed}", known)))
+            config = experiment.config_of(arm, seed, path, known)
+            runs.append(ArmRun(arm, seed, config, tuple(experiment.overrides_of(arm, seed, path))))
         except ConfigError as error:
             if seed == experiment.first_seed:
                 problems += error.problems
@@ -193,7 +197,7 @@ def run_all(
             if standing == "running":
                 outcomes.append(_report_in_use(run, say))
                 continue
-            say(f"{run.name}: running {run.config.run.num_steps} steps in {run.path} (run {number} of {len(runs)})")
+            say(f"{run.name}: running {_steps_left(run)} steps in {run.path} (run {number} of {len(runs)})")
             outcomes.append(_run(run, standing == "begun", say))
             if outcomes[-1].error is None:
                 on_done()
@@ -207,10 +211,20 @@ def _steps_left(run: ArmRun) -> int:
     return run.config.run.num_steps - (0 if status == "new" else max(checkpoint_steps(run.path), default=0))
 
 
+def _resume_overrides(run: ArmRun) -> list[str]:
+    """Return the experiment's overrides of settings for which the run has stored an override too.
+
+    A resume applies the stored overrides on top of `run.config`, so these must be repeated to take effect.
+    """
+    stored = {word.partition("=")[0].strip() for word in read_info(run.path).overrides}
+    return [word for word in run.overrides if word.partition("=")[0].strip() in stored]
+
+
 def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
     began = time.monotonic()
     try:
-        train(run.config, resume=run.path if is_begun else None)
+        overrides = _resume_overrides(run) if is_begun else []
+        train(run.config, overrides, resume=run.path if is_begun else None)
     except Interrupted as stopped:
         stopped.add_note("Run the same command again to resume the experiment.")
         raise
