@@ -5,7 +5,6 @@ from __future__ import annotations
 import doctest
 import importlib
 import pkgutil
-import time
 
 import pytest
 
@@ -14,6 +13,8 @@ from quorum.errors import ConfigError
 from quorum.registry import Entry, Options
 from quorum.voting import extractors
 from quorum.voting.extract import EXTRACTORS, ExtractorEntry, entry_of, extract_with, make_extractor
+from tests.support.kinds import others
+from tests.support.scaling import takes_linear_time
 from tests.support.votes import default_extractor
 
 _LINEAR = [
@@ -27,7 +28,7 @@ _LINEAR = [
     "reasoning_gym",
     "text",
 ]
-_MEGABYTE = 1_000_000
+_LENGTHS = [100_000, *others(1_000_000)]
 
 
 def extract_shout(text: str, options: Options) -> str | None:
@@ -56,26 +57,24 @@ def test_these_extractors_are_linear_by_default() -> None:
         *("final answer\n", "1,000,", "1", "9 ", "((((", "-", "\\", "{", "}", "$", "*.", "__C. ", " ", "\x00\u0663"),
     ],
 )
-def test_linear_extractors_scale_linearly_up_to_a_megabyte(name: str, piece: str) -> None:
-    extract = make_extractor(Plugin(name=name))
-    seconds = []
-    for size in (_MEGABYTE // 2, _MEGABYTE):
-        text = piece * (size // len(piece))
-        started = time.process_time()
-        extract(text)
-        seconds.append(time.process_time() - started)
-    assert seconds[1] < min(2.0, 3 * seconds[0] + 0.2)
+@pytest.mark.parametrize("length", _LENGTHS)
+def test_linear_extractors_take_linear_time(name: str, piece: str, length: int) -> None:
+    assert takes_linear_time(make_extractor(Plugin(name=name)), piece, length)
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("opening", ["The answer is ", "The answer is $", "\\boxed{", "**", "<answer>"])
 @pytest.mark.parametrize("piece", ["(", "* ", "*.", "$", "} ", "\n", "C and ", "x. "])
 @pytest.mark.parametrize("name", ["auto", "boxed", "boxed_raw", "choice", "final_answer"])
-def test_a_statement_of_a_megabyte_takes_less_than_two_seconds(name: str, opening: str, piece: str) -> None:
-    text = opening + piece * (_MEGABYTE // len(piece))
-    started = time.process_time()
-    make_extractor(Plugin(name=name))(text)
-    assert time.process_time() - started < 2.0
+@pytest.mark.parametrize("length", _LENGTHS)
+def test_a_long_statement_takes_linear_time(name: str, opening: str, piece: str, length: int) -> None:
+    assert takes_linear_time(make_extractor(Plugin(name=name)), piece, length, opening)
+
+
+@pytest.mark.ci
+def test_a_backtracking_pattern_does_not_take_linear_time() -> None:
+    extract = make_extractor(Plugin(name="regex", options={"pattern": r"(\d+)%"}))
+    assert not takes_linear_time(extract, "1", 8_000)
 
 
 @pytest.mark.parametrize(
@@ -138,14 +137,12 @@ def test_custom_extractor_works_and_is_not_linear_by_default(monkeypatch: pytest
     assert make_extractor(Plugin(name="chain", options={"of": ["boxed", "shout"]})).is_linear is False
 
 
-def test_extract_with_takes_json_options_and_caches_extractors() -> None:
+def test_extract_with_takes_json_options_and_caches_extractors(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {"of": [{"name": "regex", "options": {"pattern": "= (.)"}}, "text"]}
     assert extract_with("chain", options, "x = 7") == ("7", None)
-    started = time.process_time()
-    assert [extract_with("chain", options, f"x = {i}")[0] for i in range(10)] == [str(i) for i in range(10)]
-    for _ in range(1000):
-        extract_with("boxed", {}, "\\boxed{7}")
-    assert time.process_time() - started < 0.5
+    with monkeypatch.context() as patch:
+        patch.setattr("quorum.voting.extract.make_extractor", lambda *_: pytest.fail("The extractor was built again."))
+        assert extract_with("chain", options, "x = 8") == ("8", None)
     with pytest.raises(ConfigError, match="boxed"):
         extract_with("boxd", {}, "")
 

@@ -6,7 +6,6 @@ import json
 import logging
 import subprocess
 import sys
-import time
 from collections import Counter
 from fractions import Fraction
 from pathlib import Path
@@ -30,7 +29,9 @@ from quorum.voting.answers.spelling import (
 from quorum.voting.answers.units import split_unit, units_contradict
 from quorum.voting.answers.wording import normalize
 from tests.support.hostile import hostile_answers, labelled_answers
+from tests.support.kinds import others
 from tests.support.rows import rows
+from tests.support.scaling import takes_linear_time
 
 _SETTINGS = (True, 6, 15)
 logging.getLogger("math_verify").setLevel(logging.ERROR)
@@ -272,10 +273,9 @@ _LIMIT = 1000
 @pytest.mark.parametrize(
     "piece", ["(", "^{10", "1^", "^ ", "- ", "9", "x", r"\frac{", "!) ", "{}", r"\\", "^{1a", ")^2", "**"]
 )
-def test_is_comparable_handles_a_megabyte_quickly(piece: str) -> None:
-    started = time.process_time()
-    is_comparable((piece * 1_000_000)[:1_000_000])
-    assert time.process_time() - started < 10
+@pytest.mark.parametrize("length", [100_000, *others(1_000_000)])
+def test_is_comparable_takes_linear_time(piece: str, length: int) -> None:
+    assert takes_linear_time(is_comparable, piece, length)
 
 
 @pytest.mark.ci

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from decimal import Decimal
 from fractions import Fraction
 
@@ -13,6 +12,7 @@ from hypothesis import strategies as st
 
 from quorum.voting.answers.numeric import MAX_CHARACTERS, MAX_EXPONENT, numbers_equal, numeric_value
 from tests.support.rows import rows
+from tests.support.scaling import takes_linear_time
 
 MINUS = "\u2212"
 
@@ -57,11 +57,10 @@ def test_numbers_at_the_bounds_are_read_and_compared() -> None:
 
 
 @pytest.mark.parametrize("piece", ["7", "1,", "$", "-", " ", "1 ", "\\(", "1/", "{", r"\frac{", "%", "\u20ac"])
-def test_long_texts_are_processed_quickly(piece: str) -> None:
-    start = time.process_time()
-    for text in (piece * (10**6 // len(piece)), piece * (MAX_CHARACTERS // len(piece)), "1" + piece * 300 + "x"):
-        numeric_value(text)
-    assert time.process_time() - start < 0.5
+def test_long_texts_take_linear_time(piece: str) -> None:
+    assert takes_linear_time(numeric_value, piece, 1_000_000)
+    assert takes_linear_time(numeric_value, piece, MAX_CHARACTERS)
+    assert takes_linear_time(lambda text: numeric_value(f"1{text}x"), piece, 300 * len(piece))
 
 
 @pytest.mark.ci
