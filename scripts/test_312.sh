@@ -17,7 +17,8 @@ wanted=(--constraint "$environment/constraints.txt" . pytest pytest-timeout pyte
 (source scripts/pip_settings.sh && .venv/bin/uv pip install --quiet --python "$environment/bin/python" \
   --index-strategy unsafe-best-match "${wanted[@]}") ||
   "$environment/bin/python" -m pip install -qq --disable-pip-version-check "${wanted[@]}"
-"$environment/bin/python" -m pytest -q -n logical --maxprocesses 8 -m "not stack and not all and not gpu" --import-mode=importlib \
+"$environment/bin/python" -m pytest -q -n logical --maxprocesses 8 --import-mode=importlib \
+  -m "not stack and not ci and not all and not gpu" \
   tests/unit/quorum tests/unit/configs tests/unit/data tests/unit/test_errors.py \
   tests/unit/voting/test_{extract,tally,election,rules,prompt_weights}.py tests/contracts/test_vote_rules.py
 bash scripts/lock.sh --check

@@ -16,7 +16,7 @@ from tests.support.kinds import others  # noqa: E402
 pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
 
 
-@pytest.mark.parametrize("zero_stage", [2, 3, *others(0)])
+@pytest.mark.parametrize("zero_stage", [3, *others(0, 2)])
 def test_the_average_is_the_lerp_computed_by_hand_from_the_exported_weights(model, tmp_path, zero_stage):
     """With decay d, the average after two steps is d * (d * w0 + (1 - d) * w1) + (1 - d) * w2."""
     with Ranks(make_config(model, zero_stage=zero_stage, average_decay=0.75), AveragingRank) as ranks:
@@ -69,6 +69,7 @@ def test_an_average_that_was_saved_and_loaded_continues_bit_for_bit(model, tmp_p
         assert np.array_equal(ranks.all("average_weights")[0], base), "it begins with the policy that was loaded"
 
 
+@pytest.mark.all
 def test_average_loads_with_another_rank_count_and_zero_stage(model, tmp_path):
     with Ranks(make_config(model, num_ranks=2, zero_stage=3), AveragingRank) as ranks:
         ranks.step(batches(1)[0])

@@ -127,6 +127,7 @@ def test_sigterm_to_all_processes_always_leaves_a_checkpoint(tmp_path: Path) -> 
         seen = saved
 
 
+@pytest.mark.all
 def test_stop_before_the_first_step_reports_no_checkpoint(tmp_path: Path) -> None:
     process = begin(tmp_path / "run", *SIMULATED, "rollout.engine.options.start_seconds=200")
     began = time.monotonic()

@@ -14,9 +14,8 @@ from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.engines.vllm_options import VllmOptions
 from tests.support.integration.run_helpers import ROOT, SIMULATED, quorum
-from tests.support.kinds import others
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
 ODD_HEADS = {"hidden_size": 96, "num_attention_heads": 4, "num_key_value_heads": 4, "head_dim": 24}
 IN_ACTORS_ALONE = """
 import sys
@@ -38,7 +37,7 @@ def test_unsupported_model_reports_the_engine_error(tmp_path):
         asyncio.run(VllmEngine(settings, VllmOptions()).start())
 
 
-@pytest.mark.parametrize("words", [SIMULATED, *others([])], ids=["samplers", "ranks"])
+@pytest.mark.parametrize("words", [SIMULATED, []], ids=["samplers", "ranks"])
 def test_a_plug_in_that_only_actors_cannot_import_is_named(tmp_path, words):
     (tmp_path / "half_there.py").write_text(IN_ACTORS_ALONE)
     sizes = ("rollout.num_samplers=1", "learner.num_ranks=1", "evaluation.data=[]")

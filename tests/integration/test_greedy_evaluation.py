@@ -59,6 +59,7 @@ def test_greedy_pass_is_scored_and_changes_nothing_else(tmp_path: Path) -> None:
         assert all(row[name] == value for name, value in other.items() if name.startswith("eval/"))
 
 
+@pytest.mark.all
 def test_run_that_began_without_greedy_passes_resumes_and_reports_no_baseline(tmp_path: Path) -> None:
     run(tmp_path, "evaluation.temperature=1", "evaluation.greedy=never", "guard.on_alarm=[]", "report.audit=true")
     config = tmp_path / "run/config.yaml"

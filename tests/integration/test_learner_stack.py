@@ -220,7 +220,7 @@ def test_packing_and_dummies_do_not_change_the_step(model, tmp_path):
         assert np.asarray(other) == pytest.approx(np.asarray(results[0]), rel=1e-5)
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_measuring_kl_without_a_penalty_gives_the_same_value_and_leaves_training_unchanged(model, tmp_path):
     """This uses stage 3, where the reference model's forward pass is also a collective."""
     batch, results = make_batch(make_groups()), []

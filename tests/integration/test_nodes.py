@@ -18,7 +18,7 @@ from quorum.rollout.pool import SamplerPool
 from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
 from tests.support.rollouts import ListedPlacements, fake_sampler, make_request
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
 
 CALL_SECONDS = 60.0
 

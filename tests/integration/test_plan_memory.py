@@ -6,14 +6,13 @@ import pytest
 
 from quorum.benchmarks.memory import CASES, Case, compare
 from quorum.orchestration.planning.shape import make_shape
-from tests.support.kinds import others
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
 
 LARGEST_ERROR = 0.15
 
 
-@pytest.mark.parametrize("case", [CASES[3], *others(CASES[5], CASES[-1])], ids=lambda case: case.name)
+@pytest.mark.parametrize("case", [CASES[3], CASES[5], CASES[-1]], ids=lambda case: case.name)
 def test_predicted_and_measured_memory_of_a_rank_agree(case: Case) -> None:
     predicted, measured = compare(case, seed=0)
     assert predicted == pytest.approx(measured.peak, rel=LARGEST_ERROR)

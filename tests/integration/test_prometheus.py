@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.orchestration.monitoring.trackers.sink_runs import exported_names
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(120)]
 
 SCRIPT = """
 import pathlib, socket, time, urllib.request

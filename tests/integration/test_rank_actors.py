@@ -96,6 +96,7 @@ def check_export(directory, checksums):
     assert AutoTokenizer.from_pretrained(directory).eos_token == "1"
 
 
+@pytest.mark.all
 def test_impossible_start_reports_its_cause(ray, config, tmp_path):
     soon = config.model_copy(update={"deadlines": config.deadlines.model_copy(update={"start_seconds": 2.0})})
     with pytest.raises(ResourceError, match=r"rank 0 \(needs 64 CPU\).*could not be placed"):
@@ -161,6 +162,7 @@ def test_surviving_samplers_get_every_version_through_repeated_kills(ray, learne
         assert all(receipt.checksums == delivery.checksums for receipt in delivery.receipts.values())
 
 
+@pytest.mark.all
 def test_sampler_that_died_before_joining_does_not_delay_the_transfer(ray, learner, samplers):
     with suppress(ProcessLookupError):  # The previous test may have killed it already.
         os.kill(samplers[1].pid, signal.SIGKILL)

@@ -16,7 +16,7 @@ from quorum.learner.rank_group import LearnerRanks  # noqa: E402
 from tests.support.integration.learner_processes import make_config  # noqa: E402
 from tests.support.integration.local_ray import local_ray  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(120), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(120), pytest.mark.xdist_group("ray")]
 
 
 class SlowRank:

@@ -91,6 +91,7 @@ def test_dead_worker_loses_no_group_and_leaves_no_process() -> None:
         service.stop(timeout=10)
 
 
+@pytest.mark.all
 def test_group_that_repeatedly_kills_workers_fails_and_is_named(tmp_path: Path, monkeypatch: Any) -> None:
     (tmp_path / "deadly_extractor.py").write_text(
         "import os\n"
@@ -116,6 +117,7 @@ def test_group_that_repeatedly_kills_workers_fails_and_is_named(tmp_path: Path, 
         service.stop(timeout=10)
 
 
+@pytest.mark.all
 def test_many_groups_with_hanging_answers_finish_without_a_timeout() -> None:
     """The groups are interleaved, so even the first finishes late. Each finished job counts as progress."""
     chosen = VotingSection(
@@ -133,6 +135,7 @@ def test_many_groups_with_hanging_answers_finish_without_a_timeout() -> None:
         service.stop(timeout=10)
 
 
+@pytest.mark.all
 def test_excess_groups_queue_in_the_driver_and_a_worker_is_added(monkeypatch: Any) -> None:
     monkeypatch.setattr("quorum.voting.service.GROW_SECONDS", 0.5)
     chosen = VotingSection(

@@ -101,7 +101,7 @@ def ran(here: Path) -> list[str]:
     return (here / "ran").read_text().split()
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_bounds_decide_the_exit_code_and_finished_stages_are_not_repeated(
     tmp_path: Path, check: Check, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -124,7 +124,7 @@ def test_bounds_decide_the_exit_code_and_finished_stages_are_not_repeated(
     assert ran(tmp_path) == ["fast", "slow", "fail", "fail"]
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_killing_the_check_kills_its_running_stage(tmp_path: Path, check: Check) -> None:
     first = subprocess.Popen([sys.executable, "-c", "import fake_check; fake_check.main(200.0, '--only', 'hang')"])
     end = time.monotonic() + WAIT_SECONDS

@@ -136,7 +136,7 @@ def test_replacement_regenerates_identical_groups(ray_cluster: Any) -> None:
         assert told.startswith("sampler s0 is lost: ") and "another takes its place" in told
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_pool_waits_for_a_starting_replacement(ray_cluster: Any) -> None:
     with started({"start_seconds": 2.0}, max_restarts=1, probe_seconds=1.0) as pool:
         [first] = pool.alive
@@ -163,7 +163,7 @@ def test_dead_or_frozen_idle_sampler_is_detected(ray_cluster: Any) -> None:
     seconds_until_gone([stopped], 5)
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_crashing_or_rejected_groups_are_dropped_and_others_finish(ray_cluster: Any) -> None:
     with started({"die_groups": (9,), "fail_groups": (3,), "seconds_per_group": 0.3}, max_restarts=20) as pool:
         pool.submit(make_request(3), make_request(4))
@@ -205,7 +205,7 @@ def test_a_pool_grows_and_shrinks_and_no_group_is_lost(ray_cluster: Any) -> None
         assert sum("has left" in line for line in LOG.take()) == 2
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_unschedulable_replacement_waits_while_others_work(ray_cluster: Any) -> None:
     with started({}, {}, max_restarts=1) as pool:
         pool.supervisor._placements.listed[0] = {"num_cpus": 64}
@@ -280,7 +280,7 @@ def test_a_start_that_fails_names_the_sampler_and_the_cause(ray_cluster: Any) ->
         start({}, {"fail_start": "no memory left"})
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_slow_start_and_unschedulable_sampler_give_different_errors(ray_cluster: Any) -> None:
     began = time.monotonic()
     with pytest.raises(ResourceError) as caught:

@@ -42,7 +42,7 @@ def test_a_part_is_chosen_by_its_name_or_else_by_a_word() -> None:
     assert runner.choose(parts, []) == parts
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_only_failed_files_are_repeated_and_release_checks_run_by_name(tmp_path: Path) -> None:
     for folder in ("scripts", "tests"):
         (tmp_path / folder).mkdir()

@@ -54,7 +54,7 @@ def in_use(policy):
     return {name for name, is_used in flags.items() if is_used}
 
 
-@pytest.mark.ci
+@pytest.mark.all
 @pytest.mark.parametrize("family", [*FAMILIES, "gemma2", "gpt2"])
 def test_right_kernels_pass_the_check_with_every_family_and_change_no_weight(monkeypatch, caplog, family):
     model = make_family(family, vocab_size=1100, pad_token_id=1099, max_position_embeddings=512)

@@ -164,6 +164,7 @@ def test_transfer_that_fails_on_all_samplers_raises_and_replaces_none(ray_cluste
         assert pool.supervisor.num_lost == 0
 
 
+@pytest.mark.all
 def test_sampler_blocked_on_dead_learner_is_replaced(ray_cluster: Any) -> None:
     with started({"sync_seconds": 60}, {}) as (sync, pool, _):
         sync._learner.describe_version(0, 0)

@@ -127,7 +127,7 @@ def test_a_run_that_lost_its_node_waits_for_its_resources(tmp_path: Path, driver
     assert (process.returncode, len(attempts(tmp_path))) == (0, 3)
 
 
-@pytest.mark.ci
+@pytest.mark.all
 @pytest.mark.parametrize(
     ("how", "has_copy"), [("--resume", True), ("--resume", False), pytest.param("--again", True, marks=pytest.mark.all)]
 )

@@ -11,9 +11,11 @@ from quorum.orchestration.planning.auto_defaults import with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner, make_estimate
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.shape import find_device
+from tests.support.kinds import others
 from tests.support.published_models import shape_of
 
 PRESETS = [name for name in preset_names() if name.startswith("paper/")]
+SAMPLE = PRESETS[::10]
 
 
 @pytest.fixture(autouse=True)
@@ -23,7 +25,7 @@ def _skip_asynchronous_layouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", PRESETS)
+@pytest.mark.parametrize("name", [*SAMPLE, *others(*sorted(set(PRESETS) - set(SAMPLE)))])
 def test_a_paper_preset_fits_one_node_of_eight_gpus(name: str) -> None:
     pytest.importorskip("transformers")
     config = with_gpu_layout(load_run_config(name), 8)
