@@ -44,7 +44,7 @@ test-ci: setup ## Run the slower tests that CI adds to `make test`
 test-all: setup ## Run the slow tests that CI leaves out, in one resumable session (ARGS="--list" or part names)
 	@$(BIN)/python scripts/test_all.py $(ARGS)
 
-test-release: setup ## Run the tutorial, the examples, long runs of pretrained models and the planted faults
+test-release: setup ## Run the tutorial, the examples, runs of pretrained models and the planted faults
 	@$(PYTEST) -m "release and not gpu" $(PAIRS) -v -rfEs $(ARGS)
 
 test-312: setup ## Test the base package and the lock files on Python 3.12

@@ -18,7 +18,7 @@ from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.rollout.sampler import gpus_of
 from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(180)]
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from quorum.orchestration.records.group_table import read_groups
 from tests.support.integration.reference_gap import assert_gap_is_only_rounding
 from tests.support.integration.run_helpers import quorum
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.stack, pytest.mark.release, pytest.mark.timeout(600)]
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS, PROMPTS = 2, 4

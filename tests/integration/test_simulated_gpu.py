@@ -65,11 +65,13 @@ def run_with_faults(node: GpuNode, folder: Path, monkeypatch, preset: str, model
     ("model", "device", "num_gpus", "offloads"),
     [
         (SEVEN_B, "h100", 8, False),
-        (SEVEN_B, "h200", 8, False),
-        (SEVEN_B, "h200", 4, False),
-        ("Qwen/Qwen2.5-14B", "h200", 8, True),
-        ("Qwen/Qwen2.5-32B", "h200", 8, True),
         (SMALL, "h100", 1, True),
+        *others(
+            (SEVEN_B, "h200", 8, False),
+            (SEVEN_B, "h200", 4, False),
+            ("Qwen/Qwen2.5-14B", "h200", 8, True),
+            ("Qwen/Qwen2.5-32B", "h200", 8, True),
+        ),
     ],
 )
 def test_default_layout_fits_in_every_phase(tmp_path, monkeypatch, model, device, num_gpus, offloads):
@@ -83,8 +85,8 @@ def test_default_layout_fits_in_every_phase(tmp_path, monkeypatch, model, device
     "overrides",
     [
         ["cluster.colocate=false"],
-        ["voting.train.entropy_iqr=0.75", "rollout.prompts_per_step=128", "rollout.completions_per_prompt=8"],
         *others(
+            ["voting.train.entropy_iqr=0.75", "rollout.prompts_per_step=128", "rollout.completions_per_prompt=8"],
             ["rollout.tensor_parallel_size=4"],
             ["learner.lora.rank=32"],
             ["voting.labels=ema_teacher"],
