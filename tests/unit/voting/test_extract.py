@@ -68,6 +68,9 @@ def test_linear_extractors_take_linear_time(name: str, piece: str, length: int) 
 @pytest.mark.parametrize("name", ["auto", "boxed", "boxed_raw", "choice", "final_answer"])
 @pytest.mark.parametrize("length", _LENGTHS)
 def test_a_long_statement_takes_linear_time(name: str, opening: str, piece: str, length: int) -> None:
+    if name == "auto" and length == 1_000_000:
+        # `auto` reads only the end of a long text. Both compared texts must exceed that limit to take the same path.
+        length = 4_000_000
     assert takes_linear_time(make_extractor(Plugin(name=name)), piece, length, opening)
 
 
