@@ -37,7 +37,6 @@ class VllmOptions(Options):
 CPU_ENVIRONMENT = {
     "VLLM_CPU_ATTN_SPLIT_KV": "0",  # Otherwise tokens and log-probabilities depend on the load.
     "TORCHDYNAMO_DISABLE": "1",  # Dynamo would compile a log-probability helper, which needs a C++ compiler.
-    "ONEDNN_MAX_CPU_ISA": "AVX512_CORE_BF16",  # With AMX, a request's results depend on its batch.
     **FRESH_MEMORY,
 }
 """The environment variables for vLLM on a CPU. They must be set before vLLM is imported."""
@@ -133,6 +132,8 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
         select_nccl_interface(ray.util.get_node_ip_address(), environ)
     if settings.device == "cpu":
         environ.update(CPU_ENVIRONMENT)
+        # This limit excludes Intel's AMX instructions, with which a request's results depend on its batch.
+        environ.setdefault("ONEDNN_MAX_CPU_ISA", "AVX512_CORE_BF16")
         # Use huge pages in the engine process, which reads every packed weight matrix for each token.
         environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
         environ["VLLM_CPU_OMP_THREADS_BIND"] = settings.cpu_binding or "nobind"

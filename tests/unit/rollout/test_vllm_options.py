@@ -22,6 +22,13 @@ def test_cpu_environment_is_deterministic_and_disables_compilation() -> None:
     assert environ["VLLM_CPU_OMP_THREADS_BIND"] == "1-3"
     assert environ["OMP_NUM_THREADS"] == "3"
     assert "VLLM_CPU_KVCACHE_SPACE" not in environ
+    assert environ["ONEDNN_MAX_CPU_ISA"] == "AVX512_CORE_BF16"
+
+
+def test_cpu_environment_keeps_the_instruction_set_that_the_user_chose() -> None:
+    environ = {"ONEDNN_MAX_CPU_ISA": "DEFAULT"}
+    set_environment(settings(), environ)
+    assert environ["ONEDNN_MAX_CPU_ISA"] == "DEFAULT"
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
