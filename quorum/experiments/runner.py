@@ -226,6 +226,7 @@ def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
         overrides = _resume_overrides(run) if is_begun else []
         train(run.config, overrides, resume=run.path if is_begun else None)
     except Interrupted as stopped:
+        stopped.way_on = None  # That command would resume only this run.
         stopped.add_note("Run the same command again to resume the experiment.")
         raise
     except StoppedByGuard as stopped:

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 from pathlib import Path
 
 import pyarrow as pa
@@ -88,6 +89,14 @@ def test_experiment_resumes_from_published_curves_with_identical_results(trainer
     assert trainer.made == ["srt", "soft"]
     assert {path.name: path.read_bytes() for path in RESULTS.iterdir()} == whole
     assert REPORT.read_text() == report
+
+
+def test_stopped_experiment_gives_one_instruction_to_resume(trainer):
+    trainer.failures = {"srt": Interrupted(signal.SIGTERM, "quorum train --resume RUN")}
+    with pytest.raises(Interrupted) as stopped:
+        experiment("mine.yaml")
+    assert str(stopped.value) == "stopped by SIGTERM"
+    assert stopped.value.__notes__ == ["Run the same command again to resume the experiment."]
 
 
 @pytest.mark.ci
