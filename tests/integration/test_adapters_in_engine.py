@@ -14,7 +14,7 @@ from tests.support.integration.learner_batches import batches
 from tests.support.integration.learner_processes import Ranks, make_config
 from tests.support.integration.warm_engine import PROBE, WarmEngine
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
 
 class BothWaysRank(Rank):

@@ -116,7 +116,7 @@ CASES = {
 }
 
 
-@pytest.mark.ci
+@pytest.mark.all
 @pytest.mark.parametrize("overrides", CASES.values(), ids=CASES)
 def test_finishing_order_and_interruptions_change_no_result(tmp_path, simulation, overrides):
     """The second run has other delays, is stopped between two waves, and later restarts from an older checkpoint."""
@@ -193,7 +193,7 @@ def test_stored_groups_match_full_sampling_and_train_the_same_again(tmp_path, si
             assert {receipt.group_id: receipt.loss_weight for receipt in replayed} == used
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_train_only_repeats_the_batches_of_a_run_with_skipped_prompts(tmp_path, simulation):
     settings = ("voting.labels=remembered", "voting.batch.max_rounds=2")
     run = simulation.run(tmp_path / "adaptive", *settings)
@@ -240,7 +240,7 @@ def test_failed_second_wave_leaves_no_log_file(tmp_path, simulation):
     assert list(run.glob("groups/*.arrow")) == []
 
 
-@pytest.mark.ci
+@pytest.mark.all
 @pytest.mark.parametrize("schedule", [(), ASYNC], ids=["synchronous", "asynchronous"])
 def test_spread_groups_survive_a_sampler_failure(tmp_path, simulation, monkeypatch, schedule):
     settings = ("run.num_steps=3", "rollout.num_samplers=2", "cluster.colocate=false", *schedule)
@@ -262,7 +262,7 @@ def test_spread_groups_survive_a_sampler_failure(tmp_path, simulation, monkeypat
         assert results(spread) == results(simulation.run(tmp_path / "unsplit", *settings))
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_scaling_between_two_waves_changes_no_result(tmp_path, simulation, monkeypatch):
     """The pool loses a sampler just before one second wave, and gains a new one before the next."""
     settings = ("run.num_steps=3", "rollout.num_samplers=2", "cluster.colocate=false")
@@ -280,7 +280,7 @@ def test_scaling_between_two_waves_changes_no_result(tmp_path, simulation, monke
     assert results(scaled) == results(calm) and list(scaled.glob("groups/*.arrow")) == []
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_rollback_between_two_waves_changes_no_result_and_leaves_no_log_file(tmp_path, simulation, monkeypatch):
     """The guard rolls back after step 2. In the second run, a group of step 3 then has only its first wave."""
     alarms, is_between_waves = [], threading.Event()

@@ -11,12 +11,11 @@ pytest.importorskip("transformers")
 from tests.support.integration.learner_batches import batches, read_weights  # noqa: E402
 from tests.support.integration.learner_probes import AveragingRank  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
 
 
-@pytest.mark.parametrize("zero_stage", [3, *others(0, 2)])
+@pytest.mark.parametrize("zero_stage", [0, 2, 3])
 def test_the_average_is_the_lerp_computed_by_hand_from_the_exported_weights(model, tmp_path, zero_stage):
     """With decay d, the average after two steps is d * (d * w0 + (1 - d) * w1) + (1 - d) * w2."""
     with Ranks(make_config(model, zero_stage=zero_stage, average_decay=0.75), AveragingRank) as ranks:
@@ -35,7 +34,7 @@ def test_the_average_is_the_lerp_computed_by_hand_from_the_exported_weights(mode
     assert np.abs(np.subtract(moved_logprobs[0], base_logprobs[0])).max() > 1e-4  # The new average is used.
 
 
-@pytest.mark.parametrize("zero_stage", [2, *others(3)])
+@pytest.mark.parametrize("zero_stage", [2, 3])
 def test_updates_below_bfloat16_resolution_still_move_the_average(model, tmp_path, zero_stage):
     """At a learning rate of 1e-6, an Adam step is far below the bfloat16 spacing near 0.02 (6e-5 to 1.2e-4)."""
     config = make_config(model, zero_stage=zero_stage, precision="bfloat16", learning_rate=1e-6, average_decay=0.5)
@@ -49,7 +48,7 @@ def test_updates_below_bfloat16_resolution_still_move_the_average(model, tmp_pat
     assert np.median(moved) == pytest.approx(0.5e-6, rel=0.05)
 
 
-@pytest.mark.parametrize("zero_stage", [2, *others(3)])
+@pytest.mark.parametrize("zero_stage", [2, 3])
 def test_an_average_that_was_saved_and_loaded_continues_bit_for_bit(model, tmp_path, zero_stage):
     first, second = batches(2)
     config = make_config(model, zero_stage=zero_stage, precision="bfloat16")
@@ -69,7 +68,6 @@ def test_an_average_that_was_saved_and_loaded_continues_bit_for_bit(model, tmp_p
         assert np.array_equal(ranks.all("average_weights")[0], base), "it begins with the policy that was loaded"
 
 
-@pytest.mark.all
 def test_average_loads_with_another_rank_count_and_zero_stage(model, tmp_path):
     with Ranks(make_config(model, num_ranks=2, zero_stage=3), AveragingRank) as ranks:
         ranks.step(batches(1)[0])

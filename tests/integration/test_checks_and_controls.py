@@ -15,10 +15,9 @@ from quorum.orchestration.records.run_reader import RunReader
 from quorum.rollout.engines.fake import FakeOptions
 from tests.simulation import gpu_node
 from tests.simulation.settings import SMALL, node_of, overrides_for
-from tests.support.kinds import others
 from tests.support.sql_databases import create_staff
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300), pytest.mark.xdist_group("engine")]
 
 SQL = "voting.equivalence={name: sql, options: {databases: [staff.db]}}"
 TASKS = {
@@ -56,7 +55,7 @@ def result_of(output: str) -> dict:
     return json.loads(output.splitlines()[-1].removeprefix("RESULT "))
 
 
-@pytest.mark.parametrize("task", ["sql", *others("json", "label")])
+@pytest.mark.parametrize("task", ["sql", "json", "label"])
 def test_eval_compares_the_majority_with_greedy_decoding(task, tmp_path, monkeypatch, capsys):
     set_up(task, tmp_path, monkeypatch, "evaluation.temperature=0")
     with node_of(SMALL, "h100", 1).running():
@@ -71,7 +70,6 @@ def test_eval_compares_the_majority_with_greedy_decoding(task, tmp_path, monkeyp
     assert task != "sql" or f"majority:     '{TASKS[task][1]}" in output, "the query is shown, not its result"
 
 
-@pytest.mark.all
 @pytest.mark.parametrize("task", TASKS)
 def test_probe_finds_ground_truth_beyond_the_evaluated_prompts(task, tmp_path, monkeypatch, capsys):
     set_up(task, tmp_path, monkeypatch)
@@ -86,7 +84,6 @@ def test_probe_finds_ground_truth_beyond_the_evaluated_prompts(task, tmp_path, m
     assert result["majority_accuracy"] is None, "this key describes the first five prompts, which have no ground truth"
 
 
-@pytest.mark.all
 def test_controls_train_without_the_vote_and_are_not_repeated(tmp_path, monkeypatch, capsys):
     # The model always agrees with itself, so the gate removes every group from the user's run.
     set_up("json", tmp_path, monkeypatch, "voting.rule=fields", "voting.gate.max_agreement=0.9")

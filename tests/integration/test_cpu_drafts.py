@@ -12,7 +12,7 @@ import pytest
 from quorum.types import GroupRequest, RolloutGroup
 from tests.support.integration.warm_engine import WarmEngine, request
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
 
 @pytest.fixture(scope="module")

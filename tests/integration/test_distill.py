@@ -26,7 +26,7 @@ from quorum.offline.distill import (
 from tests.support.integration.learner_processes import make_config, make_model
 from tests.support.voted_run import write_run
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
 OPTIONS = DistillOptions(method="sft", learning_rate=1e-3, batch_size=4, micro_batch_size=2, epochs=3)
 
 

@@ -14,7 +14,7 @@ from quorum.orchestration.cluster import downloads
 from tests.support.integration.local_ray import local_ray
 from tests.support.own_hub import NAME, own_hub
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 
 
 def follow(task: Any) -> None:
@@ -27,7 +27,6 @@ def import_hub() -> None:
     import huggingface_hub  # noqa: F401
 
 
-@pytest.mark.all
 def test_slow_download_succeeds_and_stalled_download_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

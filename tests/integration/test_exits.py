@@ -33,7 +33,7 @@ from tests.support.integration.run_helpers import (
     wait_for_ledger,
 )
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1500)]
 
 GONE_SECONDS = 10.0
 """Every process of a run must exit within this time after the driver."""
@@ -111,7 +111,6 @@ def terminate_all_processes(process: subprocess.Popen[str]) -> Finished:
     return done
 
 
-@pytest.mark.all
 @pytest.mark.timeout(400 * TRIALS)
 def test_sigterm_to_all_processes_always_leaves_a_checkpoint(tmp_path: Path) -> None:
     run, seen, chance = tmp_path / "run", 0, random.Random(TRIALS)
@@ -127,7 +126,6 @@ def test_sigterm_to_all_processes_always_leaves_a_checkpoint(tmp_path: Path) -> 
         seen = saved
 
 
-@pytest.mark.all
 def test_stop_before_the_first_step_reports_no_checkpoint(tmp_path: Path) -> None:
     process = begin(tmp_path / "run", *SIMULATED, "rollout.engine.options.start_seconds=200")
     began = time.monotonic()
@@ -137,7 +135,6 @@ def test_stop_before_the_first_step_reports_no_checkpoint(tmp_path: Path) -> Non
     assert "before the first step finished" in terminate_all_processes(process).output
 
 
-@pytest.mark.all
 def test_a_full_disk_ends_the_run_and_keeps_what_was_written(tmp_path: Path) -> None:
     mount = tmp_path / "small"
     mount.mkdir()
@@ -156,7 +153,6 @@ def test_a_full_disk_ends_the_run_and_keeps_what_was_written(tmp_path: Path) -> 
         subprocess.run(["umount", str(mount)], timeout=30, check=False)
 
 
-@pytest.mark.all
 @pytest.mark.parametrize(("after_seconds", "signum"), [(6.0, signal.SIGTERM), (20.0, signal.SIGINT)])
 def test_signal_during_actor_startup_ends_the_run_and_leaves_no_process(
     tmp_path: Path, after_seconds: float, signum: signal.Signals
@@ -174,7 +170,6 @@ def test_signal_during_actor_startup_ends_the_run_and_leaves_no_process(
     seconds_until_gone(pids, GONE_SECONDS)
 
 
-@pytest.mark.all
 def test_run_on_an_existing_cluster_gives_the_same_results(undisturbed: Path, tmp_path: Path) -> None:
     """The cluster's workers have another working directory, and the cluster outlives the run."""
     with socket.create_server(("127.0.0.1", 0)) as free:

@@ -14,12 +14,8 @@ from tests.support.families import FAMILIES, save_family
 from tests.support.integration.engine_weights import EngineSender
 from tests.support.integration.forked_engines import start_engine
 from tests.support.integration.warm_engine import PROBE
-from tests.support.kinds import others
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
-
-FIRST = "deepseek_v3"
-"""This family has every special feature: experts, a router bias, and weights with other names in checkpoints."""
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
 
 def fill_with_nan(worker: Any) -> None:
@@ -50,7 +46,7 @@ async def scores_of(model: Any, directory: Path) -> tuple[np.ndarray, np.ndarray
         await engine.stop()
 
 
-@pytest.mark.parametrize("name", [FIRST, *others(*(name for name in FAMILIES if name != FIRST))])
+@pytest.mark.parametrize("name", FAMILIES)
 def test_weight_sync_restores_an_engine_with_erased_weights(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

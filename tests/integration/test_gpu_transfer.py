@@ -20,7 +20,7 @@ from quorum.learner.sync.transfer import PolicyWeights
 from tests.support.integration import fake_cuda
 from tests.support.integration.fake_cuda import PROCESS
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
 MakeRig = Callable[..., Any]
 SHORT_SECONDS = 1.0
@@ -86,8 +86,8 @@ def test_every_worker_receives_each_version(make_rig: MakeRig, backend: str, num
         *itertools.product(["actor dies", "engine dies", "refuses"], [1, 2]),
         ("actor freezes", 1),
         ("engine freezes", 2),
-        pytest.param("actor freezes", 2, marks=pytest.mark.all),
-        pytest.param("engine freezes", 1, marks=pytest.mark.all),
+        ("actor freezes", 2),
+        ("engine freezes", 1),
     ],
 )
 def test_nccl_transfer_ends_in_time_and_only_the_faulty_sampler_is_replaced(
@@ -129,7 +129,7 @@ def test_run_ends_with_the_cause_if_every_nccl_sampler_refuses(make_rig: MakeRig
     assert_learner_is_intact(rig)
 
 
-@pytest.mark.parametrize("num_workers", [pytest.param(1, marks=pytest.mark.all), 2])
+@pytest.mark.parametrize("num_workers", [1, 2])
 def test_sampler_that_dies_before_joining_costs_only_the_join_timeout(make_rig: MakeRig, num_workers: int) -> None:
     rig = make_rig("nccl", join_seconds=2)
     healthy, dead = rig.add_sampler(0, num_workers), rig.add_sampler(1, num_workers)

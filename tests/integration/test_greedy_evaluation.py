@@ -14,7 +14,7 @@ from quorum.orchestration.records.jsonl import is_evaluation, read_rows
 from quorum.types import Role
 from tests.simulation.settings import SMALL, node_of, overrides_for
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(200), pytest.mark.xdist_group("engine")]
 
 
 def run(folder: Path, *overrides: str) -> set[tuple[Role, int, float, int]]:
@@ -59,7 +59,6 @@ def test_greedy_pass_is_scored_and_changes_nothing_else(tmp_path: Path) -> None:
         assert all(row[name] == value for name, value in other.items() if name.startswith("eval/"))
 
 
-@pytest.mark.all
 def test_run_that_began_without_greedy_passes_resumes_and_reports_no_baseline(tmp_path: Path) -> None:
     run(tmp_path, "evaluation.temperature=1", "evaluation.greedy=never", "guard.on_alarm=[]", "report.audit=true")
     config = tmp_path / "run/config.yaml"

@@ -20,9 +20,8 @@ from quorum.orchestration.planning.memory import checkpoint_bytes  # noqa: E402
 from quorum.orchestration.planning.shape import read_shape  # noqa: E402
 from tests.support.integration.learner_batches import batches, distance  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
 
 AVERAGE = {"kl": {"coefficient": 0.1, "reference": "average"}}
 REFERENCE = {"kl": {"coefficient": 0.1}}
@@ -90,16 +89,14 @@ def changed_copy(model, directory):
     ("saved", "loaded", "section"),
     [
         ((2, 2), (2, 2), AVERAGE),
-        *others(
-            ((0, 1), (0, 1), REFERENCE),
-            ((1, 2), (1, 2), CRITIC),
-            ((2, 2), (2, 2), BFLOAT16),
-            ((3, 2), (3, 2), AVERAGE),
-            ((0, 1), (3, 2), AVERAGE),
-            ((3, 2), (2, 2), AVERAGE | CRITIC),
-            ((2, 2), (0, 1), REFERENCE),
-            ((3, 1), (3, 1), {"offload": "all"}),
-        ),
+        ((0, 1), (0, 1), REFERENCE),
+        ((1, 2), (1, 2), CRITIC),
+        ((2, 2), (2, 2), BFLOAT16),
+        ((3, 2), (3, 2), AVERAGE),
+        ((0, 1), (3, 2), AVERAGE),
+        ((3, 2), (2, 2), AVERAGE | CRITIC),
+        ((2, 2), (0, 1), REFERENCE),
+        ((3, 1), (3, 1), {"offload": "all"}),
     ],
 )
 def test_checkpoint_has_the_planned_size_without_the_base_model_and_resumes(model, tmp_path, saved, loaded, section):
@@ -115,7 +112,7 @@ def test_checkpoint_has_the_planned_size_without_the_base_model_and_resumes(mode
 
 @pytest.mark.parametrize(
     ("saved", "loaded"),
-    [((0, 1), (0, 1)), *others(((3, 2), (3, 2)), ((2, 2), (2, 2)), ((3, 2), (0, 1)), ((2, 2), (3, 2)))],
+    [((0, 1), (0, 1)), ((3, 2), (3, 2)), ((2, 2), (2, 2)), ((3, 2), (0, 1)), ((2, 2), (3, 2))],
 )
 def test_older_checkpoint_that_holds_the_base_model_resumes(model, tmp_path, saved, loaded):
     middle, end = train_and_save(config_of(model, saved, **AVERAGE), tmp_path, EarlierRank)
@@ -125,7 +122,7 @@ def test_older_checkpoint_that_holds_the_base_model_resumes(model, tmp_path, sav
 
 @pytest.mark.parametrize(
     ("kind", "saved", "loaded"),
-    [(Rank, (0, 1), (0, 1)), *others((Rank, (0, 1), (3, 2)), (EarlierRank, (0, 1), (2, 2)))],
+    [(Rank, (0, 1), (0, 1)), (Rank, (0, 1), (3, 2)), (EarlierRank, (0, 1), (2, 2))],
 )
 def test_changed_base_model_is_refused(model, tmp_path, kind, saved, loaded):
     with Ranks(config_of(model, saved), kind) as ranks:
@@ -135,7 +132,6 @@ def test_changed_base_model_is_refused(model, tmp_path, kind, saved, loaded):
         ranks.all("load", str(tmp_path))
 
 
-@pytest.mark.all
 def test_older_checkpoint_restores_its_own_base_model_and_later_checkpoints_require_that_model(model, tmp_path):
     middle, _ = train_and_save(config_of(model, (0, 1)), tmp_path, EarlierRank)
     config = config_of(changed_copy(model, tmp_path / "other"), (0, 1))
@@ -147,7 +143,6 @@ def test_older_checkpoint_restores_its_own_base_model_and_later_checkpoints_requ
         ranks.all("load", str(tmp_path / "later"))
 
 
-@pytest.mark.all
 def test_base_model_is_recognized_when_the_zero_stage_changes_its_dtype(model, tmp_path):
     """With bfloat16 precision, stage 1 holds the base weights in float32 and stage 2 holds them in bfloat16."""
     with Ranks(config_of(model, (1, 1), **BFLOAT16)) as ranks:
@@ -157,7 +152,6 @@ def test_base_model_is_recognized_when_the_zero_stage_changes_its_dtype(model, t
         assert ranks.all("load", str(tmp_path)) == [{"step": 1}]
 
 
-@pytest.mark.all
 def test_checkpoint_with_other_adapters_is_refused(model, tmp_path):
     with Ranks(config_of(model, (0, 1), lora={"rank": 4, "target_modules": ["q_proj"]})) as ranks:
         ranks.save(tmp_path)

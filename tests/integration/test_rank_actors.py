@@ -27,9 +27,8 @@ from tests.support.integration.learner_batches import batches
 from tests.support.integration.learner_processes import make_batch, make_config, make_model
 from tests.support.integration.local_ray import local_ray
 from tests.support.integration.plain_receiver import start_receivers
-from tests.support.kinds import others
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 
 DEADLINE = 4.0
 """The transfer's timeout for one bucket, in seconds."""
@@ -96,7 +95,6 @@ def check_export(directory, checksums):
     assert AutoTokenizer.from_pretrained(directory).eos_token == "1"
 
 
-@pytest.mark.all
 def test_impossible_start_reports_its_cause(ray, config, tmp_path):
     soon = config.model_copy(update={"deadlines": config.deadlines.model_copy(update={"start_seconds": 2.0})})
     with pytest.raises(ResourceError, match=r"rank 0 \(needs 64 CPU\).*could not be placed"):
@@ -130,7 +128,7 @@ def strike(ray, witness, pid, how=signal.SIGKILL, num_buckets=3):
     return thread
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, *others(signal.SIGSTOP)])
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
 def test_sampler_that_fails_during_a_transfer_is_dropped_and_the_others_get_the_weights(ray, learner, samplers, how):
     thread = strike(ray, samplers[1], samplers[1].pid, how)
     delivery = send(learner, samplers)
@@ -143,7 +141,6 @@ def test_sampler_that_fails_during_a_transfer_is_dropped_and_the_others_get_the_
     assert ray.get(samplers[0].actor.loaded.remote(), timeout=10) == delivery.checksums
 
 
-@pytest.mark.all
 @pytest.mark.timeout(1800)
 def test_surviving_samplers_get_every_version_through_repeated_kills(ray, learner, request):
     chance, left = random.Random(0), []
@@ -162,7 +159,6 @@ def test_surviving_samplers_get_every_version_through_repeated_kills(ray, learne
         assert all(receipt.checksums == delivery.checksums for receipt in delivery.receipts.values())
 
 
-@pytest.mark.all
 def test_sampler_that_died_before_joining_does_not_delay_the_transfer(ray, learner, samplers):
     with suppress(ProcessLookupError):  # The previous test may have killed it already.
         os.kill(samplers[1].pid, signal.SIGKILL)

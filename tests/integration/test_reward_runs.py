@@ -105,7 +105,7 @@ def test_slow_and_failing_server_changes_no_result(tmp_path):
     assert results(tmp_path / "faulty") == results(tmp_path / "healthy")
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_corrupted_references_change_no_reward(tmp_path):
     for name, answer in (("right", "1"), ("corrupted", "987")):
         run(tmp_path / name, ["tests.support.reward_examples:hash_of_arguments"], answer=answer)
@@ -134,7 +134,7 @@ def test_terms_are_summed_and_logged(tmp_path):
     assert metrics["reward/total_mean"] == pytest.approx(sum(sum(row["rewards"]) for row in rows) / (K * len(rows)))
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_output_and_misread_label_reach_the_log(tmp_path):
     (tmp_path / "mine.py").write_text("def score(completions, label):\n    print('hello')\n    return [0] * len(label)")
     run(tmp_path, ["vote", f"{tmp_path}/mine.py:score"])

@@ -297,7 +297,7 @@ def test_a_failed_transfer_names_the_setting_to_change(tmp_path, monkeypatch, nu
     assert not trial.is_safe
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_checkpointing_is_turned_on_only_if_the_run_needs_it_and_the_user_left_it_unset(tmp_path):
     (preset := tmp_path / "lora.yaml").write_text(
         "learner: {lora: {rank: 16}}\nrollout: {max_completion_tokens: 3072}\ncluster: {device: cuda}"

@@ -13,7 +13,7 @@ from tests.support.integration.learner_batches import make_groups  # noqa: E402
 from tests.support.integration.learner_probes import ScoringRank  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
 
 
 def expected(model, group):

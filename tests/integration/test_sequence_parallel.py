@@ -8,9 +8,8 @@ torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
 from tests.support.integration.learner_batches import distance, read_weights  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
 
 
 SEQUENCE_LEVEL = {"loss": {"name": "gspo"}, "updates_per_step": 2, "old_logprobs": "recompute"}
@@ -23,7 +22,9 @@ WITH_CRITIC = {"algorithm": {"name": "ppo"}, "kl": {"coefficient": 0.1}}
     [
         (2, 2, 2, SEQUENCE_LEVEL),
         (4, 2, 2, WITH_CRITIC),
-        *others((2, 2, 0, WITH_KL), (2, 2, 3, WITH_CRITIC), (4, 4, 1, WITH_KL)),
+        (2, 2, 0, WITH_KL),
+        (2, 2, 3, WITH_CRITIC),
+        (4, 4, 1, WITH_KL),
     ],
 )
 def test_sequence_parallel_ranks_match_a_single_rank(model, trained, num_ranks, size, zero_stage, section):

@@ -60,18 +60,16 @@ def run_with_faults(node: GpuNode, folder: Path, monkeypatch, preset: str, model
     assert checkpoint_steps(folder / "run")[-1] == NUM_STEPS and events["export"] == plan.num_ranks
 
 
-@pytest.mark.ci
+@pytest.mark.all
 @pytest.mark.parametrize(
     ("model", "device", "num_gpus", "offloads"),
     [
         (SEVEN_B, "h100", 8, False),
         (SMALL, "h100", 1, True),
-        *others(
-            (SEVEN_B, "h200", 8, False),
-            (SEVEN_B, "h200", 4, False),
-            ("Qwen/Qwen2.5-14B", "h200", 8, True),
-            ("Qwen/Qwen2.5-32B", "h200", 8, True),
-        ),
+        (SEVEN_B, "h200", 8, False),
+        (SEVEN_B, "h200", 4, False),
+        ("Qwen/Qwen2.5-14B", "h200", 8, True),
+        ("Qwen/Qwen2.5-32B", "h200", 8, True),
     ],
 )
 def test_default_layout_fits_in_every_phase(tmp_path, monkeypatch, model, device, num_gpus, offloads):
@@ -80,21 +78,19 @@ def test_default_layout_fits_in_every_phase(tmp_path, monkeypatch, model, device
     assert node.plan.colocate and node.plan.offloads_learner == offloads
 
 
-@pytest.mark.ci
+@pytest.mark.all
 @pytest.mark.parametrize(
     "overrides",
     [
         ["cluster.colocate=false"],
-        *others(
-            ["voting.train.entropy_iqr=0.75", "rollout.prompts_per_step=128", "rollout.completions_per_prompt=8"],
-            ["rollout.tensor_parallel_size=4"],
-            ["learner.lora.rank=32"],
-            ["voting.labels=ema_teacher"],
-            ["learner.algorithm=ppo"],
-            ["learner.offload=optimizer"],
-            ["learner.zero_stage=2"],
-            ["rollout.engine.options.gpu_memory_utilization=0.7"],
-        ),
+        ["voting.train.entropy_iqr=0.75", "rollout.prompts_per_step=128", "rollout.completions_per_prompt=8"],
+        ["rollout.tensor_parallel_size=4"],
+        ["learner.lora.rank=32"],
+        ["voting.labels=ema_teacher"],
+        ["learner.algorithm=ppo"],
+        ["learner.offload=optimizer"],
+        ["learner.zero_stage=2"],
+        ["rollout.engine.options.gpu_memory_utilization=0.7"],
     ],
     ids=" ".join,
 )

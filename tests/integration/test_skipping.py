@@ -14,9 +14,8 @@ from quorum.learner.batching import plan_step  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
 from tests.support.builders import make_group, make_scored  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
 
 
 class RecordingRank(Rank):
@@ -74,9 +73,7 @@ def test_the_second_batch_leaves_a_rank_without_work(model):
     assert sorted(len(plan.updates[0].rows) for plan in plans) == [0, 2]
 
 
-@pytest.mark.parametrize(
-    ("zero_stage", "sequence_parallel_size"), [(0, 1), (1, 1), (2, 1), (3, 1), *others((2, 2), (3, 2))]
-)
+@pytest.mark.parametrize(("zero_stage", "sequence_parallel_size"), [(0, 1), (1, 1), (2, 1), (3, 1), (2, 2), (3, 2)])
 def test_skipping_keeps_gradients_and_weights(model, tmp_path_factory, zero_stage, sequence_parallel_size):
     directory = tmp_path_factory.getbasetemp()
     wanted, wanted_weights = train(model, directory, is_skipping=False, num_ranks=1)

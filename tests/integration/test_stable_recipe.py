@@ -13,9 +13,8 @@ from quorum.learner.rank import Rank  # noqa: E402
 from quorum.sync.dither import dither_key, dithered  # noqa: E402
 from tests.integration.test_skipping import make_batches  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config, make_model  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
 
 RECIPE = {"learning_rate": 4e-6, "max_update_kl": 0.01, "dither": True, "skip": {"zero_gradient": True}}
 LINEAR = "model.model.layers.1.mlp.down_proj.weight"
@@ -46,7 +45,7 @@ def config_of(base, **learner):
 
 @pytest.mark.parametrize(
     ("zero_stage", "offload"),
-    [(2, "none"), (3, "none"), *others((0, "none"), (1, "none"), (1, "optimizer"), (2, "optimizer"), (3, "all"))],
+    [(2, "none"), (3, "none"), (0, "none"), (1, "none"), (1, "optimizer"), (2, "optimizer"), (3, "all")],
 )
 def test_the_recipe_starts_at_the_base_model_keeps_small_updates_and_resumes_exactly(
     base, tmp_path, zero_stage, offload
@@ -77,7 +76,7 @@ def test_rounding_loses_a_small_update_without_dithering(base):
         assert ranks.step(make_batches()[0]).lost_share > 0.9
 
 
-@pytest.mark.parametrize("zero_stage", [3, *others(0, 2)])
+@pytest.mark.parametrize("zero_stage", [0, 2, 3])
 def test_dithering_lets_a_small_adapter_reach_the_merged_weights(base, tmp_path, zero_stage):
     from safetensors.torch import load_file
 

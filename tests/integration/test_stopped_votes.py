@@ -19,7 +19,7 @@ from quorum.voting.service import VotingService
 from tests.support.integration.local_ray import local_ray
 from tests.support.rollouts import ListedPlacements
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
 
 VOTES, TRAINED, GROUPS = 64, 32, 4
 DEADLINES = DeadlineSection(start_seconds=120, vote_seconds=60, stop_seconds=20, rollout_seconds=60)

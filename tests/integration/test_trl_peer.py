@@ -24,11 +24,10 @@ torch = pytest.importorskip("torch")
 
 from tests.support.builders import make_group, make_prompt, make_scored  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [
     pytest.mark.stack,
-    pytest.mark.ci,
+    pytest.mark.all,
     pytest.mark.timeout(240),
     pytest.mark.filterwarnings("ignore:TRL currently supports vLLM versions"),
 ]
@@ -186,10 +185,7 @@ def relative_difference(ours: Any, theirs: Any, before: Any) -> float:
     return float((ours - theirs).norm() / (theirs - before).norm())
 
 
-FIRST = ("grpo", "dr_grpo", "grpo, three updates on one batch")
-
-
-@pytest.mark.parametrize("name", [*FIRST, *others(*(name for name in CASES if name not in FIRST))])
+@pytest.mark.parametrize("name", CASES)
 def test_grpo_takes_the_same_three_updates(peers, model, tmp_path, name):
     settings, learner = CASES[name]
     again = learner.get("updates_per_step", 1)
@@ -206,7 +202,7 @@ def test_grpo_takes_the_same_three_updates(peers, model, tmp_path, name):
     assert relative_difference(ours, theirs, before) <= 1e-3
 
 
-@pytest.mark.parametrize("beta", [0.05, *others(0.0)])
+@pytest.mark.parametrize("beta", [0.05, 0.0])
 def test_rloo_takes_the_same_three_updates(peers, model, tmp_path, beta):
     """The weights match, but the reported loss differs, because Quorum counts each completion once per token."""
     steps = make_steps()

@@ -20,7 +20,7 @@ from tests.support.integration.local_ray import local_ray
 from tests.support.votes import CATASTROPHE
 from tests.support.worker_processes import left_after
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
 
 ROOT = Path(__file__).resolve().parents[2]
 DEADLINES = DeadlineSection(start_seconds=120, vote_seconds=60, stop_seconds=20)
@@ -91,7 +91,6 @@ def test_dead_worker_loses_no_group_and_leaves_no_process() -> None:
         service.stop(timeout=10)
 
 
-@pytest.mark.all
 def test_group_that_repeatedly_kills_workers_fails_and_is_named(tmp_path: Path, monkeypatch: Any) -> None:
     (tmp_path / "deadly_extractor.py").write_text(
         "import os\n"
@@ -117,7 +116,6 @@ def test_group_that_repeatedly_kills_workers_fails_and_is_named(tmp_path: Path, 
         service.stop(timeout=10)
 
 
-@pytest.mark.all
 def test_many_groups_with_hanging_answers_finish_without_a_timeout() -> None:
     """The groups are interleaved, so even the first finishes late. Each finished job counts as progress."""
     chosen = VotingSection(
@@ -135,7 +133,6 @@ def test_many_groups_with_hanging_answers_finish_without_a_timeout() -> None:
         service.stop(timeout=10)
 
 
-@pytest.mark.all
 def test_excess_groups_queue_in_the_driver_and_a_worker_is_added(monkeypatch: Any) -> None:
     monkeypatch.setattr("quorum.voting.service.GROW_SECONDS", 0.5)
     chosen = VotingSection(

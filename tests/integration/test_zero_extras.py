@@ -11,9 +11,8 @@ from quorum.learner.rank import Rank  # noqa: E402
 from tests.support.integration.learner_batches import batches, distance, read_weights  # noqa: E402
 from tests.support.integration.learner_probes import ChunkingRank, MeasuringRank  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config, make_model  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize(
@@ -21,7 +20,8 @@ pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(240)]
     [
         (2, "optimizer", "bfloat16"),
         (3, "all", "bfloat16"),
-        *others((1, "optimizer", "float32"), (3, "optimizer", "bfloat16")),
+        (1, "optimizer", "float32"),
+        (3, "optimizer", "bfloat16"),
     ],
 )
 def test_offloading_changes_where_state_lives_not_what_is_learned(model, trained, zero_stage, offload, precision):
@@ -31,7 +31,7 @@ def test_offloading_changes_where_state_lives_not_what_is_learned(model, trained
     assert distance(offloaded, plain, read_weights(model)) <= 1e-6
 
 
-@pytest.mark.parametrize(("zero_stage", "is_tied"), [(2, True), (3, False), *others((1, True), (3, True))])
+@pytest.mark.parametrize(("zero_stage", "is_tied"), [(2, True), (3, False), (1, True), (3, True)])
 def test_chunked_logits_give_the_same_update_as_unchunked_logits(tmp_path, zero_stage, is_tied):
     model = make_model(tmp_path / "model", is_tied=is_tied)
     found = {}
@@ -43,7 +43,7 @@ def test_chunked_logits_give_the_same_update_as_unchunked_logits(tmp_path, zero_
     assert distance(found["parts"][0], found["whole"][0], read_weights(model)) <= 1e-3
 
 
-@pytest.mark.parametrize("lora", [{}, *others({"rank": 8})])
+@pytest.mark.parametrize("lora", [{}, {"rank": 8}])
 def test_weight_sync_needs_at_most_two_buckets_plus_the_largest_weight(tmp_path, lora):
     """This uses ZeRO-3 and 13 MB of float32 weights, the largest 0.8 MB. The buckets have the samplers' dtype."""
     model = make_model(tmp_path / "model", hidden_size=256, num_hidden_layers=4)

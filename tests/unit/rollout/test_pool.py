@@ -91,7 +91,7 @@ def drawn_alone(*requests: GroupRequest) -> dict[int, str]:
     return asyncio.run(draw())
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_distributed_groups_equal_those_of_a_single_sampler(ray_cluster: Any) -> None:
     with started({"seconds_per_group": 0.02}, {"seconds_per_group": 0.02}, most=8) as pool:
         pool.submit(*map(make_request, range(12)))
@@ -104,7 +104,7 @@ def test_distributed_groups_equal_those_of_a_single_sampler(ray_cluster: Any) ->
     assert hashes == drawn_alone(*map(make_request, range(12)))
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_stalled_sampler_is_reported_and_its_groups_are_reassigned(ray_cluster: Any) -> None:
     with started({"hang_groups": (5, 6)}, {}, rollout_seconds=2, most=8) as pool:
         hanging, free = pool.samplers
@@ -148,7 +148,7 @@ def test_pool_waits_for_a_starting_replacement(ray_cluster: Any) -> None:
         assert len(pool.alive) == 1
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_dead_or_frozen_idle_sampler_is_detected(ray_cluster: Any) -> None:
     with started({}, {}, probe_seconds=1.0, max_restarts=9) as pool:
         stopped = pool.samplers[1].info.pid
@@ -183,7 +183,7 @@ def test_crashing_or_rejected_groups_are_dropped_and_others_finish(ray_cluster: 
         )
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_too_few_samplers_raise_a_descriptive_error(ray_cluster: Any) -> None:
     with started({"die_groups": (9,)}, max_restarts=0) as pool:
         pool.submit(make_request(9))
@@ -191,7 +191,7 @@ def test_too_few_samplers_raise_a_descriptive_error(ray_cluster: Any) -> None:
             drain(pool, 30)
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_a_pool_grows_and_shrinks_and_no_group_is_lost(ray_cluster: Any) -> None:
     with started({"seconds_per_group": 0.3}, {"seconds_per_group": 0.3}, {"seconds_per_group": 0.3}, most=4) as pool:
         pool.resize(1)
@@ -221,8 +221,8 @@ def test_unschedulable_replacement_waits_while_others_work(ray_cluster: Any) -> 
         pool.finish_starting()  # This must not wait for an unschedulable sampler.
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("split", ["spread", pytest.param("tail", marks=pytest.mark.all)])
+@pytest.mark.all
+@pytest.mark.parametrize("split", ["spread", "tail"])
 def test_split_group_uses_all_samplers_and_equals_the_unsplit_group(ray_cluster: Any, tmp_path, split: str) -> None:
     slow = {"seconds_per_group": 0.5}
     log = WriteAheadLog.start(tmp_path, 0, 60)
@@ -245,7 +245,7 @@ def watchdogs_of(pid: int) -> list[int]:
     return [one for one in found if watchdog.started_at(one) is not None]
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_departing_sampler_stops_its_engine_before_releasing_resources(ray_cluster: Any) -> None:
     with started({}, {}) as pool:
         released: list[tuple[int, list[int]]] = []
@@ -261,7 +261,7 @@ def test_departing_sampler_stops_its_engine_before_releasing_resources(ray_clust
         seconds_until_gone([leaving.info.pid], 10)
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_departing_sampler_requeues_unfinished_groups(ray_cluster: Any) -> None:
     with started({"seconds_per_group": 60}, {"seconds_per_group": 60}) as pool:
         pool.submit(*map(make_request, range(4)))
@@ -274,7 +274,7 @@ def test_departing_sampler_requeues_unfinished_groups(ray_cluster: Any) -> None:
         assert pool.num_unfinished == 0 and pool.poll(0.1) == []
 
 
-@pytest.mark.ci
+@pytest.mark.all
 def test_a_start_that_fails_names_the_sampler_and_the_cause(ray_cluster: Any) -> None:
     with pytest.raises(ResourceError, match="sampler s1"):
         start({}, {"fail_start": "no memory left"})

@@ -35,7 +35,7 @@ def clear_captured_log():
     LOG.clear()
 
 
-pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 METAS = (TensorMeta("a", "bfloat16", (2, 3)), TensorMeta("b", "float32", (4,)))
 
 
@@ -164,7 +164,6 @@ def test_transfer_that_fails_on_all_samplers_raises_and_replaces_none(ray_cluste
         assert pool.supervisor.num_lost == 0
 
 
-@pytest.mark.all
 def test_sampler_blocked_on_dead_learner_is_replaced(ray_cluster: Any) -> None:
     with started({"sync_seconds": 60}, {}) as (sync, pool, _):
         sync._learner.describe_version(0, 0)
