@@ -61,6 +61,12 @@ ALLOCATOR = {"PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"}
 """The environment variables that configure torch's CUDA allocator."""
 EXACT_PINNED = "pinned_max_round_threshold_mb:1"
 """The allocator option that stops torch from rounding pinned host allocations up to a power of two."""
+KERNEL_CACHES = {"ONEDNN_PRIMITIVE_CACHE_CAPACITY": "256", "LRU_CACHE_CAPACITY": "256"}
+"""The environment variables that limit how many CPU kernels oneDNN and torch's wrapper around it keep.
+
+In bfloat16, oneDNN compiles a kernel for every matrix shape. A micro-batch has about 100 shapes, which rarely recur.
+The default of 1,024 kernels takes about 0.6 GB and fragments the heap.
+"""
 LOW_MEMORY_FRACTION = 0.25
 """When less than this fraction of the machine's memory is available, a CPU rank releases its freed memory."""
 MARGIN = 0.08
@@ -70,15 +76,17 @@ USABLE_SPARE_SHARE = 0.75
 
 
 def allocator(device: str, environ: Mapping[str, str], *, is_shared: bool) -> dict[str, str]:
-    """Return the environment variables that configure torch's CUDA allocator for a learner rank.
+    """Return the environment variables that reduce memory fragmentation in a learner rank.
 
-    The result is empty on a CPU, or if `environ` already configures the allocator. Otherwise it enables torch's
-    `expandable_segments` option, which reduces fragmentation.
+    On a CPU, they limit the kernel caches. On a GPU, they enable the `expandable_segments` option of torch's allocator.
+    Anything that `environ` already configures is left out.
 
     Pass `is_shared=True` if a sampler uses the same GPU. That option then stays off, because the sampler must be able
     to read the learner's memory through CUDA IPC.
     """
-    if device == "cpu" or ALLOCATOR & environ.keys():
+    if device == "cpu":
+        return {name: value for name, value in KERNEL_CACHES.items() if name not in environ}
+    if ALLOCATOR & environ.keys():
         return {}
     options = [EXACT_PINNED] if is_shared else ["expandable_segments:True", EXACT_PINNED]
     return {"PYTORCH_CUDA_ALLOC_CONF": ",".join(options)}
