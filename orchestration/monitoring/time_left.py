@@ -71,6 +71,8 @@ class TrainingTask(Task):
     def _measure(self, values: Mapping[str, float]) -> None:
         if "time/step_seconds" not in values:
             return
+        if self._steps_in_attempt and values.get("rollout/num_recovered"):
+            return  # The step reused saved completions, so it would look like faster hardware.
         self._steps_in_attempt += 1
         is_first = self._steps_in_attempt == 1
         learn = values.get("time/learn_seconds", 0.0)

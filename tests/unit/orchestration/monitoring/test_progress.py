@@ -82,6 +82,15 @@ def test_resume_ignores_reused_work_and_follows_new_hardware(clock, slowdown):
     assert task.seconds_left() == pytest.approx(7800 * slowdown + 8 * 300, rel=0.05)
 
 
+def test_steps_that_reuse_saved_completions_do_not_shorten_the_estimate(clock):
+    task = TrainingTask(CONFIG)
+    task.restore([step(evaluation=300), *[step()] * 19])
+    task.begin_attempt(20)
+    for steps_done in (21, 22, 23):
+        task.finish_step(steps_done, step(rollout=0) | {"rollout/num_recovered": 8})
+    assert task.seconds_left() == pytest.approx(7700 + 8 * 300, rel=0.01)
+
+
 def test_reused_baseline_does_not_time_the_later_evaluations(clock):
     sizes = {"rollout.prompts_per_step": 8, "rollout.completions_per_prompt": 8, "evaluation.completions_per_prompt": 4}
     task = TrainingTask(changed(CONFIG, {"run.baseline_dir": "../base", **sizes}))
