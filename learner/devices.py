@@ -69,6 +69,11 @@ The default of 1,024 kernels takes about 0.6 GB and fragments the heap.
 """
 LOW_MEMORY_FRACTION = 0.25
 """When less than this fraction of the machine's memory is available, a CPU rank releases its freed memory."""
+CRITICAL_MEMORY_FRACTION = 0.125
+"""The same limit between the micro-batches of a step. It is lower, because a release slows the next micro-batch.
+
+Micro-batches of different sizes fragment the heap, which can grow by gigabytes within one step.
+"""
 MARGIN = 0.08
 """The fraction of a GPU that is left free for fragmentation and other processes."""
 USABLE_SPARE_SHARE = 0.75
@@ -105,13 +110,15 @@ def make_deterministic(device: str) -> None:
         torch.utils.deterministic.fill_uninitialized_memory = False  # Filling every new tensor only costs time.
 
 
-def trim_heap_if_short(device: str) -> None:
-    """On a CPU, return this process's freed memory to the operating system if the machine is short of memory.
+def trim_heap_if_short(device: str, fraction: float = LOW_MEMORY_FRACTION) -> None:
+    """On a CPU, release this process's freed memory if less than `fraction` of the machine's memory is available.
 
     A rank normally keeps freed memory to reuse it in the next step (see `machine.KEPT_MEMORY`).
     """
+    if device != "cpu":
+        return
     total, available = memory_bytes()
-    if device == "cpu" and available < LOW_MEMORY_FRACTION * total:
+    if available < fraction * total:
         trim_heap()
 
 

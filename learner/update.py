@@ -24,6 +24,7 @@ from quorum.types import RolloutGroup
 
 from .algorithms import ALGORITHMS, Algorithm
 from .batching import RankBatchPlan, StepSums, StepTable, UpdateShare, token_weights
+from .devices import CRITICAL_MEMORY_FRACTION, trim_heap_if_short
 from .micro_batches import RowKey
 from .model.attention import data_group
 from .model.packed import Collated, TokenArrays, collate
@@ -290,6 +291,7 @@ class Updater:
                 with torch.set_grad_enabled(index >= share.num_without_gradient):
                     kl.record(batch, self._backward(step, batch, weights, local, is_last=is_last))
                 self._critic_backward(step, batch, share.num_tokens, local, is_last=is_last)
+                trim_heap_if_short(self.device.type, CRITICAL_MEMORY_FRACTION)
                 self.on_progress("update")
         try:
             loss, sums = local.reduced(table.group_ids)

@@ -11,6 +11,9 @@ from tests.support.families import make_family
 
 torch = pytest.importorskip("torch")
 
+from tests.support.learner.table_learner import TableLearner  # noqa: E402
+from tests.unit.learner.test_objective import alone, make_world, section_of  # noqa: E402, F401
+
 
 @pytest.mark.parametrize(
     "error",
@@ -49,6 +52,18 @@ def test_freed_memory_is_returned_to_the_system_when_memory_is_low(monkeypatch, 
     monkeypatch.setattr("quorum.learner.devices.memory_bytes", lambda: (100, available))
     trim_heap_if_short("cpu")
     assert calls == [0] * times
+
+
+@pytest.mark.parametrize(("available", "per_micro_batch"), [(20, 0), (10, 1)])
+def test_freed_memory_is_returned_within_a_step_only_when_memory_is_critical(monkeypatch, available, per_micro_batch):
+    events = []
+    monkeypatch.setattr("quorum.learner.devices.trim_heap", lambda: events.append("trim"))
+    monkeypatch.setattr("quorum.learner.devices.memory_bytes", lambda: (100, available))
+    learner = TableLearner(make_world(), section_of())
+    learner.updater.on_progress = events.append
+    learner.step(max_tokens=12)
+    assert events.count("update") > 1
+    assert events.count("trim") == per_micro_batch * events.count("update")
 
 
 def test_cpu_rank_limits_the_kernel_caches_that_the_user_has_not_set():
