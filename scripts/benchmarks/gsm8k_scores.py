@@ -2,7 +2,7 @@
 
     python -m scripts.benchmarks.gsm8k_scores runs/experiments/gsm8k/*/seed-*
 
-The script adds each run's scores per test problem to docs/results/gsm8k-scores.parquet. Without arguments, it prints
+The script adds each run's scores per test problem to docs/results/scores/gsm8k.parquet. Without arguments, it prints
 the tables from that file.
 """
 
@@ -27,7 +27,7 @@ from quorum.orchestration.records.run_reader import RunReader
 from quorum.stats import paired_difference
 from quorum.types import Role, RolloutGroup
 
-SCORES = Path("docs/results/gsm8k-scores.parquet")
+SCORES = Path("docs/results/scores/gsm8k.parquet")
 MEASURES = ("sampled", "greedy", "majority", "sampled, by math-verify", "greedy, by math-verify")
 Row = dict[str, Any]
 
@@ -100,6 +100,7 @@ def main() -> None:
     rows += [row for path in runs for row in score_run(path)]
     rows = list({(row["arm"], row["seed"], row["problem"]): row for row in rows}.values())
     if runs:
+        SCORES.parent.mkdir(parents=True, exist_ok=True)
         pq.write_table(pa.Table.from_pylist(rows), SCORES, compression="zstd")
     for cells in (["model", *MEASURES], ["---"] * (1 + len(MEASURES)), *table_rows(rows)):
         print(f"| {' | '.join(cells)} |")
