@@ -12,16 +12,17 @@ if TYPE_CHECKING:
 
 DOCS = Path(__file__).parents[1] / "docs"
 CHART = DOCS / "images/accuracy.svg"
-ACCURACY = "eval/average_accuracy"
-"""The plotted metric. It is greedy accuracy, because all experiments in `PANELS` evaluate at temperature 0."""
+GREEDY, AVERAGE = "eval/greedy_accuracy", "eval/average_accuracy"
+SMALL_UPDATES = "SmolLM2, small updates (the preset stable)"
 PANELS = {
-    "Small updates (the preset stable)": [
+    "granite-4.0-350m, small updates": [("GSM8K", "gsm8k", "vote")],
+    SMALL_UPDATES: [
         ("Sums in words", "stable", "vote"),
         ("SQL queries", "stable-queries", "vote"),
         ("JSON records", "stable-records", "vote"),
         ("Sums in symbols", "stable-sums", "vote"),
     ],
-    "Presets with higher learning rates": [
+    "SmolLM2, higher learning rates": [
         ("Sums in words", "headline", "vote"),
         ("Sequences", "adaptive", "full"),
         ("SQL queries", "queries", "vote"),
@@ -40,13 +41,15 @@ MARKS = [
 CONTROLS = ("format-only", "random")
 
 
-def accuracies(experiment: str, arm: str) -> list[tuple[float, float]]:
+def accuracies(experiment: str, arm: str, metric: str = GREEDY) -> list[tuple[float, float]]:
     """Return the first and last accuracy in percent for each seed of an arm. An absent arm gives an empty list."""
-    table = pq.read_table(DOCS / f"results/{experiment}.parquet", columns=["arm", "seed", "step", ACCURACY])
+    table = pq.read_table(DOCS / f"results/{experiment}.parquet")
+    if metric not in table.column_names:
+        metric = AVERAGE  # The experiments in `PANELS` without a greedy pass evaluate at temperature 0.
     curves: dict[int, list[float]] = {}
-    for row in table.drop_null().sort_by("step").to_pylist():
+    for row in table.select(["arm", "seed", "step", metric]).drop_null().sort_by("step").to_pylist():
         if row["arm"] == arm:
-            curves.setdefault(row["seed"], []).append(100 * row[ACCURACY])
+            curves.setdefault(row["seed"], []).append(100 * row[metric])
     return [(curve[0], curve[-1]) for curve in curves.values()]
 
 
@@ -83,7 +86,7 @@ def draw() -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(8, 4.6), layout="constrained")
+    figure = Figure(figsize=(8, 5.2), layout="constrained")
     panels = figure.subplots(len(PANELS), sharex=True, height_ratios=[len(rows) for rows in PANELS.values()])
     for axes, title in zip(panels, PANELS, strict=True):
         _draw_panel(axes, title)

@@ -3,14 +3,14 @@
     python -m scripts.benchmarks.gsm8k_scores runs/experiments/gsm8k/*/seed-*
 
 The script adds each run's scores per test problem to docs/results/scores/gsm8k.parquet. Without arguments, it prints
-the tables from that file.
+the tables from that file and from the experiment's published curves.
 """
 
 from __future__ import annotations
 
 import argparse
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -28,6 +28,8 @@ from quorum.stats import paired_difference
 from quorum.types import Role, RolloutGroup
 
 SCORES = Path("docs/results/scores/gsm8k.parquet")
+CURVES = Path("docs/results/gsm8k.parquet")
+STEPS_PER_ROW = 8
 MEASURES = ("sampled", "greedy", "majority", "sampled, by math-verify", "greedy, by math-verify")
 Row = dict[str, Any]
 
@@ -51,7 +53,8 @@ def score_run(path: Path) -> Iterator[Row]:
     """Yield one row per test problem for a run's base model, and one for its last model."""
     run = RunReader(path)
     problems = load_problems(run.config.evaluation.data[0])
-    for arm, seed, step in ((BASE, 0, 0), (path.parent.name, run.config.run.seed, run.config.run.num_steps)):
+    for step in (0, run.config.run.num_steps):
+        model = {"arm": path.parent.name, "seed": run.config.run.seed, "step": step}
         scores = read_evaluation(run, step).values
         if not scores["average"]:
             raise SystemExit(f"{path} has no scored evaluation after {step} steps. Finish the run first.")
@@ -60,7 +63,7 @@ def score_run(path: Path) -> Iterator[Row]:
             [line] = [line for line, one in enumerate(problems) if one["question"].strip() in sampled.prompt_text]
             values = [own[sampled.prompt_id] for own in (scores["average"], scores["greedy"], scores["majority"])]
             values += [verified_share(group, problems[line]["answer"]) for group in (sampled, greedy)]
-            yield {"arm": arm, "seed": seed, "problem": line, **dict(zip(MEASURES, values, strict=True))}
+            yield {**model, "problem": line, **dict(zip(MEASURES, values, strict=True))}
 
 
 def by_problem(rows: Sequence[Row], measure: str) -> dict[int, float]:
@@ -77,19 +80,62 @@ def format_difference(scores: Mapping[int, float], baseline: Mapping[int, float]
     return f"{100 * found.value:+.1f} ({100 * found.low:+.1f} to {100 * found.high:+.1f})"
 
 
-def table_rows(rows: Sequence[Row]) -> Iterator[list[str]]:
-    """Yield the accuracies of each model, and then the differences between the arms."""
-    arms, models = defaultdict(list), defaultdict(list)
+def accuracy_rows(rows: Sequence[Row]) -> Iterator[list[str]]:
+    """Yield the accuracies of each model, the gain of each arm, and the vote's lead over the other arms.
+
+    Runs on different machines may not share the base model's evaluation. Each gain therefore starts from the
+    evaluations that the arm's runs recorded, and the base model's row is the mean over all runs.
+    """
+    before, after, models = defaultdict(list), defaultdict(list), defaultdict(list)
     for row in rows:
-        arms[row["arm"]].append(row)
-        models[BASE if row["arm"] == BASE else f"{row['arm']}, seed {row['seed']}"].append(row)
+        if row["step"] == 0:
+            before[row["arm"]].append(row)
+            models[BASE].append(row)
+        else:
+            after[row["arm"]].append(row)
+            models[run_name(row)].append(row)
     for name, own in models.items():
         yield [name, *(f"{fmean(row[measure] for row in own):.1%}" for measure in MEASURES)]
-    pairs = [(arm, BASE) for arm in arms if arm != BASE]
-    pairs += [("vote", other) for other in arms if "vote" in arms and other not in (BASE, "vote")]
-    for arm, other in pairs:
-        cells = (format_difference(by_problem(arms[arm], one), by_problem(arms[other], one)) for one in MEASURES)
+    pairs = [(arm, BASE, before[arm]) for arm in after]
+    pairs += [("vote", other, after[other]) for other in after if "vote" in after and other != "vote"]
+    for arm, other, baseline in pairs:
+        cells = (format_difference(by_problem(after[arm], one), by_problem(baseline, one)) for one in MEASURES)
         yield [f"{arm} minus {other}", *cells]
+
+
+def training_rows(curves: Sequence[Row]) -> Iterator[list[str]]:
+    """Yield each run's completion length, truncation and label accuracy, averaged over blocks of steps."""
+    blocks = defaultdict(list)
+    for row in curves:
+        if row["rollout/completion_tokens_mean"] is not None:  # A run's last row holds only its evaluation.
+            blocks[run_name(row), row["step"] // STEPS_PER_ROW].append(row)
+    for (name, _), steps in blocks.items():
+        num_labels = sum(row["audit/num_labels"] for row in steps)
+        num_correct = sum(row["audit/num_labels"] * (row["audit/label_accuracy"] or 0) for row in steps)
+        yield [
+            name,
+            f"{steps[0]['step'] + 1} to {steps[-1]['step'] + 1}",
+            f"{fmean(row['rollout/completion_tokens_mean'] for row in steps):.0f}",
+            f"{fmean(row['rollout/truncated_share'] for row in steps):.1%}",
+            f"{num_correct / num_labels:.0%} of {num_labels:.0f}",
+        ]
+
+
+def run_name(row: Row) -> str:
+    return f"{row['arm']}, seed {row['seed']}"
+
+
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
+
+
+def stored_tables() -> Iterator[str]:
+    """Yield the Markdown tables of test accuracy and of training, as far as their data is stored."""
+    if SCORES.is_file():
+        yield format_table(["model", *MEASURES], accuracy_rows(pq.read_table(SCORES).to_pylist()))
+    if CURVES.is_file():
+        header = ["run", "steps", "tokens per completion", "truncated", "correct pseudo-labels"]
+        yield format_table(header, training_rows(pq.read_table(CURVES).to_pylist()))
 
 
 def main() -> None:
@@ -98,12 +144,11 @@ def main() -> None:
     runs = parser.parse_args().runs
     rows = pq.read_table(SCORES).to_pylist() if SCORES.is_file() else []
     rows += [row for path in runs for row in score_run(path)]
-    rows = list({(row["arm"], row["seed"], row["problem"]): row for row in rows}.values())
+    rows = list({(row["arm"], row["seed"], row["step"], row["problem"]): row for row in rows}.values())
     if runs:
         SCORES.parent.mkdir(parents=True, exist_ok=True)
         pq.write_table(pa.Table.from_pylist(rows), SCORES, compression="zstd")
-    for cells in (["model", *MEASURES], ["---"] * (1 + len(MEASURES)), *table_rows(rows)):
-        print(f"| {' | '.join(cells)} |")
+    print("\n\n".join(stored_tables()))
 
 
 if __name__ == "__main__":

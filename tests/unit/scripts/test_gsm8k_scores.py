@@ -1,8 +1,9 @@
-"""Tests the second grading and the paired differences of the GSM8K experiment."""
+"""Tests the second grading and the tables of the GSM8K experiment."""
 
 from types import SimpleNamespace
 
-from scripts.benchmarks.gsm8k_scores import MEASURES, table_rows, verified_share
+from scripts.benchmarks.gsm8k_scores import MEASURES, accuracy_rows, stored_tables, training_rows, verified_share
+from tests.unit.docs.pages import ROOT
 
 
 def test_completions_are_graded_against_the_last_line_of_the_solution():
@@ -11,15 +12,38 @@ def test_completions_are_graded_against_the_last_line_of_the_solution():
     assert verified_share(group, "Half of it is 600.\n#### 1,200") == 0.5
 
 
-def test_differences_average_the_seeds_and_pair_the_problems():
-    def rows(arm, seed, num_right):
-        return [
-            {"arm": arm, "seed": seed, "problem": problem} | dict.fromkeys(MEASURES, float(problem < num_right))
-            for problem in range(100)
-        ]
+def run_rows(arm, seed, num_right_before, num_right_after):
+    return [
+        {"arm": arm, "seed": seed, "step": step, "problem": problem} | dict.fromkeys(MEASURES, problem < num_right)
+        for step, num_right in ((0, num_right_before), (32, num_right_after))
+        for problem in range(100)
+    ]
 
-    found = table_rows(rows("base", 0, 30) + rows("vote", 0, 40) + rows("vote", 1, 50) + rows("control", 0, 30)[::-1])
-    sampled = {name: cell for name, cell, *_ in found}
+
+def test_differences_average_the_seeds_and_pair_the_problems():
+    rows = run_rows("vote", 0, 30, 40) + run_rows("vote", 1, 30, 50) + run_rows("control", 0, 30, 30)[::-1]
+    sampled = {name: cell for name, cell, *_ in accuracy_rows(rows)}
     assert sampled["vote, seed 1"] == "50.0%"
-    assert sampled["vote minus base"].startswith("+15.0 (+") and sampled["vote minus control"].startswith("+15.0 (+")
+    assert sampled["vote minus base"].startswith("+15.0 (+")
+    assert sampled["vote minus control"] == sampled["vote minus base"]
     assert sampled["control minus base"] == "+0.0 (-2.7 to +2.7)"
+
+
+def test_another_evaluation_of_the_base_model_leaves_earlier_gains_unchanged():
+    rows = run_rows("vote", 0, 30, 40) + run_rows("control", 0, 34, 40)
+    sampled = {name: cell.split()[0] for name, cell, *_ in accuracy_rows(rows)}
+    assert (sampled["base"], sampled["vote minus base"], sampled["control minus base"]) == ("32.0%", "+10.0", "+6.0")
+
+
+def test_label_accuracy_weights_each_step_by_its_labels():
+    names = ("rollout/completion_tokens_mean", "rollout/truncated_share", "audit/num_labels", "audit/label_accuracy")
+    steps = [(100, 0.0, 2, 1.0), (200, 0.0, 8, 0.5), (300, 0.3, 0, None), (None, None, None, None)]
+    curves = [dict(zip(names, one, strict=True), arm="vote", seed=0, step=step) for step, one in enumerate(steps)]
+    assert list(training_rows(curves)) == [["vote, seed 0", "1 to 3", "200", "10.0%", "60% of 10"]]
+
+
+def test_manual_shows_the_stored_results(monkeypatch):
+    monkeypatch.chdir(ROOT)
+    accuracy, training = stored_tables()
+    page = (ROOT / "docs/results/accuracy.md").read_text("utf-8")
+    assert accuracy in page and training in page, "run: python -m scripts.benchmarks.gsm8k_scores"
