@@ -12,7 +12,6 @@ import random
 import signal
 import threading
 import time
-from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -56,9 +55,9 @@ def learner(ray, config):
     group.stop()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def samplers(ray):
-    """Provide three samplers that load each bucket slowly. s1 is the first to be killed."""
+    """Provide three samplers that load each bucket slowly. Each test gets new ones, because most kill one."""
     members = start_receivers(ray, 3, pause=0.1)
     yield members
     for member in members:
@@ -160,8 +159,7 @@ def test_surviving_samplers_get_every_version_through_repeated_kills(ray, learne
 
 
 def test_sampler_that_died_before_joining_does_not_delay_the_transfer(ray, learner, samplers):
-    with suppress(ProcessLookupError):  # The previous test may have killed it already.
-        os.kill(samplers[1].pid, signal.SIGKILL)
+    os.kill(samplers[1].pid, signal.SIGKILL)
     began = time.monotonic()
     delivery = send(learner, samplers)
     assert set(delivery.lost) == {"s1"} and set(delivery.receipts) == {"s0", "s2"}
