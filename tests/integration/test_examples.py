@@ -9,6 +9,12 @@ import pytest
 from tests.support.integration.run_helpers import ROOT, RUN_SECONDS, descendants, history, seconds_until_gone
 
 
+@pytest.fixture(autouse=True)
+def allow_downloads(monkeypatch):
+    """Let the examples download their models. The test suite is offline by default."""
+    monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+
+
 def run_example(name, folder):
     folder.mkdir(exist_ok=True)
     return subprocess.check_output(
