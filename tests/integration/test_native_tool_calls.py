@@ -55,7 +55,8 @@ def write_project(folder):
     (folder / "granite.yaml").write_text(CONFIG)
 
 
-def test_granite_reads_one_tools_output_and_the_other_tools_failure_is_reported(tmp_path):
+def test_granite_reads_one_tools_output_and_the_other_tools_failure_is_reported(tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HUB_OFFLINE", "0")  # The model may not be cached yet.
     write_project(tmp_path)
     done, run = quorum("train", "granite.yaml", cwd=tmp_path, timeout=1.8 * RUN_SECONDS), tmp_path / "run"
     assert done.code == 0, done.output[-3000:]
