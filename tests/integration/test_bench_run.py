@@ -56,10 +56,9 @@ def test_job_runs_on_the_cluster_and_the_client_stores_result_and_chart(tmp_path
 def test_tuning_with_the_real_stack_trains_the_same_and_keeps_its_budget(tmp_path: Path) -> None:
     poor = ("learner.gradient_checkpointing=true", "learner.max_tokens_per_micro_batch=64", "learner.zero_stage=3")
     small = ("rollout.num_samplers=1", "rollout.prompts_per_step=8", "report.audit=false")
-    budget_minutes = 5  # Two trials must fit, and one takes nearly two minutes on a slow, busy CPU.
-    options = ("--tune", "--budget", str(budget_minutes), "--steps", "1", "--keep", str(tmp_path))
+    options = ("--tune", "--budget", "3", "--steps", "1", "--keep", str(tmp_path))
     done = quorum("bench", "run", "demo", *poor, *small, *options, env=os.environ | {"TUNE_TEST": str(tmp_path)})
-    assert done.code == 0 and done.seconds < 60 * (budget_minutes + 1), done.output
+    assert done.code == 0 and done.seconds < 240, done.output
     seconds_until_gone(marked(f"TUNE_TEST={tmp_path}"), 10)
     guess = done.result["trials"][1]
     assert "failure" not in guess and "learner.num_ranks=1" in guess["changes"], done.output
