@@ -51,6 +51,8 @@ hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 # Python's default of 700 objects makes the collector scan torch's modules and thousands of test cases too often.
 gc.set_threshold(20_000, 3, 3)
 
+pytest_plugins = ["tests.support.exclusive"]
+
 _ORDER = ("unit", "contracts", "integration", "gpu")
 _LONG_GROUPS = ("main", "engine", "jobs", "ray")
 """The `xdist_group` names that span several files, longest first."""

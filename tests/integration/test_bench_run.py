@@ -53,6 +53,7 @@ def test_job_runs_on_the_cluster_and_the_client_stores_result_and_chart(tmp_path
     assert list((tmp_path / "runs").iterdir()) == [], "the benchmark leaves nothing next to run.dir"
 
 
+@pytest.mark.exclusive  # Beside another test, starting two trials can take the whole budget.
 def test_tuning_with_the_real_stack_trains_the_same_and_keeps_its_budget(tmp_path: Path) -> None:
     poor = ("learner.gradient_checkpointing=true", "learner.max_tokens_per_micro_batch=64", "learner.zero_stage=3")
     small = ("rollout.num_samplers=1", "rollout.prompts_per_step=8", "report.audit=false")
