@@ -11,12 +11,10 @@ def pytest_runtest_protocol(item):
     if not hasattr(item.config, "workerinput"):
         return (yield)
     shared = Path(item.config.option.basetemp).parent
-    with (shared / "running.lock").open("a") as running:
+    # Forked children do not inherit these locks, so the timeout of the running test also limits the wait.
+    with (shared / "running.lock").open("a+") as running:
         # A waiting test holds the queue, so that later tests cannot overtake it.
         with (shared / "queue.lock").open("a") as queue:
-            fcntl.flock(queue, fcntl.LOCK_EX)
-            fcntl.flock(running, fcntl.LOCK_EX if item.get_closest_marker("exclusive") else fcntl.LOCK_SH)
-        try:
-            return (yield)
-        finally:
-            fcntl.flock(running, fcntl.LOCK_UN)  # A forked child may still have the file open.
+            fcntl.lockf(queue, fcntl.LOCK_EX)
+            fcntl.lockf(running, fcntl.LOCK_EX if item.get_closest_marker("exclusive") else fcntl.LOCK_SH)
+        return (yield)
