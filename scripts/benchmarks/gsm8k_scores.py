@@ -81,7 +81,7 @@ def format_difference(scores: Mapping[int, float], baseline: Mapping[int, float]
 
 
 def accuracy_rows(rows: Sequence[Row]) -> Iterator[list[str]]:
-    """Yield the accuracies of each model, the gain of each arm, and the vote's lead over the other arms.
+    """Yield the accuracies of each model, the gain of each arm, and the differences between the arms.
 
     Runs on different machines may not share the base model's evaluation. Each gain therefore starts from the
     evaluations that the arm's runs recorded, and the base model's row is the mean over all runs.
@@ -98,6 +98,8 @@ def accuracy_rows(rows: Sequence[Row]) -> Iterator[list[str]]:
         yield [name, *(f"{fmean(row[measure] for row in own):.1%}" for measure in MEASURES)]
     pairs = [(arm, BASE, before[arm]) for arm in after]
     pairs += [("vote", other, after[other]) for other in after if "vote" in after and other != "vote"]
+    if "ground-truth" in after and "format-only" in after:
+        pairs.append(("ground-truth", "format-only", after["format-only"]))
     for arm, other, baseline in pairs:
         cells = (format_difference(by_problem(after[arm], one), by_problem(baseline, one)) for one in MEASURES)
         yield [f"{arm} minus {other}", *cells]

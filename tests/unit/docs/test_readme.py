@@ -27,9 +27,10 @@ def test_accuracy_table_shows_the_published_results(task: str, experiment: str, 
 def test_first_screen_shows_the_published_gsm8k_results(metric: str) -> None:
     opening = " ".join((ROOT / "README.md").read_text("utf-8").partition("\n## ")[0].split())
     first, last = zip(*accuracies("gsm8k", "vote", metric), strict=True)
-    [(_, control)] = accuracies("gsm8k", "format-only", metric)
     assert f"from {fmean(first):.1f}% to {fmean(last):.1f}%" in opening
-    assert f"{control:.1f}%" in opening
+    for arm in ("format-only", "ground-truth"):
+        [(_, accuracy)] = accuracies("gsm8k", arm, metric)
+        assert f"{accuracy:.1f}%" in opening
 
 
 def test_index_links_to_every_page() -> None:
