@@ -94,7 +94,7 @@ def accuracy_rows(rows: Sequence[Row]) -> Iterator[list[str]]:
         else:
             after[row["arm"]].append(row)
             models[run_name(row)].append(row)
-    for name, own in models.items():
+    for name, own in sorted(models.items()):
         yield [name, *(f"{fmean(row[measure] for row in own):.1%}" for measure in MEASURES)]
     pairs = [(arm, BASE, before[arm]) for arm in after]
     pairs += [("vote", other, after[other]) for other in after if "vote" in after and other != "vote"]

@@ -1,8 +1,19 @@
 """Tests the second grading and the tables of the GSM8K experiment."""
 
+import json
 from types import SimpleNamespace
 
-from scripts.benchmarks.gsm8k_scores import MEASURES, accuracy_rows, stored_tables, training_rows, verified_share
+import pyarrow.parquet as pq
+import pytest
+
+from scripts.benchmarks.gsm8k_scores import (
+    MEASURES,
+    SCORES,
+    accuracy_rows,
+    stored_tables,
+    training_rows,
+    verified_share,
+)
 from tests.unit.docs.pages import ROOT
 
 
@@ -47,3 +58,18 @@ def test_manual_shows_the_stored_results(monkeypatch):
     accuracy, training = stored_tables()
     page = (ROOT / "docs/results/accuracy.md").read_text("utf-8")
     assert accuracy in page and training in page, "run: python -m scripts.benchmarks.gsm8k_scores"
+
+
+@pytest.mark.parametrize(
+    ("key", "difference", "measure"),
+    [
+        ("gsm8k_sampled_gain", "vote minus base", "sampled"),
+        ("gsm8k_greedy_gain", "vote minus base", "greedy"),
+        ("gsm8k_lead_over_control", "vote minus format-only", "sampled"),
+    ],
+)
+def test_summary_agrees_with_the_scores_per_problem(key, difference, measure):
+    summary = json.loads((ROOT / "docs/results/summary.json").read_text("utf-8"))
+    rows = accuracy_rows(pq.read_table(ROOT / SCORES).to_pylist())
+    table = {name: dict(zip(MEASURES, cells, strict=True)) for name, *cells in rows}
+    assert table[difference][measure].startswith(f"{100 * summary[key]:+.1f} (")
