@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -43,6 +44,8 @@ FORMAT = 4
 MIN_CACHED_BYTES = 1 << 18
 """Tokenized prompts are cached only for data of at least this size. Less data is tokenized in a second or two."""
 MAX_CACHE_FILES = 8
+ABANDONED_SECONDS = 24 * 3600
+"""A temporary cache file that is unchanged for this long was left by a killed run, and is deleted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -130,6 +133,9 @@ def write_cache(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[
     with suppress(OSError):  # another process may be evicting files too
         for file in sorted(path.parent.glob("*.arrow"), key=lambda file: -file.stat().st_mtime)[MAX_CACHE_FILES:]:
             file.unlink(missing_ok=True)
+        for file in path.parent.glob("*.arrow.tmp"):
+            if time.time() - file.stat().st_mtime > ABANDONED_SECONDS:
+                file.unlink(missing_ok=True)
     return read_cache(path)
 
 

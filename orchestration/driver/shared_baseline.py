@@ -10,7 +10,6 @@ import hashlib
 import json
 import logging
 import shutil
-import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -54,12 +53,10 @@ class SharedBaseline:
             own = closed_files(self._run_path, role)[0].path
             if path.is_file() or len(read_file(own, ["group_id"])) < self._num_prompts:
                 continue
-            copy = path.with_name(f".{uuid.uuid4().hex}")  # Another run may be storing the same pass.
             with storage_errors(path):
                 self._folder.mkdir(parents=True, exist_ok=True)
-                with replacing(copy) as temporary:
-                    shutil.copyfile(own, temporary)
-                copy.replace(path)
+            with replacing(path) as temporary:
+                shutil.copyfile(own, temporary)
 
 
 def _pass_hash(config: RunConfig, prompts: Sequence[Prompt], sampling: SamplingSettings) -> str:

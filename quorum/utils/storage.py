@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from io import FileIO
@@ -35,13 +36,14 @@ def storage_errors(path: Path) -> Iterator[None]:
 def replacing(path: Path) -> Iterator[Path]:
     """Yield a temporary path that atomically and durably replaces `path` on exit. Raises StorageError on failure.
 
+    Each call gets a unique temporary path, so several processes can write the same file. The last to finish wins.
+
     Example:
         >>> with replacing(Path("labels.parquet")) as beside:  # doctest: +SKIP
         ...     pq.write_table(table, beside)
     """
-    beside = path.with_name(f".{path.name}.tmp")
+    beside = path.with_name(f".{secrets.token_hex(8)}{path.suffix}.tmp")
     with storage_errors(path):
-        beside.unlink(missing_ok=True)  # a leftover symlink would redirect the write
         try:
             yield beside
             with open(beside, "rb+") as file:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 
 import pytest
 
@@ -14,6 +15,7 @@ from quorum.data.prompts import loading as prompts
 from quorum.data.prompts import table
 from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
+from quorum.utils.storage import replacing
 from tests.support.renderings import made_up_tokenizer  # noqa: E402
 from tests.support.sample_data import data_section, write_jsonl  # noqa: E402
 from tests.unit.data.prompts.test_loading import fingerprint, source  # noqa: E402
@@ -101,6 +103,30 @@ def test_least_recently_used_cache_files_are_evicted(tmp_path, tokenizer, small_
         path = write_jsonl(tmp_path / "a.jsonl", rows(20 + number))
         load([source(path)], tokenizer, folder)
     assert len(list(folder.iterdir())) == table.MAX_CACHE_FILES
+
+
+def test_temporary_file_of_a_killed_run_is_evicted(tmp_path, tokenizer, small_pieces):
+    folder = tmp_path / ".prompts"
+    folder.mkdir()
+    with replacing(folder / "old.arrow") as temporary:
+        temporary.touch()
+    temporary.touch()
+    os.utime(temporary, (0, 0))
+    load([source(write_jsonl(tmp_path / "a.jsonl", rows(30)))], tokenizer, folder)
+    assert not temporary.exists()
+
+
+def test_two_runs_can_write_the_same_cache_file_concurrently(tmp_path, tokenizer, small_pieces):
+    path, folder = write_jsonl(tmp_path / "a.jsonl", rows(30)), tmp_path / ".prompts"
+    load([source(path)], tokenizer, folder)
+    [cached] = folder.iterdir()
+    content = cached.read_bytes()
+    cached.unlink()
+    with replacing(cached) as temporary, temporary.open("wb") as slower_run:
+        assert len(load([source(path)], tokenizer, folder).prompts) == 30
+        slower_run.write(content)
+    assert list(folder.iterdir()) == [cached]
+    assert len(table.read_cache(cached)) == 30
 
 
 def test_failed_rendering_leaves_no_cache_file(tmp_path, tokenizer, small_pieces):
