@@ -304,8 +304,10 @@ def test_labels_are_exported_only_on_request_and_with_a_warning(tmp_path: Path, 
     assert len(labels) == 3 and {labels.get(item.prompt.prompt_id) for item in quorum.review(run).items} == {"7", None}
 
 
-def test_coverage_script_publishes_figures_that_an_experiment_keeps(tmp_path: Path) -> None:
-    run = greedy_run(tmp_path, changes(gained=45, lost=15, still_wrong=10, same=130))
+def test_coverage_script_publishes_figures_that_an_experiment_keeps(tmp_path: Path, monkeypatch) -> None:
+    # The script's seed includes the run's path. A relative path gives the same seed in every temporary directory.
+    monkeypatch.chdir(tmp_path)
+    run = greedy_run(tmp_path, changes(gained=45, lost=15, still_wrong=10, same=130)).relative_to(tmp_path)
     review_coverage.main([str(run), "--reviews", "200", "--publish", "--results", str(tmp_path)])
     summary = json.loads(update_summary(tmp_path, "other", {"figures": {"gain": 1}}).read_text())
     assert 0.93 <= summary["review_coverage"] < 1 and 0.4 < summary["review_width_ratio"] < 0.7
