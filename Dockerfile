@@ -9,9 +9,8 @@ FROM python:3.11-slim-bookworm
 ARG STACK=cuda
 
 # Triton compiles a C module when a GPU generates its first token. The base image has Python's headers.
-# vLLM's CPU build links against libnuma.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends gcc libc6-dev libnuma1 \
+    && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
 
 COPY . /opt/quorum

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, StageError
-from quorum.orchestration.cluster.diagnostics import cuda_devices
+from quorum.orchestration.cluster.diagnostics import cuda_devices, refuse_unsupported_versions
 from quorum.utils.result_line import describe_machine, versions
 from quorum.utils.storage import write_atomic
 
@@ -59,6 +59,7 @@ def main() -> int:
     }
     if options.device == "cuda" and not place["gpus"]:
         raise ResourceError("nvidia-smi shows no GPU. Use --device cpu --tiny to try the stages with tiny models.")
+    refuse_unsupported_versions()
     return run_stages(options.only or list(STAGES), place, options)
 
 

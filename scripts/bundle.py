@@ -25,11 +25,13 @@ sys.path.insert(0, str(ROOT))  # This script was run by its path.
 
 from quorum.stack_install import environment, pips_indexes  # noqa: E402
 
-SET = "torch2.13"
-"""The name of the bundled set of packages, which holds vLLM 0.32, torch and the CUDA 13 libraries.
+SET = "torch2.14"
+"""The name of the bundled set of packages, which holds vLLM 0.36, torch and the CUDA 13 libraries.
 
 The target machine must already have Python 3.12 and an NVIDIA driver.
 """
+EARLIER_SET = "torch2.13"
+"""The set's name in earlier releases, which `--set` accepts as an alias."""
 LOCK, PRESENT, LEFT_OUT, SDISTS = (
     ROOT / "requirements" / name for name in ("gpu.lock", "bundle-present.txt", "bundle-left-out.txt", "sdists.txt")
 )
@@ -45,7 +47,7 @@ PACK_SECONDS, UV_SECONDS, UNPACK_SECONDS = 5400, 3600, 900
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--set", choices=[SET], help="the package set (there is only one)")
+    parser.add_argument("--set", choices=[SET, EARLIER_SET], metavar=SET, help="the package set (there is only one)")
     parser.add_argument(
         "--out", type=Path, default=ROOT / "bundle" / SET, help=f"output folder (default: bundle/{SET})"
     )

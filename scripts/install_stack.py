@@ -7,14 +7,12 @@ import time
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
-from quorum.stack_install import COMMUNITY_BUILD, InstallError, install  # noqa: E402
+from quorum.stack_install import InstallError, install  # noqa: E402
 
 
 def main() -> int:
     """Install the dependencies and print each step with the elapsed time."""
     began = time.monotonic()
-    if sys.argv[1] == "cpu":
-        print(f"setup: {COMMUNITY_BUILD}", flush=True)
     try:
         for step in install(sys.argv[1]):
             print(f"setup: {step} ({time.monotonic() - began:.0f} s)", flush=True)

@@ -42,7 +42,7 @@ check_machine() {
     echo "setup: warning: $memory_gib GiB of memory; the demo's two samplers and two ranks need $WANTED_MEMORY_GIB GiB" >&2
 }
 
-stamp_of() { { "$1" --version; cat requirements/{cpu.lock,hashes.txt} pyproject.toml scripts/setup.sh quorum/stack_install.py; } | sha256sum | cut -d' ' -f1; }
+stamp_of() { { "$1" --version; cat requirements/cpu.lock pyproject.toml scripts/setup.sh quorum/stack_install.py; } | sha256sum | cut -d' ' -f1; }
 
 python=$(find_python)
 stamp=$(stamp_of "$python")

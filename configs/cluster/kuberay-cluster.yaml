@@ -1,4 +1,4 @@
-# A long-lived Ray cluster for any number of runs. It needs KubeRay 1.6 or newer and Ray 2.60.
+# A long-lived Ray cluster for any number of runs. It needs KubeRay 1.6 or newer and Ray 2.61.
 # Learners, samplers and voting workers each have a worker group that scales independently.
 # Set the image and the resource amounts first; docs/how-to/use-a-cluster.md shows the commands. A worker's CPUs and
 # GPUs should be whole multiples of what `quorum train --dry-run` reports for one rank, sampler or voting worker.
@@ -7,7 +7,7 @@ kind: RayCluster
 metadata:
   name: quorum
 spec:
-  rayVersion: "2.60.0"
+  rayVersion: "2.61.0"
   # KubeRay creates the Secret "quorum" with the key auth_token and passes the token to every pod.
   authOptions:
     mode: token

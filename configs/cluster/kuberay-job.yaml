@@ -32,7 +32,7 @@ spec:
   ttlSecondsAfterFinished: 600
   backoffLimit: 2
   rayClusterSpec:
-    rayVersion: "2.60.0"
+    rayVersion: "2.61.0"
     authOptions:
       mode: token
     enableInTreeAutoscaling: true

@@ -33,6 +33,7 @@ from quorum.voting.service import VotingService
 
 from ..records.start_times import ACTORS, MODELS, NODES, RAY, StartTimes
 from .cluster import Cluster
+from .diagnostics import refuse_unsupported_versions
 from .downloads import fetch_models, hub_models
 from .fleet import Fleet, Places, reserve_places, reserve_samplers, sampler_fleet, teacher_fleet
 from .nodes import check_cluster, check_new_nodes, prepare_learner_nodes
@@ -236,8 +237,10 @@ def reserve_learner_only(
         A function whose context manager starts a new learner and stops it on exit. Use one learner at a time.
 
     Raises:
-        ResourceError: the ranks cannot be scheduled.
+        ResourceError: the installed DeepSpeed is not supported, or the ranks cannot be scheduled.
     """
+    if config.cluster.address == "local":  # The nodes of a cluster are checked when they are reserved.
+        refuse_unsupported_versions(without={"vLLM"})
     config = with_absolute_model(with_safe_mode(config))
     plan = make_plan(
         config, with_samplers=False, with_voters=False, cluster=total_resources(nodes_at(config.cluster.address))

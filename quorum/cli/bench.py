@@ -51,6 +51,8 @@ BENCHES = {
 Except for `run` and `tune`, a module is in `benchmarks/components/` and defines `run(root, repeats, seed, **options)`.
 That function writes its files below `root` and returns the measurements by name, the most important first.
 """
+SIMULATED = ("pipeline --schedule", "scale", "scale --layouts", "vote")
+"""The modes that measure neither vLLM nor DeepSpeed, so they run with any version of these libraries."""
 DEFAULT_MINUTES, MAX_MINUTES = 60.0, 10_000
 OPTIONS: Mapping[str, Mapping[str, object]] = {
     "pipeline --workload": {"workload": "natural"},
@@ -249,7 +251,10 @@ def _measure_fixed(
     """
     from quorum.benchmarks.harness import folder, report_progress
     from quorum.benchmarks.results import BenchResult
+    from quorum.orchestration.cluster.diagnostics import refuse_unsupported_versions
 
+    if mode not in SIMULATED:
+        refuse_unsupported_versions()
     with Heartbeat(), folder(keep) as root:
         report_progress(f"preparing the benchmark `{mode}`")
         run = import_module(f"quorum.benchmarks.components.{BENCHES[mode][0]}").run

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import check_model_dir
-from quorum.orchestration.cluster.diagnostics import detect_device, usable_cores
+from quorum.orchestration.cluster.diagnostics import detect_device, refuse_unsupported_versions, usable_cores
 from quorum.rollout.engine import SamplerSettings, group_of
 from quorum.rollout.sampler import Sampler
 
@@ -55,9 +55,10 @@ def check(model: str, *, dtype: str = "bfloat16", say: Callable[[str], None] | N
 
     Raises:
         DataError: the model cannot be read.
-        ResourceError: the engine failed to start.
+        ResourceError: the installed vLLM is not supported, or the engine failed to start.
         RolloutError: the engine failed during generation.
     """
+    refuse_unsupported_versions(without={"deepspeed"})
     return asyncio.run(_check(model, dtype, say or (lambda line: None)))
 
 

@@ -112,7 +112,7 @@ def test_the_wheel_has_one_package(wheel):
 
 
 def test_the_wheel_has_the_files_that_quorum_install_reads(wheel):
-    needed = {f"quorum/requirements/{name}" for name in ("cpu.lock", "gpu.lock", "hashes.txt", "sdists.txt")}
+    needed = {f"quorum/requirements/{name}" for name in ("cpu.lock", "gpu.lock", "sdists.txt")}
     assert needed <= set(zipfile.ZipFile(wheel).namelist())
 
 

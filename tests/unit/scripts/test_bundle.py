@@ -100,4 +100,4 @@ def test_bundle_includes_torch_and_the_cuda_libraries() -> None:
     pins = bundle.carried_pins()
     carried = {bundle.normal(pin.partition("==")[0]) for pin in pins}
     assert {"torch", "triton", "nvidia-cudnn-cu13", "nvidia-nccl-cu13", "vllm", "ray", "deepspeed"} <= carried
-    assert "vllm==0.32.0" in pins and "torch==2.13.0" in pins and "pycosat" not in carried
+    assert "vllm==0.36.0" in pins and "torch==2.14.0" in pins and "pycosat" not in carried
