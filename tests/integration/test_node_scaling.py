@@ -125,7 +125,7 @@ def test_replacement_in_a_mixed_fleet_has_the_size_of_its_predecessor(nodes: Ray
 
 
 def test_late_node_with_another_quorum_version_is_excluded(nodes: RayNodes, tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text("import quorum\nquorum.__version__ = '0.0.0'\n")
+    (tmp_path / "sitecustomize.py").write_text("import quorum\nquorum.__version__ = '0.1.0'\n")  # As up to 0.6.
     outdated = {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])}
     first = nodes.add_node(1, 1, {"role": "late"})
     with connected(nodes, "late", "rollout.num_samplers=1") as (config, cluster, fleet):
@@ -133,7 +133,7 @@ def test_late_node_with_another_quorum_version_is_excluded(nodes: RayNodes, tmp_
         bad = nodes.add_node(8, 8, {"role": "late"}, outdated)
         pool.resize(2)
         poll_until(pool, lambda: cluster.rejected_nodes)
-        assert f"node {bad[:8]}" in pool.supervisor.history[-1] and "it has Quorum 0.0.0" in pool.supervisor.history[-1]
+        assert f"node {bad[:8]}" in pool.supervisor.history[-1] and "it has Quorum 0.1.0" in pool.supervisor.history[-1]
 
         good = nodes.add_node(1, 1, {"role": "late"})
         poll_until(pool, lambda: pool.num_ready == 2)
