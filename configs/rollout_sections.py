@@ -145,9 +145,7 @@ class RolloutSection(Section):
     the gradient noisier. None turns it off, and `{}` turns it on with its defaults.
     """
     speculate: Literal["auto", True, False] = False
-    """Speculative decoding on CPUs, with earlier completions of the same prompt as drafts. It gives the same
-    completions in fewer engine steps. `auto` is accepted for older runs and means false.
-    """
+    """Has no effect. It is accepted so that older configurations still load."""
     max_completion_tokens: PositiveInt = 1024
     """Maximum completion length in tokens. Longer completions are truncated. On CPUs, the default is 256."""
     temperature: Temperature = 1.0

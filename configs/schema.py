@@ -676,8 +676,6 @@ class RunConfig(Section):
     def _tool_problems(self) -> Iterator[str]:
         if not self.rollout.tools:
             return
-        if self.rollout.speculate is True:
-            yield "rollout.speculate=true does not support rollout.tools; set rollout.speculate=false"
         if self.rollout.autoscale is not None:
             yield (
                 "rollout.autoscale does not support rollout.tools, because it cannot tell a slow tool from a slow "

@@ -325,13 +325,6 @@ def kind_of(exc: BaseException) -> FailureKind:
     return cause.kind if isinstance(cause, QuorumError) else FailureKind.OTHER
 
 
-def is_argument_lost(exc: BaseException) -> bool:
-    """Return whether a Ray call never ran because one of its arguments was lost from Ray's object store."""
-    from ray import exceptions
-
-    return isinstance(exc, exceptions.RayTaskError) and isinstance(exc, exceptions.ObjectLostError)
-
-
 def reason(exc: BaseException) -> str:
     """Return the cause of a failed Ray call on one line, using the actor's exception instead of Ray's wrapper."""
     return first_line(getattr(exc, "cause", None) or exc)

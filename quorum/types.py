@@ -241,11 +241,7 @@ class GroupRequest:
     The sampler can then abort the remaining completions. The value is None if this early stopping is off.
     """
     past: tuple[Any, ...] = ()
-    """Earlier completions of this prompt, used as drafts for speculative decoding.
-
-    The driver fills this field with Ray object references to earlier groups. The sampler replaces the references with
-    token arrays before it passes the request to its inference engine.
-    """
+    """Unused. The field remains for code that was written for earlier releases."""
 
     @property
     def drawn(self) -> tuple[int, ...]:

@@ -93,7 +93,7 @@ class SamplerSettings:
     cluster do not inherit the driver's environment.
     """
     speculates: bool = False
-    """Whether to use speculative decoding, with drafts taken from earlier completions of the same prompt."""
+    """Unused. The field remains for engine plug-ins that were written for earlier releases."""
     tools: ToolSettings | None = None
     """The tools that the model may call. The sampler runs them, and sends each turn to the engine as a request."""
     driver: tuple[str, int] | None = None

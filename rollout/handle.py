@@ -207,8 +207,7 @@ class SamplerHandle:
         """
         if self._generate is None:  # Building the options takes as long as sending a call.
             self._generate = self.actor.generate.options(num_returns=2, enable_task_events=False)
-        # Pass the references as top-level arguments. Nested inside the request, they cost three times as much.
-        receipt_ref, group_ref = self._generate.remote(packed_request(request), *request.past)
+        receipt_ref, group_ref = self._generate.remote(packed_request(request))
         return receipt_ref, group_ref
 
     def add(self, number: int, work: Work) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import pickle
-from dataclasses import replace
 from operator import attrgetter
 
 import numpy as np
 
 from quorum.types import GroupKey, GroupRequest, Prompt, Role, SamplingSettings
 
-_PACKED_SEPARATELY = ("key", "prompt", "sampling", "past")
+_PACKED_SEPARATELY = ("key", "prompt", "sampling")
 _REQUEST = tuple(name for name in GroupRequest.__dataclass_fields__ if name not in _PACKED_SEPARATELY)
 _PROMPT = tuple(name for name in Prompt.__dataclass_fields__ if name != "token_ids")
 _SAMPLING = tuple(SamplingSettings.__dataclass_fields__)
@@ -20,11 +19,10 @@ _REQUEST_VALUES, _PROMPT_VALUES, _SAMPLING_VALUES = (attrgetter(*names) for name
 def packed_request(request: GroupRequest) -> GroupRequest | bytes:
     """Serialize a generation request to bytes, which Ray sends to a sampler faster than nested objects.
 
-    The drafts for speculative decoding (`past`) are left out, because they are sent separately. A request that holds a
-    Ray actor handle is returned as an object instead of bytes, because only Ray can pickle the handle.
+    A request that holds a Ray actor handle is returned unchanged, because only Ray can pickle the handle.
     """
     if request.voter is not None:
-        return replace(request, past=())
+        return request
     tokens = np.ascontiguousarray(request.prompt.token_ids, np.int32).tobytes()
     branch, role, group_id = request.key  # plain values avoid a class lookup by name on every pickle
     parts = _REQUEST_VALUES(request), _SAMPLING_VALUES(request.sampling), _PROMPT_VALUES(request.prompt), tokens

@@ -29,7 +29,6 @@ from quorum.errors import (
     RolloutError,
     StaleSamplerError,
     first_line,
-    is_argument_lost,
     join_names,
     kind_of,
     reason,
@@ -546,19 +545,15 @@ class SamplerPool:
         - The sampler or its device crashed or hung: it is treated as failed, and all its requests are requeued.
         - The sampler had the wrong weights: the request is requeued, and the sampler waits for the next weight sync.
         - The sampler rejected the request: the request is retried, or dropped after repeated rejections.
-        - The earlier completions for speculative decoding were lost: the request is retried without them.
         """
-        who, lacks_past = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}", is_argument_lost(error)
+        who = f"sampler {sampler.sampler_id} with groups {sampler.group_ids()}"
         found = translate(error, who, RolloutError)
         is_healthy = type(found) in (StaleSamplerError, RolloutError) and not found.kind.is_device_failure
-        if not lacks_past and not is_healthy:
+        if not is_healthy:
             self.supervisor.handle_failure(sampler, first_line(found), found.kind)
             return
         work = sampler.take(number)
-        if lacks_past:  # The draft source was lost with its node. The sampler itself is healthy.
-            work.request = replace(work.request, past=())
-            self._requeue(work)
-        elif isinstance(found, StaleSamplerError):
+        if isinstance(found, StaleSamplerError):
             self._backlog.put(work)
             self.mark_stale(sampler)
             self.supervisor.log_event(f"{str(found).rstrip('.')}. The weights will be sent again.")

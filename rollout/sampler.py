@@ -143,7 +143,7 @@ class Sampler:
         self._has_messages.clear()
         return [] if self._log is None else self._log.take()
 
-    async def generate(self, request: GroupRequest | bytes, *past: RolloutGroup) -> tuple[bytes, RolloutGroup]:
+    async def generate(self, request: GroupRequest | bytes) -> tuple[bytes, RolloutGroup]:
         """Generate a group (the completions of one prompt), or only those completions that the request selects.
 
         Call this through Ray with `num_returns=2`, so that the driver can fetch the metadata without the tokens.
@@ -153,8 +153,6 @@ class Sampler:
 
         Args:
             request: the request, either as an object or serialized by `packed_request`.
-            past: earlier groups of the prompt, for speculative decoding. They are separate arguments because Ray
-                resolves only top-level object references.
 
         Returns:
             The pickled `RolloutMetadata` and the group. Pickling here saves the driver time when there are many
@@ -166,8 +164,6 @@ class Sampler:
             RolloutError: the engine rejected the request, or the group was abandoned.
         """
         whole = unpacked_request(request)
-        if past and self._settings.speculates:
-            whole = replace(whole, past=tuple(one.token_ids for group in past for one in group.completions))
         abandonments, required = self._num_abandonments, whole.required_version
         self._num_groups += 1
         try:

@@ -287,7 +287,7 @@ class _BareLLM:
             "quorum_leave_transfer": engine.shutdown,
         }
         if method == "quorum_receipt":
-            return [{"checksums": engine.checksums, "drafts": [0, 0]}]
+            return [{"checksums": engine.checksums}]
         await asyncio.to_thread(calls[kwargs["method"] if method == "quorum_try" else method])
         return [None]
 

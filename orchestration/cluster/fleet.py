@@ -13,7 +13,6 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ResourceError
 from quorum.learner.rank import WeightsOf
 from quorum.rollout.engine import NO_VERSION, SamplerSettings
-from quorum.rollout.engines.vllm_options import can_draft
 from quorum.types import Device, WeightBackend
 
 from .cluster import Cluster, nodes_of_cluster
@@ -250,12 +249,6 @@ class Fleet:
             self._preparer.cancel(node_id)
 
 
-def uses_speculative_decoding(config: RunConfig, plan: ResourcePlan) -> bool:
-    """Return whether the policy's samplers use speculative decoding, with earlier answers as drafts."""
-    is_wanted = config.rollout.speculate is True and config.rollout.uses_vllm
-    return is_wanted and plan.device == "cpu" and can_draft()
-
-
 def sampler_fleet(
     config: RunConfig, plan: ResourcePlan, cluster: Cluster, initial_version: int, places: Places
 ) -> Fleet:
@@ -264,14 +257,13 @@ def sampler_fleet(
     `initial_version` is the number of the weight version that the samplers start with. `places` holds the resources
     that are already reserved.
     """
-    is_drafting = uses_speculative_decoding(config, plan)
 
     def settings(slot: int, size: SamplerPlan) -> SamplerSettings:
         made = _sampler_settings(config, size, slot, initial_version)
         if plan.colocate and (place := places.samplers.get(made.sampler_id)) is not None:
             bundles = tuple(range(place.index, place.index + made.tensor_parallel_size))
             return replace(made, shares_device=True, gpu_bundles=bundles)
-        return replace(made, speculates=is_drafting and made.device == "cpu")
+        return made
 
     preparer = NodePreparer(config, cluster, hub_models(config, None)["sampler"])
     return Fleet("sampler", cluster, places, settings, plan.sampler, preparer, is_shared=plan.colocate)

@@ -36,10 +36,6 @@ BENCHES = {
     "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer"),
     "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
     "rollout --calibrate": ("rollout_calibrate", "the cost model's predictions, compared with real generation times"),
-    "rollout --speculate": (
-        "rollout_speculate",
-        "generation for repeated prompts, with and without speculative decoding",
-    ),
     "scale": ("scale", "groups per second and driver CPU time with 1 to 1,024 simulated samplers"),
     "scale --layouts": ("scale_layouts", "simulated step times on 8 to 64 GPUs, and where the autoscaler settles"),
     "startup": ("startup", "the phases of a cold start of quorum train, up to the first update"),
@@ -173,7 +169,7 @@ def bench(
         bool, typer.Option("--schedule", help="Mode `pipeline`: compare synchronous with asynchronous training.")
     ] = False,
     tools: Annotated[bool, typer.Option("--tools", help="Mode `pipeline`: time slow tool calls.")] = False,
-    speculate: Annotated[bool, typer.Option("--speculate", help="Mode `rollout`: time speculative decoding.")] = False,
+    speculate: Annotated[bool, typer.Option("--speculate", help="Has no effect. Older scripts may pass it.")] = False,
     calibrate: Annotated[bool, typer.Option("--calibrate", help="Mode `rollout`: check the cost model.")] = False,
     layouts: Annotated[bool, typer.Option("--layouts", help="Mode `scale`: simulate GPU layouts.")] = False,
     against: Against = None,
@@ -198,9 +194,10 @@ def bench(
     """
     from quorum.benchmarks.results import read_baseline
 
+    if speculate:
+        print_status("--speculate no longer has an effect, because Quorum has no speculative decoding of its own.")
     files = [file for file in against or [] if file != "trl"]
-    flags = {"--schedule": schedule, "--tools": tools, "--speculate": speculate}
-    flags["--against trl"] = "trl" in (against or [])
+    flags = {"--schedule": schedule, "--tools": tools, "--against trl": "trl" in (against or [])}
     flags |= {"--calibrate": calibrate, "--layouts": layouts, "--tune": tune}
     flags["--workload"] = name == "pipeline" and workload is not None and not any(flags.values())
     flags["gsm8k"] = flags["--workload"] and workload in ("gsm8k", "gsm8k-defaults")

@@ -117,8 +117,8 @@ class WeightReceipt:
     seconds: Mapping[str, float] = field(default_factory=dict)
     """Optional duration of each phase of the update, by name. The built-in engines leave it empty."""
     num_drafted: int = 0
-    """Number of draft tokens that speculative decoding proposed since the last weight update."""
+    """Number of draft tokens that an engine plug-in proposed since the last update. Built-in engines report 0."""
     num_accepted: int = 0
-    """Number of draft tokens that speculative decoding accepted since the last weight update."""
+    """Number of those draft tokens that the engine's speculative decoding accepted."""
     peak_memory_bytes: int = 0
     """The peak GPU memory of the tensors of the engine's first worker. 0 on a CPU."""

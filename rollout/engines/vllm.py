@@ -48,7 +48,7 @@ from ..engine import Engine, EngineProbe, SamplerSettings, group_of, version_spa
 from ..transfer import register
 from ..transfer.progress import ProgressFile
 from .engine_host import HostedEngine
-from .vllm_completions import draft_arguments, finished_text, sampling_params, skip_logprob_decoding
+from .vllm_completions import finished_text, sampling_params, skip_logprob_decoding
 from .vllm_options import can_fork, engine_arguments, set_environment, set_host_environment
 
 # ---- Capturing the output of vLLM's processes
@@ -232,8 +232,6 @@ class VllmEngine:
                 skip_logprob_decoding(llm.output_processor)
                 await self._answer(llm.update_weight_version(self.stamp), _REPLY_SECONDS)
                 await self._answer(llm.collective_rpc("quorum_empty_cache"), _REPLY_SECONDS)
-                if self._settings.speculates:
-                    await self._answer(llm.collective_rpc("quorum_draft"), _REPLY_SECONDS)
                 # The first request takes seconds, so run one before the sampler reports that it is ready.
                 params = SamplingParams(
                     max_tokens=_WARM_UP_TOKENS, temperature=1.0, seed=0, logprobs=0, ignore_eos=True
@@ -313,7 +311,7 @@ class VllmEngine:
     def _count_pass(self, stats: Any) -> None:
         """Count the statistics that `AdmittingScheduler.make_stats` sends after a pass."""
         if stats is not None and stats.kv_cache_usage:
-            is_limited, num_preempted = stats.num_skipped_waiting_reqs > 0, stats.prefix_cache_stats.preempted_requests
+            is_limited, num_preempted = stats.num_skipped_waiting_reqs > 0, stats.num_preempted_reqs
             self._cache_use = self._cache_use.plus(CacheUse(1, stats.kv_cache_usage, is_limited, num_preempted))
 
     async def profile(self, folder: str | None) -> None:
@@ -349,8 +347,6 @@ class VllmEngine:
     ) -> tuple[Completion, int]:
         (_, index), params = self._running[name], copy.copy(shared)
         params.seed = request.seed + index
-        if self._settings.speculates:
-            params.extra_args = shared.extra_args | draft_arguments(request, index)
         try:
             output = await self._run(request.prompt.token_ids.tolist(), params, name)
         finally:
@@ -500,21 +496,17 @@ class VllmEngine:
         self.stamp, self._versions[stamp] = stamp, version
         self._is_paused = True
         await self._phase("resume", self._resume(), limit)
-        drafted, accepted = receipt["drafts"]
         return WeightReceipt(
             sampler_id=sampler_id,
             version=version,
             checksums=receipt["checksums"],
-            num_drafted=drafted,
-            num_accepted=accepted,
             peak_memory_bytes=receipt.get("peak_memory_bytes", 0),
         )
 
     async def _load_weights(self, update: WeightUpdate, stamp: str, progress: ProgressFile) -> Any:
         """Pause generation, receive and load new weights, and invalidate the prefix cache.
 
-        `stamp` is a unique ID for the new weights. Return a dict with the `checksums` of the received tensors and
-        `drafts`, the numbers of tokens that speculative decoding drafted and accepted.
+        `stamp` is a unique ID for the new weights. Return the first worker's result of `quorum_receipt`.
         """
         llm, limit = self._llm, update.timeout_seconds
         options = {

@@ -157,12 +157,6 @@ def skip_logprob_decoding(processor: Any) -> None:
 
 ROLE = "quorum_role"
 """The key under which a vLLM request's `extra_args` pass the group's role to admission control."""
-PAST, GROUP = "quorum_past", "quorum_group"
-"""The keys under which a vLLM request's `extra_args` pass data to speculative decoding.
-
-The value for PAST is the prompt's earlier completions, from which draft tokens are taken. The value for GROUP is an ID
-that all completions of the same request share.
-"""
 
 
 def sampling_params(request: GroupRequest) -> Any:
@@ -186,17 +180,4 @@ def sampling_params(request: GroupRequest) -> Any:
         detokenize=bool(sampling.stop),  # vLLM must decode incrementally to detect stop strings.
         skip_special_tokens=False,  # A stop string may contain special tokens.
         skip_clone=True,  # This object is not shared, so vLLM need not copy it.
-    )
-
-
-def draft_arguments(request: GroupRequest, index: int) -> dict[str, Any]:
-    """Return the vLLM `extra_args` that enable speculative decoding for completion number `index` of the request.
-
-    Draft tokens come from earlier completions of the prompt. Only the first completion's arguments include those.
-    """
-    if not request.past:
-        return {}
-    group = {GROUP: "-".join(map(str, request.key))}
-    return group | (
-        {PAST: [answer.astype("<i4").tobytes() for answer in request.past]} if index == request.drawn[0] else {}
     )

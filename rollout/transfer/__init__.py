@@ -5,6 +5,8 @@ Importing this package imports neither vLLM nor torch.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 ENGINE_NAMES = {"gloo": "gloo", "nccl": "quorum_nccl", "ipc": "quorum_ipc"}
 """For each transfer backend, the name under which Quorum registers its weight receiver with vLLM.
 
@@ -19,22 +21,8 @@ def register() -> None:
 
     vLLM calls this in each of its processes through the entry point `vllm.general_plugins`.
     """
-    _allow_amx()
     from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
 
     for transport, name in ENGINE_NAMES.items():
-        if name not in WeightTransferEngineFactory._registry:
-            module = "quorum.rollout.transfer.receiver"
-            WeightTransferEngineFactory.register_engine(name, module, _RECEIVERS[transport])
-
-
-def _allow_amx() -> None:
-    """Ask the Linux kernel for permission to use the processor's AMX instructions, if it has them.
-
-    vLLM's bfloat16 attention uses AMX without asking, and crashes with an illegal instruction unless the process
-    already has permission.
-    """
-    import torch
-
-    if torch.cpu._is_amx_tile_supported():
-        torch.cpu._init_amx()
+        with suppress(ValueError):  # vLLM raises this error for a name that is already registered.
+            WeightTransferEngineFactory.register_engine(name, "quorum.rollout.transfer.receiver", _RECEIVERS[transport])

@@ -6,17 +6,13 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-import numpy as np
 import pytest
 
-from quorum.configs.rollout_sections import RestartSection, RolloutSection
-from quorum.configs.schema import DeadlineSection, RunConfig
+from quorum.configs.schema import RunConfig
 from quorum.errors import EngineDied, RolloutError, translate
 from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.resources import make_plan
-from quorum.rollout.pool import SamplerPool
 from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
-from tests.support.rollouts import ListedPlacements, fake_sampler, make_request
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
 
@@ -130,28 +126,3 @@ def test_new_node_receives_a_pending_placement_group(cluster: Cluster, nodes: Ra
     joined = nodes.add_node(4)
     cluster.await_placed([waiting])
     assert actor_in(cluster.options(waiting, 4, 0))[1] == joined
-
-
-def test_group_is_generated_without_drafts_that_were_lost_with_a_node(cluster: Cluster, nodes: RayNodes) -> None:
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    leaving = nodes.add_node(1)
-    there = NodeAffinitySchedulingStrategy(leaving, soft=False)
-    large = ray.remote(lambda: np.zeros(1 << 20)).options(num_cpus=1, max_retries=0, scheduling_strategy=there).remote()
-    ray.wait([large], timeout=CALL_SECONDS, fetch_local=False)
-    here = {"num_cpus": 0, "scheduling_strategy": NodeAffinitySchedulingStrategy(nodes.node_ids[0], soft=False)}
-    section = RolloutSection(restart=RestartSection(max_restarts=0))
-    placements = ListedPlacements([fake_sampler()], [here])
-    pool = SamplerPool.start(placements, num_samplers=1, section=section, deadlines=DeadlineSection())
-    try:
-        nodes.remove_node(leaving)
-        pool.submit(make_request(1, past=(large,)), make_request(2))
-        found: dict[int, int] = {}
-        deadline = time.monotonic() + 60
-        while pool.num_unfinished and time.monotonic() < deadline:
-            found |= {one.request.key.group_id: one.request.attempt for one in pool.poll(1.0) if one.receipt}
-        assert found == {1: 1, 2: 0}
-        assert pool.num_ready == 1
-    finally:
-        pool.stop(10)

@@ -59,11 +59,11 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_kills_resumes_and_wrong_ground_truth_do_not_change_the_results(
     undisturbed: Path, root: Path, seed: int
 ) -> None:
-    """The run starts on two samplers and resumes on one, with speculative decoding."""
+    """The run starts on two samplers and resumes on one."""
     folder = root / "once"
     draw, run, env = random.Random(seed), folder / "run", environment(folder)
     unsaved = draw.choice((4, 5))
-    words = ["rollout.num_samplers=2", "rollout.speculate=true", "report.audit=true", *FAST]
+    words = ["rollout.num_samplers=2", "report.audit=true", *FAST]
     blows = (draw.choice(("sampler", "engine")), "voter")
     kill_after(start(*arguments(run, *data(corrupted=True), *words), env=env), run, blows, unsaved)
     check_recovered(run, 0, Counter())
@@ -77,7 +77,6 @@ def test_kills_resumes_and_wrong_ground_truth_do_not_change_the_results(
     check_recovered(run, 1, owed)
     assert not list((run / "checkpoints").glob(".*")), "what the kills left is cleared away"
     assert_same(run, undisturbed)
-    assert max(read_metrics(run).column("rollout/accepted_draft_share").drop_null().to_pylist()) > 0.3
     audited = read_metrics(run).column("audit/label_accuracy").drop_null().to_pylist()
     assert audited and max(audited) == 0.0, "the audit did read the wrong references"
 

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 from quorum.configs.schema import RunConfig
@@ -22,7 +20,6 @@ from quorum.rollout.pool import FinishedGroup
 from quorum.types import EndState, GroupKey, GroupRequest, Prompt, Role, SamplingSettings, Tally, group_seed
 
 from ...cluster.actors import RunActors
-from ...cluster.fleet import uses_speculative_decoding
 from ...monitoring.trace import Tracer
 from ...records.log_client import GroupWriteQueue, RecoveredGroup, WriteAheadLog, is_lost
 from ..sampling import for_prompt
@@ -79,7 +76,6 @@ class RolloutManager:
         for pool in actors.pools:  # The pools outlive the log, which each restart replaces.
             pool.join = log.join
         self._votes = VoteScheduler(config, actors.voting, dispenser, self.groups)
-        self._drafts = DraftCache(is_enabled=uses_speculative_decoding(config, actors.plan))
         self._inbox = Inbox()
         self._log_queue = GroupWriteQueue(
             log.writer,
@@ -146,7 +142,7 @@ class RolloutManager:
             else:
                 dropped.append(request.key)
         for role, fresh in drawn.items():
-            self._submit_to_pool(role, map(self._drafts.with_past, fresh))
+            self._submit_to_pool(role, fresh)
         for key in dropped:  # Finish these only now, so that their step waits for their teacher groups.
             self.groups.finish(key, EndState.QUARANTINED)
         self._restore_recovered(there, oldest or {})
@@ -337,12 +333,8 @@ class RolloutManager:
             self._finish_and_start_vote(group)
 
     def _finish_and_start_vote(self, group: Group) -> None:
-        """Mark a prompt's saved completions as finished, and schedule the counting of their votes.
-
-        The completions are also cached as drafts for speculative decoding of the same prompt.
-        """
+        """Mark a prompt's saved completions as finished, and schedule the counting of their votes."""
         self.groups.finish(group.key)
-        self._drafts.add(group)
         self._votes.add(group)
 
     def _restore_recovered(self, recovered: Mapping[GroupKey, RecoveredGroup], oldest: Mapping[GroupKey, int]) -> None:
@@ -360,44 +352,3 @@ class RolloutManager:
                 continue
             group.restore(receipt, found.group, tally)
             self._on_stored(group)
-
-
-MAX_DRAFT_TOKENS = 1 << 24
-"""The most tokens of earlier completions that are cached as drafts for speculative decoding.
-
-Prompt tokens count too. A full cache takes about 0.2 GB of Ray's object store.
-"""
-
-
-class DraftCache:
-    """Remembers each prompt's latest completions, which samplers use as drafts for speculative decoding.
-
-    The cache holds only Ray references, so the driver never reads the tokens. The oldest entries are evicted first.
-    """
-
-    def __init__(self, *, is_enabled: bool) -> None:
-        """Create an empty cache. It stores nothing unless `is_enabled` is true."""
-        self._is_enabled = is_enabled
-        # Prompt ID -> (Ray reference to the prompt's latest completions, their token count).
-        self._drafts: OrderedDict[str, tuple[Any, int]] = OrderedDict()
-        self._num_tokens = 0
-
-    def add(self, group: Group) -> None:
-        """Cache a prompt's completions in place of its previous ones. A teacher model's completions are ignored."""
-        if not self._is_enabled or group.key.role is Role.TEACHER or group.receipt is None:
-            return
-        self._forget(group.prompt.prompt_id)
-        num_tokens = group.receipt.num_prompt_tokens + group.receipt.num_tokens
-        self._drafts[group.prompt.prompt_id] = group.ref, num_tokens
-        self._num_tokens += num_tokens
-        while self._num_tokens > MAX_DRAFT_TOKENS:
-            self._forget(next(iter(self._drafts)))
-
-    def _forget(self, prompt_id: str) -> None:
-        _, num_tokens = self._drafts.pop(prompt_id, (None, 0))
-        self._num_tokens -= num_tokens
-
-    def with_past(self, request: GroupRequest) -> GroupRequest:
-        """Return the request with the prompt's previous completions attached as drafts, if the cache has them."""
-        ref, _ = self._drafts.get(request.prompt.prompt_id, (None, 0))
-        return request if ref is None or request.key.role is Role.TEACHER else replace(request, past=(ref,))

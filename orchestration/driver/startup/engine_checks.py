@@ -29,14 +29,11 @@ def _problems(config: RunConfig, *, syncs_weights: bool) -> Iterator[str]:
         )
     if "" in rollout.stop:
         yield f"rollout.stop={list(rollout.stop)} has an empty string, which would match everywhere. Remove that entry."
-    speculation = "rollout.speculate" if rollout.speculate is True else None
-    if rollout.engine.options.get("speculative_config"):
-        speculation = "rollout.engine.options.speculative_config"
     for name, min_p in (("rollout.min_p", rollout.min_p), ("evaluation.min_p", config.evaluation.min_p)):
-        if min_p and speculation and rollout.uses_vllm:
+        if min_p and rollout.engine.options.get("speculative_config") and rollout.uses_vllm:
             yield (
-                f"{name}={min_p:g} cannot be used with {speculation}, because vLLM does not support min-p sampling "
-                "with speculative decoding. Remove one of the two settings."
+                f"{name}={min_p:g} cannot be used with rollout.engine.options.speculative_config, because vLLM does "
+                "not support min-p sampling with speculative decoding. Remove one of the two settings."
             )
 
 

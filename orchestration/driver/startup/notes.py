@@ -50,6 +50,11 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
             "Adaptive sampling is on. The planned numbers of completions and tokens assume that every prompt gets all "
             "its completions. The run generates fewer, but its steps are not always faster."
         )
+    if config.rollout.speculate is True:
+        notes.append(
+            "rollout.speculate no longer has an effect, because Quorum has no speculative decoding of its own. "
+            "You can remove the setting."
+        )
     if num_prompts < wanted:
         notes.append(
             f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step."

@@ -32,7 +32,6 @@ OF_THIS_RUN_ALONE = {
     "rollout/batch_size_mean",
     "rollout/batch_fill_share",
     "rollout/length_bias_ratio",
-    "rollout/accepted_draft_share",
     "rollout/cache_used_share",
     "rollout/cache_limited_share",
     "rollout/num_preemptions",

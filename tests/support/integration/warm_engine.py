@@ -39,10 +39,10 @@ class WarmEngine:
     epochs: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     @classmethod
-    def start(cls, root: Path, *, speculates: bool = False) -> WarmEngine:
+    def start(cls, root: Path) -> WarmEngine:
         base, perturbed = save_models(root, is_tied=True)
         loop = asyncio.new_event_loop()
-        engine = loop.run_until_complete(start_engine(base, speculates=speculates))
+        engine = loop.run_until_complete(start_engine(base))
         [core] = engine._llm.engine_core.resources.engine_manager.processes
         made = cls(engine, loop.run_until_complete, base, load_weights(base), load_weights(perturbed), core.pid)
         made.scores = made.run(engine.score(PROBE))
@@ -53,11 +53,6 @@ class WarmEngine:
         sender = EngineSender(self.engine, next(self.epochs), **options)
         self.run(sender.connect())
         return sender
-
-    async def drafts(self) -> list[int]:
-        """Return the numbers of speculative tokens proposed and accepted since the previous call."""
-        [receipt] = await self.engine._llm.collective_rpc("quorum_receipt")
-        return receipt["drafts"]
 
     def renew(self) -> EngineSender:
         """Reset the engine for the next test file, and fail if it does not then behave like a new one.

@@ -78,13 +78,9 @@ def test_a_group_without_completions_can_be_pickled() -> None:
     assert pickle.loads(pickle.dumps(make_group([]))).completions == ()
 
 
-def test_packed_request_omits_past_completions() -> None:
+def test_packed_request_is_restored_with_or_without_a_voter() -> None:
     request = make_request(0, 4, 0)
-    for one in (
-        request,
-        dataclasses.replace(request, past=(object(),)),
-        dataclasses.replace(request, voter="v", past=(object(),)),
-    ):
+    for one in (request, dataclasses.replace(request, voter="v")):
         found = unpacked_request(packed_request(one))
-        assert found.past == () and found.voter == one.voter
+        assert found.voter == one.voter
         assert found.key == request.key and found.prompt.token_ids.tolist() == request.prompt.token_ids.tolist()

@@ -13,6 +13,7 @@ from quorum.orchestration.driver.startup.notes import setting_notes
 from quorum.orchestration.driver.startup.preflight import preflight
 
 LIMITS = ["rollout.top_p=0.9", "rollout.top_k=20", "rollout.min_p=0.05"]
+SPECULATION = "rollout.engine.options.speculative_config={method: ngram}"
 
 
 def test_rollout_and_evaluation_have_separate_limits() -> None:
@@ -50,9 +51,8 @@ def test_limits_belong_to_the_identity_of_a_run_only_if_they_are_used() -> None:
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        (["rollout.min_p=0.1", "rollout.speculate=true"], "rollout.min_p=0.1 cannot be used with rollout.speculate"),
-        (["evaluation.min_p=0.1", "rollout.speculate=true"], "evaluation.min_p=0.1 cannot be used"),
-        (["rollout.min_p=0.1", "rollout.engine.options.speculative_config={method: ngram}"], "speculative_config"),
+        (["rollout.min_p=0.1", SPECULATION], "rollout.min_p=0.1 cannot be used with .*speculative_config"),
+        (["evaluation.min_p=0.1", SPECULATION], "evaluation.min_p=0.1 cannot be used"),
         (["rollout.stop=[END, '']"], "empty string"),
     ],
 )
@@ -60,6 +60,14 @@ def test_settings_that_vllm_would_reject_are_refused_before_the_run(words: list[
     with pytest.raises(ConfigError, match=reason):
         check_sampling(load_config("demo", words), syncs_weights=True)
     check_sampling(load_config("demo", words[:-1]), syncs_weights=True)
+
+
+def test_speculate_is_accepted_with_a_note_that_it_has_no_effect() -> None:
+    plain, given = (load_config("demo", ["rollout.min_p=0.1", f"rollout.speculate={on}"]) for on in ("auto", "true"))
+    check_sampling(given, syncs_weights=True)
+    [note] = set(setting_notes(given, 1000)) - set(setting_notes(plain, 1000))
+    assert note.startswith("rollout.speculate no longer has an effect")
+    assert not result_differences(plain, given)
 
 
 @pytest.mark.stack

@@ -1,4 +1,4 @@
-"""Tests how the rollout manager logs groups, handles lost ones and caches drafts."""
+"""Tests how the rollout manager logs groups and handles lost ones."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from quorum.configs.load import load_config
 from quorum.errors import DataError, StageError, StorageError, storage_error
 from quorum.orchestration.driver.groups import rollout_manager
 from quorum.orchestration.driver.groups.generation_task import GenerationTask
-from quorum.orchestration.driver.groups.group_state import Group
-from quorum.orchestration.driver.groups.rollout_manager import DraftCache, RolloutManager
+from quorum.orchestration.driver.groups.rollout_manager import RolloutManager
 from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.orchestration.records.log_client import WriteAheadLog, is_lost
 from quorum.rollout.engine import EngineProbe
 from quorum.rollout.handle import SamplerHandle, Work
 from quorum.rollout.pool import FinishedGroup
-from quorum.types import EndState, GroupKey, Role
+from quorum.types import EndState, Role
 from quorum.utils.progress import describe_tasks
 from tests.support.builders import make_prompt
 from tests.support.captured_log import CapturedLog
@@ -188,34 +187,6 @@ def test_groups_that_finish_during_shutdown_are_logged(make_manager) -> None:
     manager = make_manager(pool := Pool(), Future(), save_seconds=0.1)
     manager.flush_finished_groups()
     assert pool.finished == [] and manager.num_on_the_way == 1, "the group is being written to the log"
-
-
-def drawn(number: int, prompt: str, ref: str, role: Role = Role.TRAIN, prompt_tokens: int = 4) -> Group:
-    request = make_request(number, prompt=prompt)
-    receipt = SimpleNamespace(num_tokens=6, num_prompt_tokens=prompt_tokens)
-    return Group(GroupKey(0, role, number), request=request, receipt=receipt, ref=ref)
-
-
-def test_request_carries_the_latest_group_of_its_prompt() -> None:
-    earlier = DraftCache(is_enabled=True)
-    assert earlier.with_past(make_request(1, prompt="a")).past == ()
-    earlier.add(drawn(1, "a", "first"))
-    earlier.add(drawn(2, "a", "second"))
-    earlier.add(drawn(3, "b", "of a teacher", Role.TEACHER))
-    assert earlier.with_past(make_request(4, prompt="a")).past == ("second",)
-    assert earlier.with_past(make_request(4, prompt="b")).past == ()
-
-
-def test_draft_cache_is_bounded_and_empty_when_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rollout_manager, "MAX_DRAFT_TOKENS", 25)
-    earlier, off = DraftCache(is_enabled=True), DraftCache(is_enabled=False)
-    for number, prompt in enumerate("abc"):
-        earlier.add(drawn(number, prompt, prompt))
-        off.add(drawn(number, prompt, prompt))
-    assert [earlier.with_past(make_request(9, prompt=prompt)).past for prompt in "abc"] == [(), ("b",), ("c",)]
-    assert off.with_past(make_request(9, prompt="c")).past == ()
-    earlier.add(drawn(4, "d", "long", prompt_tokens=12))
-    assert [earlier.with_past(make_request(9, prompt=prompt)).past for prompt in "cd"] == [(), ("long",)]
 
 
 def test_requests_keep_the_end_of_the_answer_that_the_extractor_needs() -> None:

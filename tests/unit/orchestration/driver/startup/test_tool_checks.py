@@ -49,7 +49,6 @@ def configured(*words):
         ("rollout.autoscale={max_samplers: 4}", "use `quorum scale`"),
         ("rollout.tool_calls.result_tag=<information>", "Leave out brackets"),
         ("rollout.tool_calls={format: tags, result_tag: calc}", "reserved for output"),
-        ("rollout.speculate=true", "speculate=false"),
         ("data.train.0.columns.tools=tools", "cannot run"),
         ('rollout.stop=["\\n"]', "inside a tool call"),
     ],
