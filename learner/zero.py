@@ -80,7 +80,8 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
         "timers": {"throughput": {"enabled": False}},  # The timer would synchronize the device at every forward pass.
     }
     if low_precision:
-        config["data_types"] = {"grad_accum_dtype": "fp32"}
+        # ZeRO-3 would keep some models' routers in float32, unlike the other stages and earlier checkpoints.
+        config["data_types"] = {"grad_accum_dtype": "fp32", "keep_in_fp32_modules": []}
         config["communication_data_type"] = "fp32"  # Reducing in bfloat16 would round away part of the gradient.
         if device == "cpu" and (section.num_ranks, section.stage, section.offload) == (1, 2, "none"):
             # One rank has nothing to sum. These options avoid four copies of the gradient per micro-batch.
@@ -213,23 +214,18 @@ class ZeroEngine:
         self._engine, *_ = deepspeed.initialize(model=module, model_parameters=trained, config=config)
         gradient_bytes = 4 * sum(sizes)
         is_float32 = weights_dtype(section) == torch.float32
-        if is_float32 and section.stage and section.offload == "none":
+        if is_float32 and section.stage in (1, 2) and section.offload == "none":
             self._drop_masters()
         # With one rank and ZeRO off, DeepSpeed's gradient reduction would only copy every gradient needlessly.
         self._skips_reduction = section.stage == 0 and self.world_size == 1
         self._coalesces = section.stage == 2 and is_float32 and gradient_bytes <= MAX_COALESCED_BYTES
 
     def _drop_masters(self) -> None:
-        """Save memory by making DeepSpeed's master weights share storage with the model's float32 weights."""
+        """Save memory by making the master weights share storage with the model's float32 weights, as ZeRO-3 does."""
         optimizer = self._engine.optimizer
-        if self.section.stage == 3:
-            weights = optimizer.fp16_partitioned_groups_flat
-        else:
-            weights = [shares[dist.get_rank()] for shares in optimizer.parallel_partitioned_bit16_groups]
-        for master, own in zip(self._masters(), weights, strict=True):
-            master.data = own.detach()
-        if self.section.stage < 3:
-            optimizer._link_all_hp_params()
+        for master, shares in zip(self._masters(), optimizer.parallel_partitioned_bit16_groups, strict=True):
+            master.data = shares[dist.get_rank()].detach()
+        optimizer._link_all_hp_params()
 
     def _masters(self) -> list[Tensor]:
         """Return the float32 master weights that Adam updates on this rank. Without ZeRO, these are the parameters."""
@@ -370,8 +366,6 @@ class ZeroEngine:
         optimizer.local_overflow = False
         if self.section.stage == 3:  # The norm includes the padding, which no backward pass overwrites.
             optimizer.grad_partitions_flat_buffer.zero_()
-        else:  # With offload, DeepSpeed would add the next gradient to the discarded one.
-            optimizer.averaged_gradients.update(dict.fromkeys(optimizer.averaged_gradients))
         assert optimizer.overflow, "DeepSpeed did not skip the step with the discarded gradient."
 
     @contextlib.contextmanager
@@ -431,7 +425,7 @@ class ZeroEngine:
         `client_state` is extra data to store, which `load` returns. With `omits_frozen`, parameters that are not
         trained are left out.
         """
-        state = {"quorum": client_state, "universal_checkpoint_info": {"universal_checkpoint_version": 0.2}}
+        state = {"quorum": client_state}
         omitted = self._frozen_names() if omits_frozen else set()
 
         def omit(_: nn.Module, weights: dict[str, Tensor], *__: Any) -> None:
@@ -585,8 +579,9 @@ def to_universal(directory: Path, into: Path) -> None:
     from concurrent.futures import ProcessPoolExecutor
     from multiprocessing import get_context
 
-    from deepspeed.checkpoint import ds_to_universal
+    from deepspeed.checkpoint import aio_io, ds_to_universal
 
+    aio_io.available = lambda: False  # DeepSpeed would compile its operator for asynchronous I/O.
     # DeepSpeed would fork its workers, which is unsafe because this process has threads and may use CUDA.
     ds_to_universal.ProcessPoolExecutor = functools.partial(ProcessPoolExecutor, mp_context=get_context("spawn"))
     num_bytes = sum(path.stat().st_size for path in (directory / CHECKPOINT_TAG).iterdir())
