@@ -59,8 +59,8 @@ FAULTS = (
     Fault(
         "samplers answer with old weights",
         "rollout/transfer/receiver.py",
-        "return type(self.model).load_weights(self.model, tensors)",
-        "return set()",
+        "            load(tensors)\n",
+        "            pass\n",
         f"{_STACK}/test_in_flight.py",
     ),
     Fault(

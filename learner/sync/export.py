@@ -125,11 +125,9 @@ def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Ite
     """Yield each checkpoint tensor of `parts` as a (name, tensor) pair, in the dtype in which it is sent.
 
     Consecutive parts are gathered together up to `max_bytes`, and a larger part is gathered alone. Under ZeRO-3 this is
-    a collective: every rank must iterate to the end.
+    a collective: every rank must iterate to the end. On a GPU, read the tensors on the current CUDA stream.
     """
-    # vLLM's NCCL producer resumes this generator on alternating CUDA streams, so no stream order can be assumed.
-    is_cuda = engine.device.type == "cuda"
-    if is_cuda:
+    if engine.device.type == "cuda":
         torch.cuda.synchronize()  # The optimizer may still be writing on another stream.
     together: list[Part] = []
     used = 0
@@ -138,22 +136,11 @@ def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Ite
         if together and (part is None or used + size > max_bytes):
             with engine.gathered([source for one in together for source in one.sources]):
                 tensors = [named for one in together for named in one.read()]
-                if is_cuda:
-                    torch.cuda.current_stream().synchronize()  # Finish the merges and casts.
-            yield from map(_record_current_stream, tensors) if is_cuda else tensors
+            yield from tensors
             together, used, tensors = [], 0, []  # Free the tensors before the next gather.
         if part is not None:
             together.append(part)
             used += size
-
-
-def _record_current_stream(named: tuple[str, Tensor]) -> tuple[str, Tensor]:
-    """Return the (name, tensor) pair unchanged, after marking the tensor as in use by the current CUDA stream.
-
-    The mark keeps torch from reusing the tensor's memory before the stream has finished reading it.
-    """
-    named[1].record_stream(torch.cuda.current_stream())
-    return named
 
 
 def adapter_matrices(parts: Sequence[Part]) -> list[Part]:

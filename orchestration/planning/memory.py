@@ -338,22 +338,27 @@ class TransferBytes(NamedTuple):
 def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
     """Return upper bounds for the GPU buffers that vLLM's weight transfer allocates on the sender and the receiver.
 
-    Tensors are sent in buckets and are never split, so the largest tensor can exceed the bucket size. Every sampler
-    worker receives whole tensors, regardless of the tensor parallel size.
+    A tensor can span several buckets, but both sides also hold it whole. Every sampler worker receives whole tensors,
+    regardless of the tensor parallel size. A sampler that quantizes its weights builds each layer again before it
+    replaces the old one.
     """
     width = FLOAT if config.rollout.dtype == "float32" else HALF
     bucket = min(min(config.sync.bucket_mib, DEVICES["cuda"].bucket_mib) * 2**20, width * shape.num_parameters)
     largest = width * shape.largest_published
     of_layer = max(math.prod(size) for _, size in shape.parameters if size != (shape.vocabulary, shape.hidden))
     gathered, merging = width * of_layer, 2 * FLOAT * of_layer if config.learner.lora.rank else 0
+    is_quantized = any(config.rollout.engine.options.get(name) for name in ("quantization", "quantization_config"))
+    loading = 2 * largest if is_quantized else largest
     by_nccl = TransferBytes(
-        sender=2 * largest + 4 * bucket + 2 * gathered + merging, receiver=largest + 3 * bucket + 2 * gathered
+        sender=2 * largest + 4 * bucket + 2 * gathered + merging, receiver=loading + 3 * bucket + 2 * gathered
     )
     if not config.cluster.colocate:
         return by_nccl
     chunk, teacher = max(bucket, largest), started_teacher(config)
     to_teacher = by_nccl.sender if teacher is not None and teacher.is_average else 0  # A teacher has dedicated GPUs.
-    return TransferBytes(sender=max(2 * chunk + bucket + gathered + merging, to_teacher), receiver=chunk)
+    return TransferBytes(
+        sender=max(2 * chunk + bucket + gathered + merging, to_teacher), receiver=loading + bucket + gathered
+    )
 
 
 def _buckets(policy: Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]:

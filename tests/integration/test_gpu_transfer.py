@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from quorum.errors import EngineTimeout, WeightSyncError
 from quorum.learner.sync.transfer import PolicyWeights
@@ -180,10 +179,44 @@ def test_twenty_membership_changes_leak_no_communicator(make_rig: MakeRig) -> No
 
 def test_nccl_chunks_follow_the_bucket_size_and_not_the_largest_tensor(make_rig: MakeRig) -> None:
     rig = make_rig("nccl")
-    [worker] = rig.add_sampler(0).workers
+    rig.add_sampler(0)
     rig.sync.publish(0)
-    largest, *others = worker.model.chunk_bytes
-    assert (largest, max(others)) == (4096, 1024 + 512), "vLLM ends a chunk with the tensor that exceeds the bucket"
+    assert [[size for _, size in one.buffers] for one in rig.nccl.communicators] == [[1024] * 44] * 2
+
+
+CUTS = {
+    "tensors end with their chunks": (256, 256, 512, 256),
+    "tensors span several chunks": (700, 3, 1500, 255, 2),
+    "only padding fits after a tensor": (253, 256, 1, 509),
+    "empty tensors follow full chunks": (256, 0, 256, 0),
+    "one chunk holds everything": (5, 7),
+}
+"""Models that differ in where their chunks of 256 values end, as the numbers of values in their tensors."""
+
+
+@pytest.mark.parametrize("cut", CUTS)
+@pytest.mark.parametrize(("backend", "slot"), [("nccl", 0), ("ipc", 0), ("ipc", 1)])
+def test_ranks_stay_in_step_with_a_rank_that_has_no_sampler(
+    make_rig: MakeRig, backend: str, slot: int, cut: str
+) -> None:
+    """The rig fails if one rank gathers parameters while the other is in any other collective."""
+    rig = make_rig(backend, sizes=CUTS[cut])
+    sampler = rig.add_sampler(slot)
+    for version in range(2):
+        rig.sync.publish(version)
+        assert rig.has_weights(sampler)
+    assert len(rig.ranks.transfers) == 2 and not rig.ipc.held
+    assert_learner_is_intact(rig)
+
+
+@pytest.mark.parametrize("backend", ["nccl", "ipc"])
+def test_update_that_omits_a_parameter_is_refused(make_rig: MakeRig, backend: str) -> None:
+    rig = make_rig(backend)
+    rig.ranks.model.append(torch.zeros(4))  # The sampler will expect it, but the learner has planned its transfer.
+    sampler = rig.add_sampler(0)
+    rig.sync.publish(0)
+    assert "did not load 1 parameters" in rig.lost[sampler.sampler_id] and not rig.ipc.held
+    assert_learner_is_intact(rig)
 
 
 @pytest.mark.parametrize("slot", [0, 1])
@@ -195,7 +228,7 @@ def test_only_the_rank_beside_a_replacement_shares_an_ipc_buffer(make_rig: MakeR
     replacement = rig.add_sampler(slot)
     rig.sync.publish(0)
     assert rig.has_weights(replacement)
-    assert rig.ipc.exporters[2:] == [slot] and not rig.ipc.held
+    assert rig.ipc.opened[2:] == [slot] and not rig.ipc.held
     assert_learner_is_intact(rig)
 
 
@@ -234,50 +267,28 @@ def test_ipc_chunk_of_a_refused_update_is_not_loaded_into_the_next_one(make_rig:
     assert sum(sampler.workers[0].model.chunk_bytes) == sum(one.nbytes for one in rig.ranks.model.parameters())
 
 
-class StreamChecker(TorchDispatchMode):
-    """Records each read of a tensor on another CUDA stream than the one that computed it, and what made it unsafe."""
+class StreamRecorder(TorchDispatchMode):
+    """Records the CUDA stream of every operation that is not a view."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.num_crossings = 0
-        self.problems: set[str] = set()
-        self._origins: dict[int, Any] = {}
-
-    def record_stream(self, tensor: torch.Tensor, stream: fake_cuda.Stream) -> None:
-        if origin := self._origins.get(tensor.untyped_storage().data_ptr()):
-            origin.readers.append(stream)
+        self.streams: list[fake_cuda.Stream] = []
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result, stream = function(*args, **(kwargs or {})), PROCESS.stream
-        if function.is_view:
-            return result
-        for tensor in filter(torch.is_tensor, tree_leaves(args)):
-            origin = self._origins.get(tensor.untyped_storage().data_ptr())
-            if origin and origin.stream is not stream:
-                self.num_crossings += 1
-                if origin.stream.num_synchronized == origin.num_synchronized:
-                    self.problems.add("read before it was complete")
-                if stream not in origin.readers and not origin.is_permanent:
-                    self.problems.add("memory may be reused during the read")
-        # Keeping the result alive makes its address unique.
-        origin = SimpleNamespace(stream=stream, num_synchronized=stream.num_synchronized, readers=[], tensor=result)
-        origin.is_permanent = function._schema.is_mutable  # Only parameters are written in place.
-        self._origins[result.untyped_storage().data_ptr()] = origin
-        return result
+        if not function.is_view:
+            self.streams.append(PROCESS.stream)
+        return function(*args, **(kwargs or {}))
 
 
-def test_weights_are_complete_and_protected_when_another_stream_packs_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_weights_are_cast_and_packed_on_one_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`read_parts` relies on this, because it neither waits for its casts nor protects their memory."""
     from vllm.distributed.weight_transfer.packed_tensor import packed_nccl_broadcast_producer
 
     fake_cuda.install(monkeypatch)
     model = torch.nn.ParameterList(torch.zeros(128) for _ in range(40))
     engine: Any = SimpleNamespace(device=torch.device("cuda"), gathered=lambda _: contextlib.nullcontext())
-    weights, checker = PolicyWeights(model, engine, "bfloat16", 2048), StreamChecker()
-    monkeypatch.setattr(torch.Tensor, "record_stream", lambda tensor, stream: checker.record_stream(tensor, stream))
-    with checker:
-        for parameter in model.parameters():
-            parameter.data.add_(1)  # The optimizer writes on the default stream.
-        group = SimpleNamespace(broadcast=lambda *_, **__: None)
+    weights = PolicyWeights(model, engine, "bfloat16", 2048)
+    group = SimpleNamespace(device=torch.device("cpu"), broadcast=lambda *_, **__: None)
+    with StreamRecorder() as recorder:
         packed_nccl_broadcast_producer(iter(weights), group, 0, lambda named: named[1], 2048)
-    assert checker.num_crossings > 0
-    assert checker.problems == set()
+    assert len(recorder.streams) >= 80 and set(recorder.streams) == {PROCESS.default_stream}

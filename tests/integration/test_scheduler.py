@@ -23,7 +23,7 @@ def test_a_burst_that_overfills_the_cache_repeats_little_work(config: Any) -> No
     """vLLM alone computes 107,925 tokens in 714 passes. Without any preemption, it computes 88,923."""
     counts = run(make_scheduler(config, 585, admits=True), burst(0))
     assert counts.tokens <= 94_000 and counts.passes <= 880
-    assert sum(one.prefix_cache_stats.preempted_requests for one in counts.stats) == counts.preemptions
+    assert sum(one.num_preempted_reqs for one in counts.stats) == counts.preemptions
     assert 0.5 < sum(one.num_skipped_waiting_reqs > 0 for one in counts.stats) / counts.passes < 0.9
     assert max(one.kv_cache_usage for one in counts.stats) > 0.9
 

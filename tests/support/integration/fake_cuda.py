@@ -12,8 +12,8 @@ import threading
 import time
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
@@ -125,19 +125,40 @@ class FakeNccl:
 
 
 class Stream:
-    """A CUDA stream. It counts its synchronizations, so that a test can tell which work has finished."""
-
-    cuda_stream = 0
+    """A CUDA stream. Only broadcasts are deferred, so waiting for an event blocks the thread at once."""
 
     def __init__(self) -> None:
         self.pending: list[Callable[[], None]] = []
         """One blocking call for each enqueued broadcast."""
-        self.num_synchronized = 0
+        self._outer: list[Stream] = []
+
+    def __enter__(self) -> None:
+        self._outer.append(PROCESS.stream)
+        PROCESS.stream = self
+
+    def __exit__(self, *_: object) -> None:
+        PROCESS.stream = self._outer.pop()
 
     def synchronize(self) -> None:
         while self.pending:
             self.pending.pop(0)()
-        self.num_synchronized += 1
+
+    def wait_stream(self, other: Stream) -> None:
+        other.synchronize()
+
+    def wait_event(self, event: Event) -> None:
+        event.synchronize()
+
+
+class Event:
+    """A CUDA event, which stands for the broadcasts that a stream held when the event was recorded."""
+
+    def record(self, stream: Stream | None = None) -> None:
+        self._pending = list((stream or PROCESS.stream).pending)
+
+    def synchronize(self) -> None:
+        for wait in self._pending:
+            wait()
 
 
 class _Process(threading.local):
@@ -146,19 +167,11 @@ class _Process(threading.local):
     def __init__(self) -> None:
         self.gpu = 0
         self.stream = self.default_stream = Stream()
-        self.side_streams = (Stream(), Stream())
+        self.side_streams = (Stream(), Stream(), Stream())
 
     def synchronize(self) -> None:
         for stream in (self.default_stream, *self.side_streams):
             stream.synchronize()
-
-    @contextmanager
-    def use_stream(self, stream: Stream) -> Iterator[None]:
-        before, self.stream = self.stream, stream
-        try:
-            yield
-        finally:
-            self.stream = before
 
 
 PROCESS = _Process()
@@ -168,8 +181,8 @@ class FakeIpc:
     """Replaces torch's sharing of CUDA tensors. As in torch, an export is freed when its counter is exactly zero."""
 
     def __init__(self) -> None:
-        self.exporters: list[int] = []
-        """The GPU of each export."""
+        self.opened: list[int] = []
+        """The GPU of each export that a receiver has opened."""
         self.held: dict[int, torch.Tensor] = {}
         """The exported buffers that have not been freed, by export number."""
         self._counters: dict[int, int] = {}
@@ -178,13 +191,13 @@ class FakeIpc:
 
     def export(self, tensor: torch.Tensor) -> tuple[None, tuple[Any, ...]]:
         number = next(self._numbers)
-        self.exporters.append(PROCESS.gpu)
         self._counters[number], self._gpus[number], self.held[number] = 1, PROCESS.gpu, tensor
         values = {"ref_counter_handle": b"counters", "ref_counter_offset": number}
         return None, tuple(values.get(name) for name in _HANDLE_FIELDS)
 
     def open(self, *handle: Any) -> torch.Tensor:
         number = handle[_HANDLE_FIELDS.index("ref_counter_offset")]
+        self.opened.append(self._gpus[number])
         mapping = self.held[number].detach()
         weakref.finalize(mapping, self.release, b"counters", number)
         return mapping
@@ -199,29 +212,39 @@ class FakeIpc:
                 del self.held[number]
 
 
-def install(monkeypatch: pytest.MonkeyPatch) -> tuple[FakeNccl, FakeIpc]:
-    """Replace NCCL and CUDA for the rest of the test. Return the fakes, which record how they were used."""
+def install(monkeypatch: pytest.MonkeyPatch, device: str = "cpu") -> tuple[FakeNccl, FakeIpc]:
+    """Replace NCCL and CUDA for the rest of the test. Return the fakes, which record how they were used.
+
+    Tensors that vLLM allocates on a GPU are placed on `device`.
+    """
     from vllm.distributed.device_communicators import pynccl
     from vllm.distributed.weight_transfer import packed_tensor
 
-    nccl, ipc, empty = FakeNccl(), FakeIpc(), torch.empty
+    nccl, ipc, empty, connect = FakeNccl(), FakeIpc(), torch.empty, pynccl.PyNcclCommunicator.__init__
 
-    def empty_on_cpu(*size: Any, **options: Any) -> torch.Tensor:
-        return empty(*size, **(options | {"device": "cpu"} if options.get("device") == "cuda" else options))
+    def empty_without_gpu(*size: Any, **options: Any) -> torch.Tensor:
+        is_on_gpu = str(options.get("device")).startswith("cuda")
+        return empty(*size, **(options | {"device": device} if is_on_gpu else options))
 
     for owner, name, fake in [
         (pynccl, "NCCLLibrary", lambda _: nccl),
         (pynccl, "current_stream", lambda: PROCESS.stream),
-        (packed_tensor, "_get_streams", lambda *_: PROCESS.side_streams),
+        (pynccl.PyNcclCommunicator, "__init__", lambda self, group, **_: connect(self, group, device)),
+        (pynccl.PyNcclCommunicator, "_stream_handle", lambda *_: 0),
+        (packed_tensor, "_get_streams", lambda _, count: PROCESS.side_streams[:count]),
         (packed_tensor, "reduce_tensor", ipc.export),
-        (torch.multiprocessing.reductions, "rebuild_cuda_tensor", ipc.open),
+        (packed_tensor, "rebuild_cuda_tensor", ipc.open),
         (torch.UntypedStorage, "_release_ipc_counter_cuda", ipc.release),
-        (torch, "empty", empty_on_cpu),
-        (torch.accelerator, "current_device_index", lambda: "cpu"),
+        (torch.Tensor, "record_stream", lambda *_: None),
+        (torch, "empty", empty_without_gpu),
+        (torch, "Event", Event),
+        (torch.accelerator, "current_device_index", lambda: 0),
+        (torch.accelerator, "current_stream", lambda *_: PROCESS.stream),
+        (torch.accelerator, "device_index", nullcontext),
+        (torch.accelerator, "empty_cache", lambda: None),
         (torch.accelerator, "synchronize", PROCESS.synchronize),
         (torch.cuda, "synchronize", PROCESS.synchronize),
-        (torch.cuda, "stream", PROCESS.use_stream),
-        (torch.cuda, "current_stream", lambda: PROCESS.stream),
+        (torch.cuda, "stream", lambda stream: stream),
         (torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid=f"GPU-{PROCESS.gpu}")),
         (torch.cuda, "ipc_collect", ipc.collect),
     ]:

@@ -48,12 +48,14 @@ def make_scheduler(config: Any, num_blocks: int, *, admits: bool, is_async: bool
     """Create Quorum's scheduler or vLLM's. With a `window`, a second layer has sliding-window attention."""
     import torch
     from vllm.v1 import kv_cache_interface as cache
+    from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, SlidingWindowManager
     from vllm.v1.structured_output import StructuredOutputManager
 
-    shape = {"block_size": BLOCK, "num_kv_heads": 1, "head_size": 64, "dtype": torch.float32}
-    groups = [cache.KVCacheGroupSpec(["full"], cache.FullAttentionSpec(**shape))]
+    spec = cache.AttentionSpec(block_size=BLOCK, num_kv_heads=1, head_size=64, dtype=torch.float32)
+    managers = {"full": cache.ManagerConfig(FullAttentionManager, FullAttentionManager.Params())}
     if window:
-        groups.append(cache.KVCacheGroupSpec(["sliding"], cache.SlidingWindowSpec(**shape, sliding_window=window)))
+        managers["sliding"] = cache.ManagerConfig(SlidingWindowManager, SlidingWindowManager.Params(window))
+    groups = [cache.KVCacheGroup({name: spec}, manager, BLOCK) for name, manager in managers.items()]
     config.cache_config.num_gpu_blocks = num_blocks
     config.scheduler_config.async_scheduling = is_async
     config.scheduler_config.scheduler_cls = SCHEDULER if admits else None
@@ -96,9 +98,9 @@ def run(scheduler: Any, work: Work, limit: int = 320) -> Counts:
         if scheduler.scheduler_config.async_scheduling and len(in_flight) < 2:
             continue
         output = in_flight.popleft()
-        rows = {name: row for row, name in enumerate(output.num_scheduled_tokens)}
+        rows = list(output.num_scheduled_tokens)
         left |= {name: left[name] - 1 for name in rows}
         sampled = [[int(name) if left[name] > 0 else END] for name in rows]
-        result = ModelRunnerOutput(req_ids=list(rows), req_id_to_index=rows, sampled_token_ids=sampled)
+        result = ModelRunnerOutput(req_ids=rows, sampled_token_ids=sampled)
         counts.stats += [one.scheduler_stats for one in scheduler.update_from_output(output, result).values()]
     return counts

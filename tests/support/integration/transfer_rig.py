@@ -11,7 +11,7 @@ import asyncio
 import itertools
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 import ray
 import torch
+from vllm.model_executor.model_loader.reload.direct import record_checkpoint_layout, track_loaded_params
 
 from quorum.learner.sync.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
 from quorum.orchestration.driver.weight_sync import WeightSync
@@ -37,12 +38,9 @@ REPLY_SECONDS = 3.0
 """Replaces the learner's margin for late answers. The sampler's margin is three quarters of it, as in production."""
 PATIENCE_SECONDS = 20.0
 """Time after which a test gives up on a transfer."""
-
-
-def make_model() -> torch.nn.Module:
-    """Return a model of 41 buckets. Its first tensor has the size of four buckets, like an embedding."""
-    sizes = [BUCKET_BYTES, *[BUCKET_BYTES // 8] * 80]
-    return torch.nn.ParameterList(torch.zeros(size) for size in sizes)
+SIZES = (BUCKET_BYTES, *[BUCKET_BYTES // 8] * 80)
+"""The numbers of float32 values in the model's tensors. The first fills four of the 44 buckets, like an embedding."""
+MODEL_CONFIG = SimpleNamespace(word_embeddings_untied_by_checkpoint=False)
 
 
 def start_thread(gpu: int) -> ThreadPoolExecutor:
@@ -51,28 +49,33 @@ def start_thread(gpu: int) -> ThreadPoolExecutor:
 
 
 class ReceivingModel(torch.nn.Module):
-    """Keeps a copy of each tensor that it is asked to load."""
+    """Keeps a copy of each tensor that it is asked to load. vLLM's direct reload requires all of `names`."""
 
-    def __init__(self) -> None:
+    def __init__(self, names: list[str]) -> None:
         super().__init__()
         self.loaded: dict[str, torch.Tensor] = {}
         self.chunk_bytes: list[int] = []
+        """For each call of `load_weights`, the size of the tensors that a chunk has completed."""
         self.before_load: Callable[[], None] = lambda: None
+        track_loaded_params(self)
+        self.load_weights([(name, torch.empty(0)) for name in names])
+        record_checkpoint_layout(self)
+        self.chunk_bytes.clear()
 
-    def load_weights(self, weights: list[tuple[str, torch.Tensor]]) -> None:
-        fake_cuda.PROCESS.stream.synchronize()  # On a GPU, the copies are queued behind the broadcast.
+    def load_weights(self, weights: list[tuple[str, torch.Tensor]]) -> set[str]:
         self.before_load()
         self.chunk_bytes.append(sum(tensor.nbytes for _, tensor in weights))
         self.loaded |= {name: tensor.clone() for name, tensor in weights}
+        return {name for name, _ in weights}
 
 
 class Worker(ReceiptExtension):
     """The transfer methods of a vLLM worker, including its refusal to start an update during another."""
 
-    def __init__(self, backend: str, rank: int, num_workers: int, gpu: int) -> None:
+    def __init__(self, backend: str, rank: int, num_workers: int, gpu: int, names: list[str]) -> None:
         parallel = SimpleNamespace(data_parallel_index=0, world_size=num_workers, rank=rank)
-        config = SimpleNamespace(parallel_config=parallel, model_config=None)
-        self.model, self.model_runner, self.thread = ReceivingModel(), None, start_thread(gpu)
+        config = SimpleNamespace(parallel_config=parallel, model_config=MODEL_CONFIG)
+        self.model, self.model_runner, self.thread = ReceivingModel(names), None, start_thread(gpu)
         receiver = NcclReceiver if backend == "nccl" else IpcReceiver
         self.weight_transfer_engine = receiver(None, config, torch.device("cpu"), self.model)
         self._weight_update_active = False
@@ -90,11 +93,16 @@ class Worker(ReceiptExtension):
         try:
             self.weight_transfer_engine.update_weights(update_info)
         except BaseException:
-            self._weight_update_active = False
+            self._end_weight_update(refresh=False)
             raise
 
     def finish_weight_update(self) -> None:
-        self.weight_transfer_engine.finish_weight_update()
+        try:
+            self.weight_transfer_engine.finish_weight_update()
+        finally:
+            self._end_weight_update(refresh=False)
+
+    def _end_weight_update(self, refresh: bool) -> None:
         self._weight_update_active = False
 
 
@@ -179,8 +187,8 @@ class Ranks:
 
     device = torch.device("cpu")
 
-    def __init__(self) -> None:
-        self.model = make_model()
+    def __init__(self, sizes: Sequence[int]) -> None:
+        self.model = torch.nn.ParameterList(torch.zeros(size) for size in sizes)
         self.threads = [start_thread(rank) for rank in range(NUM_RANKS)]
         self.weights = [PolicyWeights(self.model, self, "float32", BUCKET_BYTES) for _ in self.threads]  # type: ignore[arg-type]
         self.connections = [Connection(rank, "127.0.0.1") for rank in range(NUM_RANKS)]
@@ -243,10 +251,15 @@ class Rig:
     """A learner of two ranks and a pool of samplers. It also replaces `SamplerPool` and its roster for `WeightSync`."""
 
     def __init__(
-        self, monkeypatch: pytest.MonkeyPatch, backend: str, sync_seconds: float = 60, join_seconds: float = 10
+        self,
+        monkeypatch: pytest.MonkeyPatch,
+        backend: str,
+        sync_seconds: float = 60,
+        join_seconds: float = 10,
+        sizes: Sequence[int] = SIZES,
     ) -> None:
         self.nccl, self.ipc = fake_cuda.install(monkeypatch)
-        self.ranks, self.supervisor, self._backend = Ranks(), self, backend
+        self.ranks, self.supervisor, self._backend = Ranks(sizes), self, backend
         self.alive: list[Any] = []
         self.lost: dict[str, str] = {}
         self.ended = threading.Event()
@@ -261,7 +274,6 @@ class Rig:
             monkeypatch.setattr(torch.distributed, name, getattr(self.ranks, name))
         monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
         monkeypatch.setattr(torch.distributed, "get_world_size", lambda: NUM_RANKS)
-        monkeypatch.setattr("quorum.rollout.transfer.receiver.trim_heap", lambda: None)
         monkeypatch.setattr("quorum.learner.sync.transfer.POLL_SECONDS", 0.05)
         monkeypatch.setattr("quorum.sync.wire.REPLY_SECONDS", REPLY_SECONDS)
         monkeypatch.setattr("quorum.learner.sync.transfer.REPLY_SECONDS", REPLY_SECONDS)
@@ -285,7 +297,10 @@ class Rig:
             shares_device=self._backend == "ipc",
             initial_version=NO_VERSION,
         )
-        workers = [Worker(self._backend, rank, num_workers, slot * num_workers + rank) for rank in range(num_workers)]
+        names = [name for name, _ in self.ranks.model.named_parameters()]
+        workers = [
+            Worker(self._backend, rank, num_workers, slot * num_workers + rank, names) for rank in range(num_workers)
+        ]
         sampler, engine = Sampler(settings), VllmEngine(settings, Options())
         sampler._engine, engine._llm = engine, EngineProcess(workers)
         handle = SimpleNamespace(sampler_id=settings.sampler_id, slot=slot, settings=settings, num_workers=num_workers)

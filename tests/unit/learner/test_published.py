@@ -39,7 +39,7 @@ def publish(model, max_bytes):
     engine = WholeEngine()
     weights = PolicyWeights(model, engine, "bfloat16", max_bytes)
     sent = dict(weights)
-    assert [(one.name, one.dtype, one.shape) for one in weights.metadata()] == [
+    assert [(one.name, one.dtype, one.shape) for one in weights.metadata] == [
         (name, tensor.dtype, tuple(tensor.shape)) for name, tensor in sent.items()
     ]
     return sent, engine
