@@ -18,7 +18,7 @@ import hypothesis
 import pytest
 
 from quorum.orchestration.cluster.diagnostics import detect_device
-from quorum.rollout import watchdog
+from quorum.rollout import cpu_platform, watchdog
 from quorum.telemetry import RAY_START_ENVIRONMENT
 
 # A run starts a dozen processes, so always cache bytecode, even if the environment disables it.
@@ -33,6 +33,8 @@ os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # A Ray that starts impli
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 # Tests share the cores, where a spinning OpenMP thread takes the CPU from the thread that it waits for.
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+if detect_device() == "cpu":  # vLLM chooses its platform once, possibly before a test starts an engine.
+    os.environ[cpu_platform.SWITCH] = "1"
 MARK = watchdog.new_mark("tests")
 """An environment marker that every process started by a test inherits."""
 os.environ.update([MARK.split("=", 1), (watchdog.KEEP_ENVIRONMENT, "1")])

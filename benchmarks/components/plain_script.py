@@ -14,16 +14,12 @@ from typing import Any, NamedTuple
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.driver.loop import TrainingLoop
+from quorum.rollout import cpu_platform
 
 from ..harness import next_request
 from .rollout import build_step_requests
 
-ENVIRONMENT = {
-    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
-    "VLLM_CPU_KVCACHE_SPACE": "1",
-    "VLLM_CPU_ATTN_SPLIT_KV": "0",
-    "TORCHDYNAMO_DISABLE": "1",
-}
+ENVIRONMENT = {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", **cpu_platform.ENVIRONMENT}
 Episode = tuple[list[int], list[int]]
 """The token IDs of a prompt and of one of its completions."""
 
@@ -63,7 +59,8 @@ def serve_plain_script(
         max_model_len=config.data.max_prompt_tokens + rollout.max_completion_tokens,
         max_num_batched_tokens=8192,
         max_num_seqs=512,
-        enable_chunked_prefill=False,
+        kv_cache_memory_bytes=2**30,
+        async_scheduling=False,
         enable_prefix_caching=True,
         block_size=32,
         generation_config="vllm",

@@ -1,4 +1,4 @@
-"""Chooses the vLLM arguments for models with a vision tower or with recurrent layers."""
+"""Chooses the vLLM arguments for models with a vision tower."""
 
 from __future__ import annotations
 
@@ -10,16 +10,15 @@ from typing import Any
 
 RUNS_WITHOUT_TORCHVISION = frozenset(("gemma3",))
 """The vision-language models, by Hugging Face `model_type`, that can generate text without torchvision."""
-_TOWER_NOT_IN_LEARNER = frozenset(("qwen3_5", "qwen3_5_moe"))
+_TOWER_NOT_IN_LEARNER = frozenset(("llama4", "qwen3_5", "qwen3_5_moe"))
 """The vision-language models of which the learner loads only the language model."""
-_RECURRENT_LAYER_TYPES = frozenset(("linear_attention", "mamba", "conv"))
 
 
 def has_torchvision() -> bool:
     return find_spec("torchvision") is not None
 
 
-def model_arguments(model: str, revision: str | None, device: str) -> dict[str, Any]:
+def model_arguments(model: str, revision: str | None) -> dict[str, Any]:
     """Return the vLLM arguments that a model needs beyond the device's defaults. Most models need none.
 
     `model` is a directory, or the Hub name of a downloaded model.
@@ -31,10 +30,6 @@ def model_arguments(model: str, revision: str | None, device: str) -> dict[str, 
     if config.get("model_type") in _TOWER_NOT_IN_LEARNER:
         # The memory plan has no room for the tower, and a weight sync does not restore it after the engine has slept.
         arguments["language_model_only"] = True
-    layer_types = (config.get("text_config") or config).get("layer_types") or ()
-    if device == "cpu" and _RECURRENT_LAYER_TYPES.intersection(layer_types):
-        # vLLM can cache recurrent state only with chunked prefill, which is off on a CPU.
-        arguments["enable_prefix_caching"] = False
     return arguments
 
 

@@ -48,8 +48,8 @@ from ..engine import Engine, EngineProbe, SamplerSettings, group_of, version_spa
 from ..transfer import register
 from ..transfer.progress import ProgressFile
 from .engine_host import HostedEngine
-from .vllm_completions import finished_text, sampling_params, skip_logprob_decoding
-from .vllm_options import can_fork, engine_arguments, set_environment, set_host_environment
+from .vllm_completions import finished_text, sampling_params
+from .vllm_options import can_fork, engine_arguments, set_environment
 
 # ---- Capturing the output of vLLM's processes
 
@@ -151,7 +151,7 @@ T = TypeVar("T")
 def create_engine(settings: SamplerSettings, options: Options) -> Engine:
     """Create a sampler's vLLM engine. It runs in a host process if that lets vLLM fork its engine core."""
     if can_fork(settings):
-        return HostedEngine(partial(_create_in_host, settings, options), partial(set_host_environment, settings))
+        return HostedEngine(partial(_create_in_host, settings, options), partial(set_environment, settings))
     return VllmEngine(settings, options)
 
 
@@ -161,6 +161,20 @@ def _create_in_host(settings: SamplerSettings, options: Options) -> Engine:
     # Treat Ray as not installed. vLLM would import it only to find that this process is not an actor.
     sys.modules.setdefault("ray", None)  # type: ignore[arg-type]
     return VllmEngine(settings, options, forks=True)
+
+
+def _skip_logprob_decoding(processor: Any) -> None:
+    """Keep vLLM's `OutputProcessor` from decoding each token a second time, for its log-probability.
+
+    A request with stop strings needs the first decoding, and vLLM has only one switch for both.
+    """
+    add_request = processor.add_request
+
+    def add(request: Any, *args: Any, **kwargs: Any) -> None:
+        add_request(request, *args, **kwargs)
+        processor.request_states[request.request_id].logprobs_processor.tokenizer = None
+
+    processor.add_request = add
 
 
 class VllmEngine:
@@ -229,7 +243,7 @@ class VllmEngine:
                     config, enable_log_requests=args.enable_log_requests, disable_log_stats=args.disable_log_stats
                 )
                 self._tokenizer = llm.get_tokenizer()
-                skip_logprob_decoding(llm.output_processor)
+                _skip_logprob_decoding(llm.output_processor)
                 await self._answer(llm.update_weight_version(self.stamp), _REPLY_SECONDS)
                 await self._answer(llm.collective_rpc("quorum_empty_cache"), _REPLY_SECONDS)
                 # The first request takes seconds, so run one before the sampler reports that it is ready.

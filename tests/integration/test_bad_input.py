@@ -101,8 +101,8 @@ def test_configuration_with_nothing_to_train_is_refused(
 def test_features_that_the_cpu_engine_lacks_are_refused(
     tmp_path: Path, prompts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = ["cluster.device=cpu", "rollout.engine={name: vllm, options: {enable_chunked_prefill: true}}"]
-    check(quorum(capsys, *train(tmp_path, prompts, *words)), 2, "enable_chunked_prefill")
+    words = ["cluster.device=cpu", "rollout.engine={name: vllm, options: {speculative_config: {method: ngram}}}"]
+    check(quorum(capsys, *train(tmp_path, prompts, *words)), 2, "speculative_config")
 
 
 def test_a_quantized_model_is_refused_wherever_a_rank_would_load_it(

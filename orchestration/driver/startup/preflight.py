@@ -381,10 +381,10 @@ def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:
     devices: list[str | None] = [None]  # The device is unknown if planning failed.
     if plan is not None:
         devices = [sampler.device for sampler in plan.samplers] or [plan.device]
-    options, length = config.rollout.engine.options, config.max_model_len
+    options = config.rollout.engine.options
     problems: list[str] = []
     for device in dict.fromkeys(devices):
-        problems += validate_engine_options(options, device=device, max_model_len=length)
+        problems += validate_engine_options(options, device=device)
     if problems:
         raise ConfigError(list(dict.fromkeys(problems)))
 

@@ -17,7 +17,7 @@ from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines import engine_host
 from quorum.rollout.engines.engine_host import HostedEngine
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
-from quorum.rollout.engines.vllm_options import can_fork, set_host_environment
+from quorum.rollout.engines.vllm_options import can_fork
 from quorum.rollout.watchdog import started_at
 from quorum.utils.worker_log import WorkerLog
 from tests.support.rollouts import make_request
@@ -104,9 +104,3 @@ def test_only_a_cpu_engine_without_separate_workers_forks(monkeypatch) -> None:
     assert not can_fork(replace(SETTINGS, engine_options={"distributed_executor_backend": "mp"}))
     monkeypatch.setenv("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
     assert not can_fork(SETTINGS)
-
-
-def test_host_keeps_the_libraries_that_the_user_preloads() -> None:
-    environment = {"LD_PRELOAD": "/lib/libtcmalloc.so:/lib/libiomp5.so"}
-    set_host_environment(SETTINGS, environment)
-    assert environment["LD_PRELOAD"] == "/lib/libtcmalloc.so:/lib/libiomp5.so"

@@ -14,14 +14,13 @@ def settings(**changes: object) -> SamplerSettings:
     return SamplerSettings(**{"sampler_id": "s", "model": "m", "max_model_len": 100, **changes})  # type: ignore[arg-type]
 
 
-def test_cpu_environment_is_deterministic_and_disables_compilation() -> None:
-    environ = {"VLLM_CPU_KVCACHE_SPACE": "4"}
+def test_cpu_environment_selects_the_platform_and_disables_compilation() -> None:
+    environ: dict[str, str] = {}
     set_environment(settings(num_threads=3, cpu_binding="1-3"), environ)
-    assert environ["VLLM_CPU_ATTN_SPLIT_KV"] == "0"
+    assert environ["QUORUM_CPU_PLATFORM"] == environ["TRITON_INTERPRET"] == "1"
     assert environ["TORCHDYNAMO_DISABLE"] == "1"
     assert environ["VLLM_CPU_OMP_THREADS_BIND"] == "1-3"
     assert environ["OMP_NUM_THREADS"] == "3"
-    assert "VLLM_CPU_KVCACHE_SPACE" not in environ
     assert environ["ONEDNN_MAX_CPU_ISA"] == "AVX512_CORE_BF16"
 
 
@@ -32,11 +31,10 @@ def test_cpu_environment_keeps_the_instruction_set_that_the_user_chose() -> None
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_qwen3_5_runs_without_its_vision_tower_and_caches_prefixes_only_on_a_gpu(tmp_path: Path, device: str) -> None:
-    text = {"layer_types": ["linear_attention", "full_attention"]}
-    (tmp_path / "config.json").write_text(json.dumps({"model_type": "qwen3_5", "text_config": text}))
+def test_qwen3_5_runs_without_its_vision_tower(tmp_path: Path, device: str) -> None:
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "qwen3_5"}))
     arguments = engine_arguments(settings(model=str(tmp_path), device=device))
-    assert arguments["language_model_only"] and arguments["enable_prefix_caching"] == (device == "cuda")
+    assert arguments["language_model_only"]
 
 
 def test_gpu_environment_keeps_vllm_defaults() -> None:
@@ -91,11 +89,9 @@ def test_uncompiled_allreduce_kernels_are_disabled(tmp_path: Path, monkeypatch: 
     assert fusions(2) == (None, None)
 
 
-@pytest.mark.parametrize("context", [100, 10_000])
-def test_on_a_cpu_a_batch_holds_at_least_one_whole_prompt(context: int) -> None:
-    arguments = engine_arguments(settings(max_model_len=context, kv_cache_gib=0.5))
-    assert arguments["max_num_batched_tokens"] >= context
-    assert arguments["enable_chunked_prefill"] is False
+def test_cpu_engine_has_a_cache_of_the_given_size_and_schedules_synchronously() -> None:
+    arguments = engine_arguments(settings(kv_cache_gib=0.5))
+    assert arguments["async_scheduling"] is False
     assert arguments["kv_cache_memory_bytes"] == 2**29
     assert arguments["block_size"] == 32
 
@@ -111,18 +107,6 @@ def test_reserved_option_error_names_the_setting() -> None:
     assert validate_engine_options({"max_model_len": 5}) == [
         "rollout.engine.options.max_model_len is set by rollout.max_model_len. Remove this option."
     ]
-
-
-@pytest.mark.stack
-@pytest.mark.xdist_group("engine")
-@pytest.mark.timeout(200)
-def test_options_unsupported_on_cpu_are_rejected() -> None:
-    problems = validate_engine_options(
-        {"enable_chunked_prefill": True, "max_num_batched_tokens": 64}, device="cpu", max_model_len=100
-    )
-    assert any("vLLM's CPU engine crashes" in problem for problem in problems)
-    assert any("64 is below the context of 100" in problem for problem in problems)
-    assert validate_engine_options({}, device="cpu", max_model_len=100) == []
 
 
 @pytest.mark.stack
@@ -156,5 +140,5 @@ def test_batch_invariant_mode_is_passed_from_the_driver() -> None:
 def test_vllm_speculative_config_is_rejected_only_on_cpu() -> None:
     options = {"speculative_config": {"method": "ngram", "num_speculative_tokens": 3}}
     [problem] = validate_engine_options(options, device="cpu")
-    assert "'ngram'" in problem and "use rollout.speculate instead" in problem
+    assert "'ngram'" in problem and "Remove this option" in problem
     assert validate_engine_options(options, device="cuda") == []

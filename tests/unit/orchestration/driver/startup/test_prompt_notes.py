@@ -82,7 +82,7 @@ def test_vision_model_runs_on_text_or_is_refused_without_torchvision(
     (model / "config.json").write_text(json.dumps(config))
     run = load_run_config("counting", [f"model.path={model}", f"run.dir={tmp_path / 'run'}"])
     skips_tower = kind == "gemma3" and not is_installed
-    assert vision.model_arguments(str(model), None, "cpu").get("language_model_only", False) is skips_tower
+    assert vision.model_arguments(str(model), None).get("language_model_only", False) is skips_tower
     if skips_tower or is_installed:
         assert preflight(run, new_run=True).model.has_vision_tower
     else:

@@ -1,0 +1,95 @@
+"""The attention backend, which connects vLLM's attention layers to the kernels in `paged_attention.py`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from vllm.v1.attention.backend import AttentionImpl, AttentionMetadataBuilder, AttentionType
+from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
+
+from .paged_attention import attend, store
+
+
+class PagedAttention(AttentionImpl):
+    """Causal attention with optional sliding windows, soft-capped scores, ALiBi and sinks."""
+
+    def __init__(
+        self,
+        num_heads: int,
+        head_size: int,
+        scale: float,
+        num_kv_heads: int,
+        alibi_slopes: list[float] | None,
+        sliding_window: int | None,
+        kv_cache_dtype: str,
+        logits_soft_cap: float | None = None,
+        attn_type: str = AttentionType.DECODER,
+        kv_sharing_target_layer_name: str | None = None,
+        sinks: Tensor | None = None,
+    ) -> None:
+        if attn_type != AttentionType.DECODER:
+            raise ValueError(f"This model has {attn_type} attention, which Quorum cannot run on a CPU. Use a GPU.")
+        if kv_cache_dtype.startswith("fp8"):
+            raise ValueError(
+                f"rollout.engine.options.kv_cache_dtype={kv_cache_dtype} cannot be used on a CPU. Remove this option."
+            )
+        self.num_heads, self.head_size, self.scale, self.num_kv_heads = num_heads, head_size, scale, num_kv_heads
+        self.kv_cache_dtype, self.sliding_window, self.sinks = kv_cache_dtype, sliding_window, sinks
+        self._soft_cap = logits_soft_cap
+        self._slopes = None if alibi_slopes is None else torch.tensor(alibi_slopes, dtype=torch.float32)
+
+    def do_kv_cache_update(
+        self, layer: Any, key: Tensor, value: Tensor, kv_cache: Tensor, slot_mapping: Tensor
+    ) -> None:
+        store(kv_cache, key, value, slot_mapping)
+
+    def forward(
+        self,
+        layer: Any,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        kv_cache: Tensor,
+        attn_metadata: Any,
+        output: Tensor,
+        **unused: Any,
+    ) -> Tensor:
+        if attn_metadata is None:  # vLLM is measuring memory.
+            return output
+        count = attn_metadata.num_actual_tokens
+        output[:count] = attend(
+            query[:count].float() * self.scale,
+            kv_cache,
+            attn_metadata.block_table_tensor,
+            attn_metadata.query_start_loc,
+            attn_metadata.seq_lens,
+            window=self.sliding_window,
+            soft_cap=self._soft_cap,
+            slopes=self._slopes,
+            sinks=self.sinks,
+        )
+        return output
+
+
+class CommonMetadataBuilder(AttentionMetadataBuilder):
+    """Passes vLLM's description of the batch to the layers unchanged."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:  # The inherited constructor is abstract.
+        super().__init__(*arguments, **options)
+
+    def build(self, common_prefix_len: int, common_attn_metadata: Any, fast_build: bool = False) -> Any:
+        return common_attn_metadata
+
+
+class PagedAttentionBackend(CPUAttentionBackend):
+    """A backend with the cache shape and block sizes of vLLM's CPU backend."""
+
+    @staticmethod
+    def get_impl_cls() -> type[PagedAttention]:
+        return PagedAttention
+
+    @staticmethod
+    def get_builder_cls() -> type[CommonMetadataBuilder]:
+        return CommonMetadataBuilder
