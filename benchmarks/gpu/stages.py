@@ -302,9 +302,9 @@ def serve_vllm(pipe: Connection, settings: Any, requests: Sequence[Any]) -> None
 
     The engine is started without the arguments that only training needs.
     """
+    from vllm import EngineArgs
     from vllm.benchmarks.datasets import SampleRequest
     from vllm.benchmarks.throughput import run_vllm
-    from vllm.engine.arg_utils import EngineArgs
 
     arguments = engine_arguments(settings)
     for ours_alone in ("weight_transfer_config", "worker_extension_cls", "logprobs_mode"):

@@ -139,20 +139,6 @@ def _removed_names(tokenizer: Any, kept: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(str(one) for number, one in added.items() if number in left_out)
 
 
-def skip_logprob_decoding(processor: Any) -> None:
-    """Keep vLLM's `OutputProcessor` from decoding each token a second time, for its log-probability.
-
-    A request with stop strings needs the first decoding, and vLLM has only one switch for both.
-    """
-    add_request = processor.add_request
-
-    def add(request: Any, *args: Any, **kwargs: Any) -> None:
-        add_request(request, *args, **kwargs)
-        processor.request_states[request.request_id].logprobs_processor.tokenizer = None
-
-    processor.add_request = add
-
-
 # ---- Requests
 
 ROLE = "quorum_role"
@@ -161,7 +147,8 @@ ROLE = "quorum_role"
 
 def sampling_params(request: GroupRequest) -> Any:
     """Convert the request's sampling settings to vLLM's `SamplingParams`. The caller adds each completion's seed."""
-    from vllm.sampling_params import RequestOutputKind, SamplingParams
+    from vllm import SamplingParams
+    from vllm.sampling_params import RequestOutputKind
 
     sampling = request.sampling
     return SamplingParams(

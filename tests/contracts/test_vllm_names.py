@@ -1,0 +1,193 @@
+"""Lists the names that Quorum uses from inside vLLM, which any release may change. Start an upgrade from its failures.
+
+Only the names that `vllm` itself exports count as public.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from importlib.util import find_spec
+
+import pytest
+
+from tests.support.source_rules import PACKAGES, ROOT, sources
+from tests.support.vllm_source import base_names, find, imported_names, parameters
+
+pytestmark = pytest.mark.skipif(find_spec("vllm") is None, reason="vLLM is not installed")
+
+_TRANSFER = "vllm.distributed.weight_transfer"
+USED = {
+    "rollout/engines/vllm.py": {
+        "vllm.usage.usage_lib.UsageContext": "ENGINE_CONTEXT",
+        "vllm.engine.arg_utils.AsyncEngineArgs": "create_engine_config(usage_context, ...)",
+        "vllm.inputs": "tokens_input(prompt_token_ids, cache_salt, ...)",
+        "vllm.outputs.CompletionOutput": "weight_versions",
+        "vllm.outputs.WeightVersionSpan": "version start",
+        "vllm.logprobs.FlatLogprobs": "token_ids logprobs",
+        "vllm.v1.engine.exceptions": "EngineDeadError",
+        "vllm.v1.engine.async_llm.AsyncLLM": """
+            from_vllm_config(vllm_config, enable_log_requests, disable_log_stats, ...) get_tokenizer() shutdown(...)
+            generate(prompt, sampling_params, request_id, ...) abort(request_id, ...) errored output_processor
+            collective_rpc(method, timeout, args, kwargs, ...) pause_generation(mode, clear_cache, ...)
+            resume_generation() reset_prefix_cache(reset_running_requests, ...) sleep(level, ...) wake_up(tags)
+            start_weight_update() finish_weight_update(weight_version) update_weight_version(new_version)
+        """,
+        "vllm.v1.engine.output_processor.OutputProcessor": """
+            request_states add_request(request, ...) update_scheduler_stats(scheduler_stats)
+        """,
+        "vllm.v1.engine.output_processor.RequestState": "detokenizer logprobs_processor",
+        "vllm.v1.engine.detokenizer.IncrementalDetokenizer": "num_output_tokens()",
+        "vllm.v1.engine.logprobs.LogprobsProcessor": "tokenizer",
+        "vllm.v1.worker.gpu_worker.Worker": "check_health() init_weight_transfer_engine(init_info)",
+    },
+    "rollout/engines/vllm_completions.py": {"vllm.sampling_params.RequestOutputKind": "FINAL_ONLY"},
+    "rollout/engines/vllm_scheduler.py": {
+        "vllm.v1.core.sched.async_scheduler": "AsyncScheduler",
+        "vllm.v1.core.sched.scheduler.Scheduler": """
+            __init__(vllm_config, ...) schedule(...) _free_request(request, ...) make_stats(...) running waiting
+            max_num_active_reqs current_step hash_block_size reset_preempted_req_ids kv_cache_config kv_cache_manager
+        """,
+        "vllm.v1.core.sched.output.SchedulerOutput": "preempted_req_ids",
+        "vllm.v1.core.kv_cache_manager.KVCacheManager": "usage",
+        "vllm.v1.core.single_type_kv_cache_manager": """
+            FullAttentionManager SlidingWindowManager.Params.sliding_window
+            ChunkedLocalAttentionManager.Params.attention_chunk_size
+        """,
+        "vllm.v1.kv_cache_interface.KVCacheConfig": "num_blocks kv_cache_groups",
+        "vllm.v1.kv_cache_interface.KVCacheGroup": "block_size manager_cls manager_config",
+        "vllm.v1.kv_cache_interface.ManagerConfig": "params",
+        "vllm.v1.metrics.stats.SchedulerStats": """
+            kv_cache_usage num_waiting_reqs num_skipped_waiting_reqs num_preempted_reqs
+        """,
+        "vllm.v1.request.Request": """
+            block_hashes num_prompt_tokens num_output_tokens max_tokens arrival_time sampling_params
+        """,
+    },
+    "rollout/transfer/__init__.py": {
+        f"{_TRANSFER}.factory.WeightTransferEngineFactory": "register_engine(name, module_path_or_cls, class_name)",
+    },
+    "rollout/transfer/receiver.py": {
+        f"{_TRANSFER}.base.WeightTransferEngine": """
+            __init__(config, vllm_config, device, model) init_transfer_engine(init_info) start_weight_update()
+            update_weights(update_info) receive_weights(update_info) finish_weight_update() shutdown()
+            init_info_cls update_info_cls model model_config parallel_config device
+        """,
+        f"{_TRANSFER}.ipc_engine.IPCWeightTransferEngine": "parse_update_info(update_dict)",
+        f"{_TRANSFER}.ipc_engine.IPCWeightTransferInitInfo": "packed",
+        f"{_TRANSFER}.ipc_engine.IPCWeightTransferUpdateInfo": "ipc_handles",
+        f"{_TRANSFER}.nccl_engine.NCCLWeightTransferEngine": """
+            init_transfer_engine(init_info) receive_weights(update_info) model_update_group
+        """,
+        f"{_TRANSFER}.nccl_engine.NCCLWeightTransferInitInfo": """
+            master_address master_port rank_offset world_size packed packed_buffer_size_bytes packed_num_buffers
+        """,
+        f"{_TRANSFER}.nccl_engine.NCCLWeightTransferUpdateInfo": "names dtype_names shapes",
+        "vllm.model_executor.model_loader.reload": "start_reload(model) finish_reload(model, model_config, device)",
+        "vllm.model_executor.model_loader.reload.layerwise": "get_layerwise_info(layer)",
+        "vllm.model_executor.model_loader.reload.types.LayerReloadingInfo": "can_load() loaded_weights load_numel",
+        "vllm.v1.core.sched.output.SchedulerOutput": "total_num_scheduled_tokens",
+        "vllm.v1.worker.gpu.model_runner.GPUModelRunner": "kv_caches execute_model(scheduler_output, ...)",
+        "vllm.v1.worker.gpu_worker.Worker": """
+            rank model_runner weight_transfer_engine update_weights(update_info) _end_weight_update(refresh)
+        """,
+    },
+    "learner/sync/gpu_transfer.py": {
+        "vllm.distributed.device_communicators.pynccl.PyNcclCommunicator": "__init__(group, device, ...)",
+        "vllm.distributed.utils.StatelessProcessGroup": "rank world_size store",
+        "vllm.utils.nccl": "unpinned_nccl_env()",
+        f"{_TRANSFER}.ipc_engine.IPCTrainerWeightTransferEngine": """
+            __init__(client, source, is_sender, packed, packed_buffer_size_bytes) send_weights()
+            _all_gather_and_merge_handles(handles) gpu_uuid
+        """,
+        f"{_TRANSFER}.nccl_engine.NCCLTrainerWeightTransferEngine": """
+            __init__(client, source, is_sender, rank, packed, packed_buffer_size_bytes, packed_num_buffers)
+            send_weights() shutdown() _broadcast(meta, src) _checked_iter(source, meta) model_update_group
+            packed_buffer_size_bytes packed_num_buffers
+        """,
+        f"{_TRANSFER}.packed_tensor": """
+            packed_nccl_broadcast_producer(iterator, group, src, post_iter_func, buffer_size_bytes, num_buffers)
+        """,
+    },
+    "learner/sync/transfer.py": {
+        f"{_TRANSFER}.base.ParamMeta": "name dtype shape",
+        f"{_TRANSFER}.base.WeightSource": "metadata iter_full()",
+        f"{_TRANSFER}.base.VLLMWeightSyncClient": """
+            init_weight_transfer_engine(init_info) start_weight_update() update_weights(update_info)
+            finish_weight_update(weight_version)
+        """,
+    },
+    "quorum/sync/nccl_group.py": {
+        "vllm.distributed.device_communicators.pynccl.PyNcclCommunicator": """
+            broadcast(tensor, src, stream) destroy() disabled device
+        """,
+    },
+    "learner/rank.py": {_TRANSFER: "factory"},
+    "learner/model/kernels.py": {
+        "vllm.vllm_flash_attn.cute.interface": """
+            flash_attn_varlen_func(q, k, v, cu_seqlens_q, cu_seqlens_k, max_seqlen_q, max_seqlen_k, softmax_scale,
+                causal, window_size, ...)
+        """,
+    },
+    "benchmarks/gpu/stages.py": {
+        "vllm.benchmarks.datasets.SampleRequest": "prompt prompt_len expected_output_len",
+        "vllm.benchmarks.throughput": "run_vllm(requests, n, engine_args, do_profile, warmup_requests, ...)",
+    },
+}
+"""For each of Quorum's files, the vLLM modules and classes that it uses, each with the members that it uses.
+
+A function is followed by its parameters. After a final "...", vLLM may have further ones, in any position.
+"""
+UNLISTED = ("rollout/cpu_platform/",)
+"""The folders whose names the table need not list."""
+
+_MEMBER = re.compile(r"([\w.]+)(?:\(([^)]*)\))?")
+_PATH = re.compile(r"vllm(\.\w+){2,}")
+
+
+def _listed(file: str) -> Iterator[tuple[str, list[str] | None]]:
+    """Yield each full name that the table lists for a file, with its parameters or None."""
+    for owner, members in USED.get(file, {}).items():
+        for member in _MEMBER.finditer(members):
+            yield f"{owner}.{member[1]}", None if member[2] is None else member[2].replace(",", " ").split()
+
+
+@pytest.mark.parametrize(
+    ("file", "name", "expected"),
+    [pytest.param(file, name, expected, id=name) for file in USED for name, expected in _listed(file)],
+)
+def test_vllm_has_the_name(file: str, name: str, expected: list[str] | None) -> None:
+    definition = find(name)
+    assert definition is not None, f"vLLM no longer has {name}, which {file} uses."
+    if expected is not None:
+        found = parameters(definition)
+        if expected[-1:] == ["..."]:
+            found = [*(one for one in found if one in expected), "..."]
+        assert found == expected, f"{name} now takes {parameters(definition)}. Check its use in {file}."
+
+
+def test_table_lists_every_imported_name_and_overridden_method() -> None:
+    assert [file for file in USED if not (ROOT / file).is_file()] == []
+    missing = []
+    for path in sources(*PACKAGES):
+        file, text = path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8")
+        if "vllm." in text and not file.startswith(UNLISTED):
+            listed = [f"{name}." for name, _ in _listed(file)]
+            for name in _used(ast.parse(text), f"quorum.{file}".replace("/", ".")):
+                if not any(one.startswith(f"{name}.") for one in listed):
+                    missing.append(f"{file}: {name}")
+    assert missing == []
+
+
+def _used(tree: ast.Module, package: str) -> Iterator[str]:
+    """Yield the private vLLM names that a module imports, names in a string, or overrides in a direct subclass."""
+    imported = {alias: name for alias, name in imported_names(tree, package).items() if _PATH.fullmatch(name)}
+    yield from imported.values()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and _PATH.fullmatch(node.value):
+            yield node.value
+        elif isinstance(node, ast.ClassDef):
+            methods = [one.name for one in node.body if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)]
+            bases = [imported[base] for base in base_names(node) if base in imported]
+            yield from filter(find, (f"{base}.{method}" for base in bases for method in methods))
