@@ -29,6 +29,16 @@ TEMPLATE_DATE = datetime(2024, 7, 26)
 
 The value is Llama 3.1's default.
 """
+_DATE_FIELDS = {
+    code: TEMPLATE_DATE.strftime(code)
+    for code in (f"%{flag}{letter}" for flag in ("", "-") for letter in "aAbBcCdDeFgGhHIjklmMpPrRSTuUVwWxXyYzZ")
+}
+_FIXED_DATE = (
+    "{% macro strftime_now(format) %}{% set date = namespace(text=format) %}"
+    "{% for code, value in date_fields.items() %}{% set date.text = date.text.replace(code, value) %}{% endfor %}"
+    "{{ date.text }}{% endmacro %}\n"
+)
+"""A line that makes a chat template print `TEMPLATE_DATE`. transformers passes only data to templates, no functions."""
 EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
 """Comment line that marks a chat template as modified by Quorum during model export.
 
@@ -113,8 +123,6 @@ class ChatTemplate:
             template = template.get("default", "")  # transformers picks this one from several named templates
         self.text = str(template)
         self._instructions, self._configured = Instructions.of(section, source), tuple(section.chat_template_kwargs)
-        if "strftime_now" in self.text:
-            self._arguments["strftime_now"] = TEMPLATE_DATE.strftime
         if self.text.startswith(EXPORT_MARKER):
             self._arguments = self._instructions.switches() | self._arguments
 
@@ -171,6 +179,9 @@ class ChatTemplate:
             if tools and isinstance(message, ToolMessage):
                 turn |= read_tool_fields(message.fields)
         arguments = self._arguments | ({"tools": list(tools)} if tools else {})
+        if "strftime_now" in self.text:
+            template = self._tokenizer.get_chat_template(arguments.get("chat_template"), arguments.get("tools"))
+            arguments |= {"chat_template": _FIXED_DATE + template, "date_fields": _DATE_FIELDS}
         return str(
             self._tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=with_header, **arguments)
         )

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any
+from types import NoneType, UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from quorum.errors import ConfigError, one_line
 
 from .execution import argument_validators
+
+_JSON_HINTS = (int, float, str, bool, NoneType, list, tuple, dict, Any, ...)
 
 
 def describe_tool(function: Callable[..., Any], name: str) -> dict[str, Any]:
@@ -18,7 +21,7 @@ def describe_tool(function: Callable[..., Any], name: str) -> dict[str, Any]:
     if problem := _signature_problem(function, name):
         raise ConfigError(f"rollout.tools: the tool {name} {problem}")
     try:
-        schema: dict[str, Any] = get_json_schema(function)
+        schema: dict[str, Any] = get_json_schema(_with_json_hints(function))
         argument_validators(function)
     except Exception as error:  # Evaluating a type hint can raise anything.
         raise ConfigError(
@@ -27,6 +30,30 @@ def describe_tool(function: Callable[..., Any], name: str) -> dict[str, Any]:
         ) from error
     schema["function"]["name"] = name
     return schema
+
+
+def _with_json_hints(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a stand-in for `function` whose type hints have `dict` in place of each class, such as a dataclass.
+
+    transformers rejects such classes, although Quorum can build them from a call's JSON arguments.
+    """
+
+    def stand_in() -> None: ...
+
+    stand_in.__name__, stand_in.__doc__ = function.__name__, inspect.getdoc(function)
+    stand_in.__dict__["__signature__"] = inspect.signature(function)
+    stand_in.__annotations__ = {name: _json_hint(hint) for name, hint in get_type_hints(function).items()}
+    return stand_in
+
+
+def _json_hint(hint: Any) -> Any:
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin is None:
+        return hint if hint in _JSON_HINTS else dict
+    if arguments and origin in (list, tuple, dict, Union, UnionType):
+        generic: Any = Union if origin is UnionType else origin
+        return generic[tuple(map(_json_hint, arguments))]
+    return hint
 
 
 def _signature_problem(function: Callable[..., Any], name: str) -> str:

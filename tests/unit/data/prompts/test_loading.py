@@ -161,12 +161,21 @@ def test_a_prompt_of_the_wrong_shape_names_its_row(tmp_path, value, reason):
     assert "line 2" in message and reason in message
 
 
-def test_a_chat_template_that_prints_the_date_gives_the_same_prompt_every_day():
+@pytest.mark.parametrize(
+    ("start", "expected"),
+    [
+        ("{{ strftime_now('%d %b %Y') }}", "26 Jul 2024"),
+        ("{% if strftime_now is defined %}{{ 'On ' + strftime_now('%A, %-m/%d') }}{% endif %}", "On Friday, 7/26"),
+        ("  {% macro today() %}{{ strftime_now('%Y-%m-%d %H:%M') }}{% endmacro %}{{ today() }}", "2024-07-26 00:00"),
+        ("\n{{ strftime_now('%B') }}", "\nJuly"),
+    ],
+)
+def test_a_chat_template_that_prints_the_date_gives_the_same_prompt_every_day(start, expected):
     transformers, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"?": 0}, unk_token="?"))
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, unk_token="?")
-    tokenizer.chat_template = "{{ strftime_now('%d %b %Y') }}: {{ messages[0].content }}"
-    assert Renderer(tokenizer, data_section()).render(ParsedPrompt("x"), "row").text == "26 Jul 2024: x"
+    tokenizer.chat_template = start + ": {{ messages[0].content }}"
+    assert Renderer(tokenizer, data_section()).render(ParsedPrompt("x"), "row").text == f"{expected}: x"
 
 
 def test_a_chat_template_that_refuses_a_prompt_names_its_row(tmp_path):
