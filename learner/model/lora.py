@@ -22,7 +22,16 @@ from quorum.sync.dither import dither_key
 from quorum.sync.wire import merge_adapter
 
 from ..zero import ZeroEngine, shape_of
-from .lora_targets import SETTING, describe_choices, linear_layers, matches, select_layers, selects_all, target_problems
+from .lora_targets import (
+    SETTING,
+    describe_choices,
+    linear_layers,
+    matches,
+    needs_full_names,
+    select_layers,
+    selects_all,
+    target_problems,
+)
 
 ADAPTER = "default"
 _BASE = ".base_layer"
@@ -44,7 +53,9 @@ def add_adapters(model: Any, section: LoraSection) -> None:
         problems = " ".join(target_problems(model, targets))
         raise DataError(f"The setting {SETTING} selects no layer to add LoRA adapters to. {problems} {choices}")
     names = {layer.name for layer in layers}
-    matched = names if selects_all(targets) else {one for one in targets if any(matches(name, one) for name in names)}
+    matched = {one for one in targets if any(matches(name, one) for name in names)}
+    if selects_all(targets) or needs_full_names(model):
+        matched = names
     config = LoraConfig(r=section.rank, lora_alpha=section.alpha, target_modules=sorted(matched), task_type="CAUSAL_LM")
     try:
         inject_adapter_in_model(config, model, ADAPTER)
@@ -59,7 +70,7 @@ def add_adapters(model: Any, section: LoraSection) -> None:
         )
     if any(layer.is_tied for layer in layers):  # An export then holds the adapted layer as a separate weight.
         model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False
-    if getattr(model, "is_gradient_checkpointing", False):
+    if getattr(model, "is_activation_checkpointing", False):
         model.enable_input_require_grads()  # Checkpointed layers need an input that requires a gradient.
 
 
@@ -215,5 +226,5 @@ def write_adapter(model: Any, state: dict[str, Tensor], base: str, directory: Pa
     save_file(state, directory / "adapter_model.safetensors", metadata={"format": "pt"})
     config = copy(model.peft_config[ADAPTER])
     config.base_model_name_or_path, config.inference_mode = base, True
-    config.target_modules = sorted(config.target_modules or ())
+    config.target_modules = sorted(_adapters(model) if needs_full_names(model) else config.target_modules or ())
     config.save_pretrained(str(directory))

@@ -57,6 +57,14 @@ def linear_layers(model: Any) -> tuple[LinearLayer, ...]:
     )
 
 
+def needs_full_names(model: Any) -> bool:
+    """Return whether peft must get the full names of the adapted layers, because it takes short ones for experts.
+
+    This holds for Qwen2-MoE, the only such model whose shared experts can have adapters.
+    """
+    return bool(model.config.model_type == "qwen2_moe")
+
+
 def _has_fused_experts(model: Any) -> bool:
     return any("experts" in name and one.dim() == 3 for name, one in model.named_parameters())
 
@@ -64,16 +72,16 @@ def _has_fused_experts(model: Any) -> bool:
 def _names_reserved_for_experts(model: Any, names: Iterable[str]) -> set[str]:
     """Return those layer `names` that cannot be LoRA targets in this mixture-of-experts model.
 
-    peft takes a name such as "up_proj" to mean the experts' combined weight tensor. It then cannot add or load an
-    adapter for an ordinary linear layer that has the same name.
+    peft takes a name such as "up_proj" to mean the experts' combined weight tensor too. Ordinary linear layers with the
+    same name therefore get no adapter. The result must not change, because checkpoints hold only the selected adapters.
     """
-    if not _has_fused_experts(model):
+    if not _has_fused_experts(model) or needs_full_names(model):
         return set()
     from peft import LoraConfig
     from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
 
     def is_redirected(name: str) -> bool:
-        config = LoraConfig(target_modules=[name])
+        config = LoraConfig(target_modules=[f"any_layer.{name}"])  # This asks about the name, whichever layers have it.
         try:
             convert_peft_config_for_transformers(config, model, None)
         except ValueError:  # The name is one half of a fused weight.

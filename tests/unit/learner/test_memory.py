@@ -96,7 +96,7 @@ def test_offload_to_a_full_host_fails_and_leaves_the_state_intact(monkeypatch):
 def test_layers_keep_their_activations_only_where_a_full_micro_batch_fits_too(monkeypatch, num_tokens, num_kept):
     """At the peak of a step with this micro-batch size, the free memory holds two and a half layers."""
     model = make_family("llama", num_hidden_layers=4)
-    model.gradient_checkpointing_enable()
+    model.activation_checkpointing_enable()
     made = Recomputation(model.train(), 64, "cpu")
     model(input_ids=torch.zeros(1, 64, dtype=torch.long))
     monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: value)
@@ -109,7 +109,7 @@ def test_layers_keep_their_activations_only_where_a_full_micro_batch_fits_too(mo
 def test_kept_layers_are_chosen_only_after_a_step_with_real_tokens(monkeypatch):
     """A rank runs on one dummy token if all of its completions are skipped."""
     model, reduced = make_family("llama", num_hidden_layers=4), []
-    model.gradient_checkpointing_enable()
+    model.activation_checkpointing_enable()
     made = Recomputation(model.train(), 64, "cpu")
     monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: reduced.append(value) or value)
     monkeypatch.setattr("quorum.learner.devices.spare_bytes", lambda device: 10**12)

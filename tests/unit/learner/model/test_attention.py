@@ -101,7 +101,7 @@ def test_packed_matches_unpacked_in_outputs_and_gradients(name):
 def test_packed_matches_unpacked_with_activation_checkpointing(name, use_reentrant):
     model, alone = make(CONFIGS[name])
     model.train()
-    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": use_reentrant})
+    model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": use_reentrant})
     model.enable_input_require_grads()
     check(model, alone, LENGTHS)
 

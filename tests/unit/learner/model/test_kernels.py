@@ -69,7 +69,7 @@ def test_right_kernels_pass_the_check_with_every_family_and_change_no_weight(mon
 
 def test_right_kernels_pass_the_check_with_lora_and_checkpointing(monkeypatch):
     model = tiny_model().bfloat16().train()
-    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": True})
+    model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": True})
     add_adapters(model, load_config("srt", ["learner.lora.rank=4"]).learner.lora)
     fast_kernels.install(monkeypatch, {})
     assert in_use(select(model)) == set(KERNELS)

@@ -136,6 +136,31 @@ def test_merged_export_and_exported_adapter_both_equal_the_trained_model(tmp_pat
     assert torch.allclose(PeftModel.from_pretrained(base, tmp_path / "adapter")(TOKENS).logits, expected, atol=1e-4)
 
 
+ATTENTION = {"q_proj", "k_proj", "v_proj", "o_proj"}
+SHARED_EXPERT = {"gate_proj", "up_proj", "down_proj"}
+FOUR_EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32, "num_hidden_layers": 4}
+
+
+@pytest.mark.parametrize(
+    ("family", "targets", "expected"),
+    [
+        ("glm4_moe", (), ATTENTION),
+        ("afmoe", (), ATTENTION),
+        ("qwen2_moe", (), ATTENTION | SHARED_EXPERT | {"shared_expert_gate"}),
+        ("qwen2_moe", ("up_proj", "down_proj"), {"up_proj", "down_proj"}),
+    ],
+)
+def test_models_with_experts_get_the_adapters_that_stored_checkpoints_hold(tmp_path, family, targets, expected):
+    from peft import PeftModel
+
+    base = make_family(family, **({} if family in FAMILIES else FOUR_EXPERTS)).float()
+    made = adapted(base, target_modules=targets)
+    assert {name.split(".")[-4] for name in trained_parameters(made)} == expected
+    write_adapter(made, collect_adapter(made, UNSHARDED, "float32", keep=True), "base", tmp_path / "adapter")
+    loaded = PeftModel.from_pretrained(base, tmp_path / "adapter")
+    assert torch.allclose(loaded(TOKENS).logits, made(TOKENS).logits, atol=1e-4)
+
+
 def test_adapter_on_a_tied_output_layer_is_refused_for_samplers_unless_an_older_run_continues():
     model = qwen2()
     made = adapted(model, target_modules=("q_proj", "lm_head"))

@@ -39,7 +39,7 @@ def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, promp
     limit = 256 if prompt == 24 else 4 * 42
     monkeypatch.setitem(DEVICES, "cuda", DEVICES["cuda"]._replace(max_logits=50 * 256))
     model = random_model(sizes, "float32", "cpu").train()
-    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": True})
+    model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": True})
     for layer in model.model.layers[recomputed:]:
         layer.gradient_checkpointing = False
     policy = Policy(model, temperature=1.0)
