@@ -237,7 +237,7 @@ def _check_reachable(run: Path, info: RunInfo) -> None:
 def use_token() -> None:
     """Make this process send Ray's authentication token, if a token exists.
 
-    Ray servers require the token by default, but a client sends it only if token authentication is turned on.
+    Before Ray 2.61, a client sends the token only if token authentication is turned on explicitly.
     """
     paths = [os.environ.get("RAY_AUTH_TOKEN_PATH"), Path.home() / ".ray" / "auth_token"]
     if os.environ.get("RAY_AUTH_TOKEN") or any(path and Path(path).is_file() for path in paths):

@@ -319,9 +319,9 @@ class Jobs:
             return run_within(seconds, call, "a response from Ray's job server")
         except ray.exceptions.AuthenticationError as exc:
             raise ResourceError(
-                f"Ray's job server at {self.address} requires a valid token ({first_line(exc)}). Set "
-                "RAY_AUTH_MODE=token, and provide the token in ~/.ray/auth_token, in the file that "
-                "RAY_AUTH_TOKEN_PATH names, or in RAY_AUTH_TOKEN."
+                f"Ray's job server at {self.address} requires a valid token ({first_line(exc)}). Provide the token in "
+                "~/.ray/auth_token, in the file that RAY_AUTH_TOKEN_PATH names, or in RAY_AUTH_TOKEN. If the cluster "
+                "runs without authentication, set RAY_AUTH_MODE=disabled instead."
             ) from exc
         except (ConnectionError, OSError, TimeoutError) as exc:
             raise ResourceError(

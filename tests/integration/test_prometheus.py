@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(120)]
 SCRIPT = """
 import pathlib, socket, time, urllib.request
 import ray
+from ray._raylet import AuthenticationTokenLoader
 from quorum.orchestration.monitoring.trackers.prometheus import PrometheusOptions, PrometheusSink
 from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
 from quorum.telemetry import disable_in_ray
@@ -31,15 +32,17 @@ sink.open()
 sink.write(0, {"vote/agreement_mean": 0.5})
 sink.observe(StepFacts(step=3, tokens_per_second={"s0": 5.0}, devices={"s0": "cpu"}, running_groups={"s0": 2},
                        queue_depth=4, ages=[0, 1, 1], transfer_seconds=0.3))
+token = AuthenticationTokenLoader.instance().get_token_for_http_header()
+request = urllib.request.Request(f"http://127.0.0.1:{port}/metrics", headers=token)
 deadline, found = time.monotonic() + 60, ""
 while time.monotonic() < deadline and not ("staleness_versions_count" in found and "queue_depth" in found):
     time.sleep(0.5)
     try:
-        found = urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=5).read().decode()
+        found = urllib.request.urlopen(request, timeout=5).read().decode()
     except OSError:
         continue
 time.sleep(5)  # Ray drops gauges after 2 s at this report interval.
-found = urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=30).read().decode()
+found = urllib.request.urlopen(request, timeout=30).read().decode()
 sink.close(False)
 print(*[line for line in found.splitlines() if line.startswith("ray_quorum_")], sep="\\n")
 ray.shutdown()
