@@ -146,7 +146,7 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
         beta=0.0,
         loss_type="dapo",
         scale_rewards="none",
-        gradient_checkpointing=False,
+        activation_checkpointing=False,
         shuffle_dataset=False,
         logging_steps=1,
         report_to=[],

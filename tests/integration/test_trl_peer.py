@@ -67,13 +67,13 @@ class Fed:
         rows = [completion.token_ids.tolist() for completion in scored.group.completions]
         return rows.index(ids), float(scored.rewards[rows.index(ids)])
 
-    def _tokenize_prompts(self, prompts: list[str]) -> tuple[list[list[int]], None, dict[str, Any]]:
+    def _tokenize_prompts(self, prompts: list[str]) -> tuple[list[list[int]], None]:
         self.asked = prompts
-        return [self.groups[prompt].group.prompt_token_ids.tolist() for prompt in prompts], None, {}
+        return [self.groups[prompt].group.prompt_token_ids.tolist() for prompt in prompts], None
 
     def _generate_single_turn(self, *_: Any) -> Any:
         ids = [self.groups[p].group.completions[i % K].token_ids.tolist() for i, p in enumerate(self.asked)]
-        return (ids, None) if self.tells_logprobs else ids
+        return (ids, None, None) if self.tells_logprobs else ids
 
     def get_decay_parameter_names(self, model: Any) -> list[str]:
         return [name for name, _ in model.named_parameters()]
@@ -117,7 +117,7 @@ def train_with_trl(model: Any, steps: list[list[Any]], directory: Any, peer: tup
         adam_beta2=0.95,
         adam_epsilon=1e-8,
         shuffle_dataset=False,
-        gradient_checkpointing=False,
+        activation_checkpointing=False,
         bf16=False,
         use_cpu=True,
         report_to="none",

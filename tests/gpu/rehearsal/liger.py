@@ -66,7 +66,7 @@ def check_liger() -> dict[str, Any]:
 def _tiny_policy(family: str, lora_rank: int) -> Policy:
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(family, **SIZES), dtype=torch.float32).train()
-    model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": True})
+    model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": True})
     with torch.no_grad():
         for vector in (one for one in model.parameters() if one.dim() == 1):
             vector.add_(0.1 * torch.randn_like(vector))

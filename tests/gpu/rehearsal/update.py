@@ -355,7 +355,7 @@ def _random_models(shape: str) -> Iterator[None]:
     ) -> Any:
         model = AutoModelForCausalLM.from_config(transformers_config(SHAPES[shape]), dtype=dtype)
         if gradient_checkpointing:
-            model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": use_reentrant})
+            model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": use_reentrant})
         return move(model, "cuda").train()
 
     coordinator = "deepspeed.runtime.zero.partitioned_param_coordinator"
