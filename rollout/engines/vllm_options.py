@@ -48,6 +48,8 @@ DEVICE_DEFAULTS: dict[Device, dict[str, Any]] = {
         "enable_prefix_caching": True,
         "max_num_seqs": 1024,
         "max_num_batched_tokens": 8192,
+        # An extensible cache fills the whole GPU by default, which leaves no room for the buffers of a weight sync.
+        "enable_extensible_kv_cache": False,
         # Compute logits in float32, as the learner does. On a CPU this is not set, because vLLM would convert the
         # whole output layer for every token.
         "hf_overrides": {"head_dtype": "float32"},
