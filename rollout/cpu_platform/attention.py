@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -10,6 +11,16 @@ from vllm.v1.attention.backend import AttentionImpl, AttentionMetadataBuilder, A
 from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
 
 from .paged_attention import attend, store
+
+
+@dataclass
+class PagedBatch:
+    """The description of a batch that the attention layers share. `attend` describes the tensors."""
+
+    num_tokens: int
+    block_tables: Tensor
+    query_starts: Tensor
+    lengths: Tensor
 
 
 class PagedAttention(AttentionImpl):
@@ -52,19 +63,19 @@ class PagedAttention(AttentionImpl):
         key: Tensor,
         value: Tensor,
         kv_cache: Tensor,
-        attn_metadata: Any,
+        attn_metadata: PagedBatch | None,
         output: Tensor,
         **unused: Any,
     ) -> Tensor:
         if attn_metadata is None:  # vLLM is measuring memory.
             return output
-        count = attn_metadata.num_actual_tokens
+        count = attn_metadata.num_tokens
         output[:count] = attend(
             query[:count].float() * self.scale,
             kv_cache,
-            attn_metadata.block_table_tensor,
-            attn_metadata.query_start_loc,
-            attn_metadata.seq_lens,
+            attn_metadata.block_tables,
+            attn_metadata.query_starts,
+            attn_metadata.lengths,
             window=self.sliding_window,
             soft_cap=self._soft_cap,
             slopes=self._slopes,
@@ -73,14 +84,15 @@ class PagedAttention(AttentionImpl):
         return output
 
 
-class CommonMetadataBuilder(AttentionMetadataBuilder):
-    """Passes vLLM's description of the batch to the layers unchanged."""
+class PagedBatchBuilder(AttentionMetadataBuilder):
+    """Builds a `PagedBatch` for each forward pass."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:  # The inherited constructor is abstract.
         super().__init__(*arguments, **options)
 
-    def build(self, common_prefix_len: int, common_attn_metadata: Any, fast_build: bool = False) -> Any:
-        return common_attn_metadata
+    def build(self, common_prefix_len: int, common_attn_metadata: Any, fast_build: bool = False) -> PagedBatch:
+        batch = common_attn_metadata
+        return PagedBatch(batch.num_actual_tokens, batch.block_table_tensor, batch.query_start_loc, batch.seq_lens)
 
 
 class PagedAttentionBackend(CPUAttentionBackend):
@@ -91,5 +103,5 @@ class PagedAttentionBackend(CPUAttentionBackend):
         return PagedAttention
 
     @staticmethod
-    def get_builder_cls() -> type[CommonMetadataBuilder]:
-        return CommonMetadataBuilder
+    def get_builder_cls() -> type[PagedBatchBuilder]:
+        return PagedBatchBuilder
