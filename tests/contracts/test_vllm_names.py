@@ -18,6 +18,7 @@ from tests.support.vllm_source import base_names, find, imported_names, paramete
 pytestmark = pytest.mark.skipif(find_spec("vllm") is None, reason="vLLM is not installed")
 
 _TRANSFER = "vllm.distributed.weight_transfer"
+_RUNNER = "vllm.v1.worker.gpu"
 USED = {
     "rollout/engines/vllm.py": {
         "vllm.usage.usage_lib.UsageContext": "ENGINE_CONTEXT",
@@ -93,6 +94,68 @@ USED = {
             rank model_runner weight_transfer_engine update_weights(update_info) _end_weight_update(refresh)
         """,
     },
+    "rollout/cpu_platform/platform.py": {
+        "vllm.platforms.cpu.CpuPlatform": """
+            import_kernels() get_attn_backend_cls(selected_backend, attn_selector_config, num_heads)
+            check_and_update_config(vllm_config) register_triton_kernel_overrides()
+        """,
+        "vllm.config.model.ModelConfig": "is_hybrid is_attention_free use_mla",
+        "vllm.config.cache.CacheConfig": "mamba_block_size",
+        "vllm.config.kernel.KernelConfig": "enable_jit_warmup",
+        "vllm.triton_utils.dispatcher": "register_kernels(overrides)",
+        "vllm.v1.attention.backends.mla.cpu_mla": "CPUMLABackend",
+        "vllm.v1.attention.selector.AttentionSelectorConfig": "use_mla use_sparse",
+        "vllm.v1.worker.cpu_worker": "CPUWorker",
+    },
+    "rollout/cpu_platform/attention.py": {
+        "vllm.v1.attention.backend": """
+            AttentionType.DECODER AttentionImpl.__init__(num_heads, head_size, scale, num_kv_heads, alibi_slopes,
+                sliding_window, kv_cache_dtype, logits_soft_cap, attn_type, kv_sharing_target_layer_name, ...)
+            AttentionImpl.forward(layer, query, key, value, kv_cache, attn_metadata, output, ...)
+            AttentionMetadataBuilder.__init__(...)
+            AttentionMetadataBuilder.build(common_prefix_len, common_attn_metadata, fast_build)
+        """,
+        "vllm.v1.attention.backend.CommonAttentionMetadata": """
+            num_actual_tokens block_table_tensor query_start_loc seq_lens
+        """,
+        "vllm.v1.attention.backends.cpu_attn": """
+            CPUAttentionBackend.get_impl_cls() CPUAttentionBackend.get_builder_cls()
+            CPUAttentionBackendImpl.do_kv_cache_update(layer, key, value, kv_cache, slot_mapping)
+        """,
+    },
+    # For the replaced kernels, tests/integration/test_cpu_kernels.py checks the arguments and the results.
+    "rollout/cpu_platform/batch.py": {
+        f"{_RUNNER}.input_batch": """
+            prepare_prefill_inputs prepare_pos_seq_lens combine_sampled_and_draft_tokens get_num_sampled_and_rejected
+            post_update
+        """,
+        f"{_RUNNER}.buffer_utils": "_apply_write_kernel",
+        f"{_RUNNER}.block_table": "_gather_block_tables_kernel _compute_slot_mappings_kernel",
+    },
+    "rollout/cpu_platform/sampling.py": {
+        "vllm.v1.sample.ops.topk_topp_sampler": "apply_top_k_top_p apply_top_k_top_p_pytorch(allow_cpu_sync, ...)",
+        f"{_RUNNER}.sample.gumbel": "apply_temperature gumbel_sample",
+        f"{_RUNNER}.sample.logprob": "compute_token_logprobs _ranks_kernel",
+        f"{_RUNNER}.sample.min_p": "apply_min_p",
+    },
+    "rollout/cpu_platform/layers.py": {
+        "vllm.model_executor.layers.utils": "dispatch_cpu_unquantized_gemm(layer, remove_weight)",
+        "vllm._cpu_ops": "cpu_fused_moe cpu_prepack_moe_weight mla_decode_kvcache_cpu",
+    },
+    "rollout/cpu_platform/recurrent.py": {
+        "vllm._cpu_ops": "causal_conv1d_update_cpu_vec selective_state_update_cpu mamba_chunk_scan_fwd_cpu",
+        "vllm.forward_context": "get_forward_context() ForwardContext.attn_metadata ForwardContext.no_compile_layers",
+        "vllm.model_executor.layers.mamba.mamba_utils": "is_conv_state_dim_first()",
+        "vllm.model_executor.layers.mamba.ops.cpu.gdn_attention": """
+            register_cpu_gdn_attention_ops() cpu_gdn_attention_core(mixed_qkv, b, a, core_attn_out, layer_name)
+        """,
+        "vllm.utils.torch_utils": """
+            LayerNameType _resolve_layer_name(layer_name) direct_register_custom_op(op_name, op_func, mutates_args, ...)
+        """,
+        "vllm.v1.attention.backends.gdn_attn.GDNAttentionMetadata": """
+            non_spec_state_indices_tensor non_spec_query_start_loc has_initial_state
+        """,
+    },
     "learner/sync/gpu_transfer.py": {
         "vllm.distributed.device_communicators.pynccl.PyNcclCommunicator": "__init__(group, device, ...)",
         "vllm.distributed.utils.StatelessProcessGroup": "rank world_size store",
@@ -139,8 +202,6 @@ USED = {
 
 A function is followed by its parameters. After a final "...", vLLM may have further ones, in any position.
 """
-UNLISTED = ("rollout/cpu_platform/",)
-"""The folders whose names the table need not list."""
 
 _MEMBER = re.compile(r"([\w.]+)(?:\(([^)]*)\))?")
 _PATH = re.compile(r"vllm(\.\w+){2,}")
@@ -172,7 +233,7 @@ def test_table_lists_every_imported_name_and_overridden_method() -> None:
     missing = []
     for path in sources(*PACKAGES):
         file, text = path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8")
-        if "vllm." in text and not file.startswith(UNLISTED):
+        if "vllm." in text:
             listed = [f"{name}." for name, _ in _listed(file)]
             for name in _used(ast.parse(text), f"quorum.{file}".replace("/", ".")):
                 if not any(one.startswith(f"{name}.") for one in listed):
