@@ -26,7 +26,7 @@ from .model.kernels import select_kernels
 from .model.lora import WithoutAdapters, add_adapters, dither_merges
 from .model.packed import run_body
 from .model.policy import Forward, Policy, load_policy_model
-from .model.sampler_parity import vllm_context
+from .model.sampler_parity import forces_transformers_backend
 from .zero import (
     MOMENTS,
     FrozenModule,
@@ -333,7 +333,8 @@ def build_models(
         model = load_policy_model(
             own if path is None else ModelSection(path=path, trust_remote_code=own.trust_remote_code),
             dtype,
-            context_length=vllm_context(config),
+            context_length=config.max_model_len,
+            transformers_backend=forces_transformers_backend(config),
             gradient_checkpointing=is_trained and bool(section.gradient_checkpointing),
             use_reentrant=use_reentrant,
         )

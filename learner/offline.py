@@ -64,6 +64,8 @@ class OfflineSettings:
     gradient_checkpointing: bool
     context_length: int | None = None
     """The context length in tokens of the vLLM engines that sampled the completions. See `match_sampler`."""
+    transformers_backend: bool = False
+    """Whether those engines were set to run the model code of transformers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,5 +262,5 @@ def _load(settings: OfflineSettings, dtype: torch.dtype = torch.float32) -> Any:
     model = AutoModelForCausalLM.from_pretrained(
         section.path, revision=section.revision, trust_remote_code=section.trust_remote_code, dtype=dtype
     )
-    match_sampler(model, settings.context_length)
+    match_sampler(model, settings.context_length, transformers_backend=settings.transformers_backend)
     return model

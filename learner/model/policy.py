@@ -28,7 +28,7 @@ from .attention import PACKED, Slice, enable_sequence_parallel, groups
 from .head import FusedHead
 from .logit_transform import IDENTITY, LogitTransform, find_logit_transform
 from .packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
-from .sampler_parity import check_model_type, match_sampler
+from .sampler_parity import match_sampler
 
 # ---- Float32 logits from a half-precision output layer, matching what the samplers compute on GPUs.
 #
@@ -345,13 +345,14 @@ def load_policy_model(
     dtype: torch.dtype,
     *,
     context_length: int | None = None,
+    transformers_backend: bool = False,
     gradient_checkpointing: bool = False,
     use_reentrant: bool = False,
 ) -> nn.Module:
     """Load a causal language model for training.
 
     Dropout and router noise are disabled, so that the importance ratio of an on-policy update is exactly 1.
-    `match_sampler` describes `context_length`.
+    `match_sampler` describes `context_length` and `transformers_backend`.
 
     Raises:
         DataError: no usable model was found in the directory or under the hub name.
@@ -369,8 +370,9 @@ def load_policy_model(
         raise DataError(
             f"Cannot load a causal language model from {section.path!r}. Check model.path. The loader reported: {error}"
         ) from error
-    check_model_type(model.config.model_type, section.path)
-    match_sampler(model, context_length)
+    if model.base_model is model and hasattr(model, "model"):  # Llama 4 gives a wrong name for its decoder.
+        model.base_model_prefix = "model"
+    match_sampler(model, context_length, transformers_backend=transformers_backend)
     _turn_dropout_off(model)
     if gradient_checkpointing:
         model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": use_reentrant})

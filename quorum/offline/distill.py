@@ -243,7 +243,7 @@ def _train(
 
     # Set this before accelerate imports DeepSpeed, which otherwise warns that it found no accelerator.
     os.environ.setdefault("DS_ACCELERATOR", "cuda" if torch.cuda.is_available() else "cpu")
-    from quorum.learner.model.sampler_parity import vllm_context
+    from quorum.learner.model.sampler_parity import forces_transformers_backend
     from quorum.learner.offline import OfflineSettings, train_offline
 
     shared = {name: value for name, value in asdict(options).items() if name in OfflineSettings.__dataclass_fields__}
@@ -251,7 +251,8 @@ def _train(
         **shared | {"model": section},
         precision=config.learner.precision,
         gradient_checkpointing=bool(config.learner.gradient_checkpointing),
-        context_length=vllm_context(config),
+        context_length=config.max_model_len,
+        transformers_backend=forces_transformers_backend(config),
     )
     return train_offline(settings, columns, out, getattr(torch, config.rollout.dtype), say)
 

@@ -36,8 +36,55 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "glm4_moe": {"head_dim": 32, "n_group": 1, **_ROUTED},
 }
 
+_MIXED_WINDOWS = {"sliding_window": 20, "layer_types": ["sliding_attention", "full_attention"]}
+_LONG_ROPE = {
+    "original_max_position_embeddings": 80,
+    "rope_parameters": {
+        "rope_type": "longrope",
+        "rope_theta": 1e4,
+        "original_max_position_embeddings": 80,
+        "short_factor": [1.0] * 16,
+        "long_factor": [1.0 + index for index in range(16)],
+    },
+}
+_MAMBA = {"mamba_n_heads": 4, "mamba_d_head": 32, "mamba_d_state": 16, "mamba_n_groups": 2, "mamba_chunk_size": 16}
 
-def make_family(name: str, **sizes: int) -> Any:
+SPECIAL_FAMILIES: dict[str, dict[str, Any]] = {
+    "phi3": _LONG_ROPE,
+    "phimoe": {
+        **_LONG_ROPE,
+        "rope_parameters": _LONG_ROPE["rope_parameters"] | {"short_mscale": 1.1, "long_mscale": 1.3},
+        "num_local_experts": 4,
+        "attention_bias": True,
+        "lm_head_bias": True,
+    },
+    "cohere2": {**_MIXED_WINDOWS, "logit_scale": 0.5},
+    "qwen2_moe": {**_MIXED_WINDOWS, **_EXPERTS, "use_sliding_window": True, "num_experts": 4},
+    "gemma2": {**_MIXED_WINDOWS, "head_dim": 32, "attn_logit_softcapping": 1.0, "final_logit_softcapping": 2.0},
+    "llama4_text": {
+        "head_dim": 32,
+        "intermediate_size_mlp": 96,
+        "num_local_experts": 4,
+        "no_rope_layers": [1, 0],
+        "attention_chunk_size": 32,
+        "floor_scale": 8,
+    },
+    "granitemoehybrid": {
+        **_MAMBA,
+        "layer_types": ["mamba", "attention"],
+        "num_local_experts": 0,
+        "logits_scaling": 2.0,
+    },
+    "gpt_oss": {**_MIXED_WINDOWS, "head_dim": 32, "num_local_experts": 4, "num_experts_per_tok": 2},
+    "gpt2": {},
+    "falcon": {"alibi": True},
+    "lfm3": {"head_dim": 32, "layer_types": ["conv", "full_attention"]},
+    "kolibri1": {**_MIXED_WINDOWS, **_EXPERTS, "head_dim": 32, "num_experts": 4, "shared_expert_intermediate_size": 32},
+}
+"""More families for the tests with a real engine. Each has a kind of layer or a convention that `FAMILIES` lacks."""
+
+
+def make_family(name: str, **sizes: Any) -> Any:
     """Return a bfloat16 model whose vectors, including norms and router biases, differ from their initial values."""
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
@@ -52,7 +99,7 @@ def make_family(name: str, **sizes: int) -> Any:
     return model
 
 
-def save_family(name: str, directory: Path, **sizes: int) -> Any:
+def save_family(name: str, directory: Path, **sizes: Any) -> Any:
     """Save a family's model and tokenizer to `directory`, and return the model."""
     model = make_family(name, **sizes)
     model.save_pretrained(directory)

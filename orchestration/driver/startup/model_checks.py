@@ -11,24 +11,21 @@ from quorum.data.model_files import ModelFacts, check_trainable
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.learner.batching import needs_reference
-from quorum.learner.model.sampler_parity import PHIMOE_NAME, check_model_type, long_rope_threshold, vllm_context
+from quorum.learner.model.sampler_parity import PHIMOE_NAME, forces_transformers_backend, long_rope_threshold
 from quorum.rollout.engines import vision
 
 from ...planning.shape import read_model_config
 
 
 def check_weights(config: RunConfig, mode: str) -> None:
-    """Raise `DataError` if a model that the learner must load is quantized or belongs to an unsupported family.
+    """Raise `DataError` if a model that the learner must load is quantized.
 
     `mode` is the run mode. Nothing is checked for "rollout_only", which has no learner.
     """
     if mode == "rollout_only":
         return
-    models = _learner_models(config)
-    for model in models:
+    for model in _learner_models(config):
         check_trainable(model)
-    for path, architecture in _architectures(models):
-        check_model_type(architecture.model_type, path)
 
 
 def _learner_models(config: RunConfig) -> list[ModelSection]:
@@ -49,32 +46,20 @@ def _architectures(models: Sequence[ModelSection]) -> Iterator[tuple[str, Any]]:
             yield model.path, read_model_config(model).get_text_config()
 
 
-# For these model types, vLLM's own code applies a sliding window to all layers or to none.
-_TYPES_WITHOUT_MIXED_WINDOWS = ("qwen2", "qwen2_moe", "qwen3")
-
-
 def check_sampler_parity(config: RunConfig) -> None:
     """Raise `ConfigError` if vLLM would not compute the model that config.json describes."""
     if not config.rollout.uses_vllm:
         return
-    is_native = vllm_context(config) is not None
     for path, architecture in _architectures([config.model]):
         if architecture.model_type == "phimoe":
             _check_phimoe(path, architecture)
-        if is_native and architecture.model_type in _TYPES_WITHOUT_MIXED_WINDOWS:
+        if architecture.model_type == "qwen3" and not forces_transformers_backend(config):
             window = architecture.sliding_window
             if window and window < config.max_model_len and len(set(architecture.layer_types)) > 1:
                 raise ConfigError(
                     f"{path} has a sliding window of {window:,} tokens in only some layers, which vLLM's code for "
                     f"{architecture.model_type} does not support. Set rollout.engine.options.model_impl=transformers."
                 )
-        threshold = long_rope_threshold(architecture)
-        if not is_native and threshold is not None and threshold < config.max_model_len:
-            raise ConfigError(
-                f"With rollout.engine.options.model_impl=transformers, the position encoding of {path} (LongRoPE) "
-                f"changes whenever a batch has a sequence of more than {threshold:,} tokens. Remove that option, or "
-                f"shorten the context from {config.max_model_len:,} to {threshold:,} tokens."
-            )
 
 
 def _check_phimoe(path: str, architecture: Any) -> None:

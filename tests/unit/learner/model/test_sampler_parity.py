@@ -60,7 +60,8 @@ def assert_rotates(model, factors, magnitude):
     [
         ("phi3", {}, 16, SHORT, MAGNITUDE),
         ("phi3", {}, 17, LONG, MAGNITUDE),
-        ("llama", {"factor": 2.0, "attention_factor": 3.0}, 17, LONG, MAGNITUDE),  # vLLM reads neither parameter.
+        ("mistral", {"factor": 2.0, "attention_factor": 3.0}, 17, LONG, MAGNITUDE),  # vLLM reads neither parameter.
+        ("llama", {"factor": 2.0, "attention_factor": 3.0}, 17, LONG, 3.0),  # vLLM runs the code of transformers.
         ("phimoe", MSCALES, 16, SHORT, 1.1),
         ("phimoe", MSCALES, 17, LONG, 1.3),
     ],
@@ -97,6 +98,24 @@ def test_policy_average_reference_and_critic_get_the_same_factors(tmp_path, monk
     assert wrapper.call_count == 4
     for call in wrapper.call_args_list:
         assert_rotates(call.args[0].model, LONG, MAGNITUDE)
+
+
+def test_transformers_backend_keeps_its_windows_and_magnitudes_but_fixes_the_rope_factors():
+    windowed, rotating = (
+        model_of("cohere2", sliding_window=12, **MIXED),
+        long_rope_model("mistral", attention_factor=3.0),
+    )
+    for model in (windowed, rotating):
+        match_sampler(model, 17, transformers_backend=True)
+    assert windowed.model.layers[0].self_attn.sliding_window == 12
+    assert_rotates(rotating, LONG, 3.0)
+
+
+@pytest.mark.parametrize(("context", "is_tuned"), [(32768, False), (32769, True)])
+def test_only_the_context_turns_on_the_attention_temperature_of_llama_4(context, is_tuned):
+    model = model_of("llama4_text", intermediate_size_mlp=8, num_local_experts=2, attn_temperature_tuning=not is_tuned)
+    match_sampler(model, context)
+    assert model.model.layers[0].self_attn.attn_temperature_tuning is is_tuned
 
 
 def test_dynamic_rope_is_never_rescaled():

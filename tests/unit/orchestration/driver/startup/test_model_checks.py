@@ -11,7 +11,7 @@ import pytest
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.prompts.loading import PromptSet
-from quorum.errors import ConfigError, DataError
+from quorum.errors import ConfigError
 from quorum.orchestration.driver.startup.model_checks import check_sampler_parity, check_weights
 from quorum.orchestration.driver.startup.preflight import Preflight
 from quorum.orchestration.driver.startup.resume import resume_notes
@@ -64,12 +64,10 @@ def test_resume_may_change_the_context_otherwise(tmp_path: Path, model: Any, bef
     assert f"This resume changes {CONTEXT} from {before} to {after}." in notes
 
 
-def test_long_factors_need_the_model_code_of_vllm(tmp_path: Path) -> None:
-    config = config_for(tmp_path, **PHI)
-    check_sampler_parity(changed(config, {CONTEXT: 4097}))
-    check_sampler_parity(changed(config, {CONTEXT: 4096} | TRANSFORMERS_CODE))
-    with pytest.raises(ConfigError, match="Remove that option"):
-        check_sampler_parity(changed(config, {CONTEXT: 4097} | TRANSFORMERS_CODE))
+def test_long_factors_work_with_either_model_code(tmp_path: Path) -> None:
+    config = changed(config_for(tmp_path, **PHI), {CONTEXT: 4097})
+    assert check_sampler_parity(config) is None
+    assert check_sampler_parity(changed(config, TRANSFORMERS_CODE)) is None
 
 
 def test_phimoe_needs_its_published_name_and_attention_biases(tmp_path: Path) -> None:
@@ -80,9 +78,10 @@ def test_phimoe_needs_its_published_name_and_attention_biases(tmp_path: Path) ->
             check_sampler_parity(config_for(tmp_path, **model | {field: value}))
 
 
-@pytest.mark.parametrize("family", ["qwen2", "qwen2_moe", "qwen3"])
-def test_window_that_vllm_would_ignore_is_refused(tmp_path: Path, family: str) -> None:
-    model = {"model_type": family, "sliding_window": 64, "max_window_layers": 4}
+def test_window_that_vllm_would_ignore_is_refused(tmp_path: Path) -> None:
+    model = {"model_type": "qwen3", "sliding_window": 64, "max_window_layers": 4}
+    for family in ("qwen2", "qwen2_moe"):  # vLLM runs these families with the code of transformers.
+        check_sampler_parity(config_for(tmp_path, **model | {"model_type": family}, use_sliding_window=True))
     check_sampler_parity(config_for(tmp_path, **model, use_sliding_window=False))
     config = config_for(tmp_path, **model, use_sliding_window=True)
     check_sampler_parity(changed(config, TRANSFORMERS_CODE))
@@ -91,8 +90,7 @@ def test_window_that_vllm_would_ignore_is_refused(tmp_path: Path, family: str) -
 
 
 @pytest.mark.parametrize("family", ["llama4", "llama4_text"])
-def test_llama_4_can_only_be_sampled(tmp_path: Path, family: str) -> None:
+def test_llama_4_can_be_trained(tmp_path: Path, family: str) -> None:
     config = config_for(tmp_path, model_type=family)
-    check_weights(config, "rollout_only")
-    with pytest.raises(DataError, match="does not support Llama 4"):
-        check_weights(config, "train")
+    assert check_weights(config, "train") is None
+    assert check_sampler_parity(config) is None
