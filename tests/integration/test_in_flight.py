@@ -23,6 +23,7 @@ from quorum.rollout.engines.vllm import VllmEngine
 from quorum.types import GroupRequest, RolloutGroup
 from tests.support.integration.engine_weights import EngineSender
 from tests.support.integration.warm_engine import PROBE, WarmEngine, request, transformers_scores
+from tests.support.kinds import others
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
@@ -68,9 +69,20 @@ class Stage:
 REQUESTS = [request(i, allows_newer=True) for i in range(4)]
 
 
+@pytest.fixture(scope="module", params=["synchronous scheduling", *others("asynchronous scheduling")])
+def warm(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[WarmEngine]:
+    """Provide the shared engine, or one that schedules a pass before the previous one has ended, as on GPUs."""
+    if request.param == "synchronous scheduling":
+        yield request.getfixturevalue("warm_engine")
+        return
+    made = WarmEngine.start(tmp_path_factory.mktemp("engine"), engine_options={"async_scheduling": True})
+    assert made.engine._llm.vllm_config.scheduler_config.async_scheduling
+    yield made
+    made.stop()
+
+
 @pytest.fixture(scope="module")
-def stage(warm_engine: WarmEngine) -> Stage:
-    warm = warm_engine
+def stage(warm: WarmEngine) -> Stage:
     stage = Stage(warm.engine, warm.run, warm.base, warm.perturbed, warm.renew(), warm, [])
     stage.undisturbed = stage.run(stage.groups(REQUESTS))
     return stage
@@ -186,11 +198,11 @@ def test_queued_requests_do_not_leak_old_cache_blocks_to_newer_requests(stage: S
 
     async def later() -> tuple[RolloutGroup, RolloutGroup]:
         # Overfill the engine. When many completions end together, queued and newer requests start together.
-        others = await stage.start_generating([request(8, k=440, tokens=40, allows_newer=True)])
+        running = await stage.start_generating([request(8, k=440, tokens=40, allows_newer=True)])
         waits = asyncio.ensure_future(stage.groups([waiting]))
         await asyncio.sleep(0)
         await stage.sender.push(stage.perturbed, 1, kv_cache="keep")
-        [[found], [waited], _] = await asyncio.gather(stage.groups([newer], 1), waits, others)
+        [[found], [waited], _] = await asyncio.gather(stage.groups([newer], 1), waits, running)
         return found, waited
 
     found, waited = stage.run(later())

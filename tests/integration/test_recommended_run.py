@@ -1,6 +1,7 @@
 """The README's command with the preset `auto`, as close to a GPU run as a CPU allows.
 
-Training is asynchronous and in bfloat16. vLLM runs in the sampler's actor and spawns its core, as it does on GPUs.
+Training is asynchronous and in bfloat16. vLLM runs in the sampler's actor and spawns its core, which
+schedules asynchronously, as it does on GPUs.
 """
 
 from __future__ import annotations
@@ -44,10 +45,9 @@ class Run:
     """The title of the process that started each vLLM core."""
 
 
-@pytest.fixture(scope="module", params=["this Python", *others("Python 3.12")])
-def python(request: pytest.FixtureRequest) -> str:
-    """Return the interpreter of an environment with the whole stack."""
-    if request.param == "this Python" or sys.version_info[:2] == (3, 12):
+def python_312() -> str:
+    """Return the interpreter of an environment with the whole stack on Python 3.12 and the torch of GPUs."""
+    if sys.version_info[:2] == (3, 12):
         return sys.executable
     done = subprocess.run([ROOT / "scripts/setup_312.sh"], capture_output=True, text=True, timeout=1200)
     if done.returncode == NO_INTERPRETER:
@@ -56,8 +56,10 @@ def python(request: pytest.FixtureRequest) -> str:
     return str(ROOT / ".venv-312-stack/bin/python")
 
 
-@pytest.fixture(scope="module")
-def run(python: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
+@pytest.fixture(scope="module", params=["one worker", *others("two tensor-parallel workers", "Python 3.12")])
+def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Run:
+    python = python_312() if request.param == "Python 3.12" else sys.executable
+    num_workers = 2 if request.param == "two tensor-parallel workers" else 1
     path = tmp_path_factory.mktemp("auto") / "run"
     began = time.monotonic()
     process = start(
@@ -67,6 +69,7 @@ def run(python: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
         *("rollout.num_samplers=1", "learner.num_ranks=1", "cluster.cpus_per_sampler=1", "cluster.cpus_per_rank=1"),
         *("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"),
         *("rollout.dtype=bfloat16", "learner.precision=bfloat16", "cluster.device=cpu"),
+        *(f"rollout.tensor_parallel_size={num_workers}", "rollout.engine.options.async_scheduling=true"),
         "checkpoint.export=last",  # After so few steps, the base model could be the best one.
         env=os.environ | {"VLLM_WORKER_MULTIPROC_METHOD": "spawn"},
         python=python,

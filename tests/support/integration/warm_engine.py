@@ -39,10 +39,10 @@ class WarmEngine:
     epochs: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 
     @classmethod
-    def start(cls, root: Path) -> WarmEngine:
+    def start(cls, root: Path, **settings: Any) -> WarmEngine:
         base, perturbed = save_models(root, is_tied=True)
         loop = asyncio.new_event_loop()
-        engine = loop.run_until_complete(start_engine(base))
+        engine = loop.run_until_complete(start_engine(base, **settings))
         [core] = engine._llm.engine_core.resources.engine_manager.processes
         made = cls(engine, loop.run_until_complete, base, load_weights(base), load_weights(perturbed), core.pid)
         made.scores = made.run(engine.score(PROBE))
