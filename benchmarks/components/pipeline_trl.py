@@ -8,7 +8,7 @@ The preset `bench` turns `learner.skip` off, so that Quorum computes every compl
 `pretrained-adaptive` lets Quorum skip work. The pretrained workloads also compare the time to reach the same accuracy.
 
 On a GPU, both trainers generate with a colocated vLLM engine. That case has not been run. On CPUs, TRL generates with
-transformers instead, because vLLM's CPU build does not support TRL's way of updating the weights.
+transformers instead, because its vLLM mode needs a GPU.
 
 Quorum and TRL normally alternate, one step each. With a large model, they do not fit in memory together, so TRL takes
 all its steps before Quorum starts.
