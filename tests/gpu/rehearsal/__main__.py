@@ -31,9 +31,9 @@ PART_SECONDS = 1800
 
 
 def engines() -> dict[str, Any]:
-    """Return the configuration that vLLM builds from Quorum's arguments, for four kinds of sampler.
+    """Return the configuration that vLLM builds from Quorum's arguments, for five kinds of sampler.
 
-    The kinds are a sampler with its own GPU, an FP8 sampler, a tensor-parallel sampler and a colocated sampler.
+    A sampler has one or two GPUs, which it may share with the learner. One more generates in FP8.
     """
     from vllm import platforms
     from vllm.platforms.cuda import NonNvmlCudaPlatform
@@ -52,6 +52,7 @@ def engines() -> dict[str, Any]:
         "two shared GPUs": {"shares_device": True, "weight_backend": "ipc", "tensor_parallel_size": 2},
     }
     made: dict[str, Any] = {}
+    problems = []
     platform = mock.patch.object(platforms, "_current_platform", NonNvmlCudaPlatform())
     with patched_cuda(), platform, tempfile.TemporaryDirectory() as directory:
         save_shape(Path(directory), "qwen2.5-7b")
@@ -69,15 +70,18 @@ def engines() -> dict[str, Any]:
             settings = replace(usual, **others)
             set_environment(settings, os.environ)
             config = AsyncEngineArgs(**engine_arguments(settings)).create_engine_config(UsageContext.ENGINE_CONTEXT)
+            share = config.cache_config.resolved_gpu_memory_utilization
+            if share >= 1:
+                problems.append(f"The sampler {name!r} leaves no GPU memory for a weight sync.")
             made[name] = (
                 f"CUDA graphs {config.compilation_config.cudagraph_mode.name}, "
                 f"logits in {config.model_config.head_dtype}, "
                 f"{config.scheduler_config.max_num_seqs} sequences, "
                 f"{config.scheduler_config.max_num_batched_tokens} tokens a step, "
-                f"{config.cache_config.gpu_memory_utilization:.0%} of the GPU, "
+                f"{share:.0%} of the GPU, "
                 f"weights by {config.weight_transfer_config.backend}"
             )
-    return {**made, "problems": []}
+    return {**made, "problems": problems}
 
 
 def update(shape: str, overrides: list[str]) -> dict[str, Any]:
