@@ -49,6 +49,8 @@ def publish(model, max_bytes):
 @pytest.mark.parametrize("family", [*FAMILIES, JOINED])
 def test_samplers_get_the_tensors_of_the_saved_model(tmp_path, family, max_bytes):
     model = make_family(family)
+    for parameter in model.parameters():  # Like the learner, also cast the routers that transformers keeps in float32.
+        parameter.data = parameter.data.bfloat16()
     model.save_pretrained(tmp_path)
     saved = load_file(tmp_path / "model.safetensors")
     sent, engine = publish(model, max_bytes)
