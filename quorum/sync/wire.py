@@ -148,7 +148,7 @@ def _mixed(words: Any) -> Any:
 @functools.cache
 def _factors(count: int) -> NDArray[np.int64]:
     """Return `count` odd pseudo-random 64-bit integers, generated with splitmix64."""
-    values = np.arange(1, count + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+    values: NDArray[np.uint64] = np.arange(1, count + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         values = (values ^ (values >> np.uint64(shift))) * np.uint64(factor)
     values = (values ^ (values >> np.uint64(31))) | np.uint64(1)
