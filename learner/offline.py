@@ -214,7 +214,7 @@ def _trainer(settings: OfflineSettings, columns: Mapping[str, Sequence[Any]], to
         "max_length": None,
         "seed": settings.seed,
         "bf16": settings.precision == "bfloat16",
-        "gradient_checkpointing": settings.gradient_checkpointing,
+        "activation_checkpointing": settings.gradient_checkpointing,
         "use_cpu": not torch.cuda.is_available(),
         "dataloader_pin_memory": torch.cuda.is_available(),
         "remove_unused_columns": False,

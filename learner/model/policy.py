@@ -375,7 +375,7 @@ def load_policy_model(
     match_sampler(model, context_length, transformers_backend=transformers_backend)
     _turn_dropout_off(model)
     if gradient_checkpointing:
-        model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": use_reentrant})
+        model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": use_reentrant})
     model.train()
     return model
 
