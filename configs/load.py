@@ -478,7 +478,7 @@ def _anchor_shipped_paths(tree: dict[str, Any]) -> None:
     `tree` is changed in place. This lets built-in presets work from any working directory. It also lets a demo run find
     its files after Quorum is reinstalled elsewhere.
     """
-    holders = [tree.get("model"), *_sources(tree, "data", "train"), *_sources(tree, "evaluation", "data")]
+    holders: list[Any] = [tree.get("model"), *_sources(tree, "data", "train"), *_sources(tree, "evaluation", "data")]
     for holder in holders:
         path = holder.get("path") if isinstance(holder, dict) else None
         if isinstance(path, str) and not Path(path).exists():

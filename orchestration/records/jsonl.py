@@ -143,7 +143,8 @@ def current_rows(rows: Iterable[Row]) -> dict[int, list[Row]]:
     newest: dict[tuple[int, bool], tuple[int, int]] = {}
     for row in rows:
         held, place = supersession(row), (row["step"], is_evaluation(row))
-        begins[held[0]] = min(row["step"], begins.get(held[0], row["step"]))
+        step: int = row["step"]
+        begins[held[0]] = min(step, begins.get(held[0], step))
         newest[place] = max(newest.get(place, held), held)
     found: dict[int, list[Row]] = {}
     for row in rows:

@@ -153,8 +153,8 @@ class RunDir:
         path = path.absolute()
         lock = _lock(path)
         old = read_info(path)
-        ours = _driver_fields(old.run_id, old.incarnation + 1, config) | {"overrides": (*old.overrides, *overrides)}
-        run = cls(path, replace(old, state="running", message="", **ours), lock)
+        ours = _driver_fields(old.run_id, old.incarnation + 1, config)
+        run = cls(path, replace(old, state="running", message="", overrides=(*old.overrides, *overrides), **ours), lock)
         run._record_inputs(config, read_places(path).with_current(path, config))
         write_atomic(path / "config.yaml", dump_config(as_stored(path, config)))
         run._write_info()

@@ -42,7 +42,7 @@ def with_options(
         words.append(as_override(("run.dir", f"runs/{folder}")))
     if files:
         shared = own_source_options(config, "data.train")
-        options = [shared | json.loads(source_like(config, file)) if config else {} for file in files]
+        options: list[object] = [shared | json.loads(source_like(config, file)) if config else {} for file in files]
         words.insert(0, as_override(("data.train", options)))
         words = _with_holdout(config, words, len(files))
     return words

@@ -247,8 +247,9 @@ def _train(
     from quorum.learner.offline import OfflineSettings, train_offline
 
     shared = {name: value for name, value in asdict(options).items() if name in OfflineSettings.__dataclass_fields__}
+    shared["model"] = section
     settings = OfflineSettings(
-        **shared | {"model": section},
+        **shared,
         precision=config.learner.precision,
         gradient_checkpointing=bool(config.learner.gradient_checkpointing),
         context_length=config.max_model_len,

@@ -152,7 +152,8 @@ def _factors(count: int) -> NDArray[np.int64]:
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         values = (values ^ (values >> np.uint64(shift))) * np.uint64(factor)
     values = (values ^ (values >> np.uint64(31))) | np.uint64(1)
-    return values.view(np.int64)
+    factors: NDArray[np.int64] = values.view(np.int64)
+    return factors
 
 
 def adapter_names(weight: str) -> tuple[str, str]:

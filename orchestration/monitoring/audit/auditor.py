@@ -123,7 +123,8 @@ class Auditor:
             row = place | {"role": file.role.value} | threshold_row(scores)
             append_rows(self._folder / THRESHOLDS_FILE, [row])
         append_rows(self._folder / FILES[file.role], [place | result])
-        self._done.add((file.role, *place.values()))
+        step, branch, incarnation = place.values()
+        self._done.add((file.role, step, branch, incarnation))
 
     def close(self) -> None:
         """Stop the grader's worker processes."""
