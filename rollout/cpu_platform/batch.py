@@ -117,7 +117,7 @@ def post_update(
 def _table_at(address: Tensor, num_rows: int, width: Tensor) -> NDArray[np.int32]:
     """Return a view of the first rows of the int32 matrix at a memory address."""
     memory = (ctypes.c_int32 * (num_rows * int(width))).from_address(int(address.item()))
-    return np.frombuffer(memory, np.int32).reshape(num_rows, -1)
+    return np.frombuffer(memoryview(memory), np.int32).reshape(num_rows, -1)
 
 
 def apply_writes(

@@ -5,6 +5,7 @@ memory holds the keys as [head size, block size], and the second half holds the 
 this layout, both products of attention are sums of contiguous rows.
 
 Each token visits its context block by block, so its result does not depend on the batch or the number of threads.
+The kernels do not use Numba's `fastmath`, with which newly compiled code rounds differently from cached code.
 
 The kernels have explicit signatures, which makes every process compile them in the same order. Numba's cache could
 otherwise mix up the files of processes that start together.
@@ -12,20 +13,17 @@ otherwise mix up the files of processes that start together.
 
 from __future__ import annotations
 
-import ctypes
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import torch
-from llvmlite import ir
-from numba import intp, njit, uint64, void
+from llvmlite import binding, ir  # type: ignore[import-untyped]
+from numba import intp, njit, types, uint64, void
 from numba.core import cgutils
 from numba.extending import intrinsic
 from torch import Tensor
 
 _OPTIONS: dict[str, Any] = {
-    "fastmath": {"reassoc", "contract", "nsz"},
     "error_model": "numpy",
     "nogil": True,
     "_nrt": False,  # The kernels allocate nothing, so their array views need no reference counts.
@@ -40,7 +38,8 @@ _NONE = np.empty(0, np.float32)
 
 def store(cache: Tensor, keys: Tensor, values: Tensor, slots: Tensor) -> None:
     """Write keys and values [tokens, KV heads, head size] to their slots. A negative slot marks padding."""
-    _store(_bits(cache.flatten(2)), _bits(keys.to(cache.dtype)), _bits(values.to(cache.dtype)), slots.numpy())
+    blocks = cache.view(*cache.shape[:2], -1)
+    _store(_bits(blocks), _bits(keys.to(cache.dtype)), _bits(values.to(cache.dtype)), slots.numpy())
 
 
 def _bits(tensor: Tensor) -> Any:
@@ -96,8 +95,7 @@ def attend(
     softmax[..., 1] = 0 if sinks is None else 1
     _, num_kv_heads, block_size, width = cache.shape
     buffers = np.empty((torch.get_num_threads(), block_size * (1 + width)), np.float32)  # Scores and one block.
-    _run_on_all_threads(
-        _attend,
+    arguments = (
         outputs.numpy(),
         softmax,
         buffers,
@@ -109,9 +107,10 @@ def attend(
         query_starts.numpy(),
         lengths.numpy(),
         window or 2**31,
-        soft_cap or 0.0,
+        np.float32(soft_cap or 0),
         _NONE if slopes is None else slopes.numpy(),
     )
+    _attend(len(buffers), arguments)
     return outputs.div_(torch.from_numpy(softmax[..., 1:]))
 
 
@@ -120,66 +119,83 @@ def _span(tensor: Tensor) -> int:
     return 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
 
 
-_PARALLEL = ctypes.CDLL("libgomp.so.1").GOMP_parallel
-_TASK = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
+binding.load_library_permanently("libgomp.so.1")  # This is the OpenMP library that torch has loaded.
+_thread_index = types.ExternalFunction("omp_get_thread_num", types.int32())
+_thread_count = types.ExternalFunction("omp_get_num_threads", types.int32())
 
 
-def _run_on_all_threads(kernel: Callable[..., None], *arguments: Any) -> None:
-    """Call `kernel(part, num_parts, *arguments)` for each part, on the OpenMP threads that torch has started.
+@intrinsic
+def _run_on_threads(typing: Any, count: Any, arguments: Any) -> Any:
+    """Call `_attend_part(*arguments)` on each of at most `count` threads of torch's OpenMP pool.
 
-    A second thread pool would compete with those threads, because they spin while they wait. Numba's own OpenMP layer
-    needs a system library that a machine without a compiler may lack.
+    A second pool would compete with those threads, because they spin while they wait. Numba's own OpenMP layer needs a
+    system library that a machine without a compiler may lack.
     """
-    num_parts = torch.get_num_threads()
-    parts, errors = iter(range(num_parts)), []
 
-    def run_parts(_: Any) -> None:
-        try:
-            for part in parts:
-                kernel(part, num_parts, *arguments)
-        except BaseException as error:  # noqa: BLE001 - ctypes would only print it
-            errors.append(error)
+    def generate(context: Any, builder: Any, signature: Any, values: Any) -> None:
+        int32, call = ir.IntType(32), void(arguments)
+        shared = cgutils.alloca_once_value(builder, values[1])
+        task = ir.Function(builder.module, ir.FunctionType(ir.VoidType(), [shared.type]), "attend_task")
+        task.linkage = "internal"
+        body = ir.IRBuilder(task.append_basic_block())
+        kernel = context.compile_subroutine(body, lambda arguments: _attend_part(*arguments), call)
+        context.call_internal_no_propagate(body, kernel.fndesc, call, [body.load(task.args[0])])
+        body.ret_void()
+        kind = ir.FunctionType(ir.VoidType(), [task.type, shared.type, int32, int32])
+        parallel = cgutils.get_or_insert_function(builder.module, kind, "GOMP_parallel")
+        builder.call(parallel, [task, shared, values[0], int32(0)])
 
-    _PARALLEL(_TASK(run_parts), None, num_parts, 0)
-    if errors:
-        raise errors[0]
+    return void(types.int32, arguments), generate
 
 
 _LANES = 32
 """The number of columns that `_add_columns` keeps in vector registers."""
+_LINE_BYTES = 64
+"""The size of a processor's cache line. `_add_columns` prefetches one line per row."""
 
 
 @intrinsic
-def _add_columns(typing: Any, total: Any, weights: Any, matrix: Any, column: Any, first: Any, end: Any) -> Any:
+def _add_columns(
+    typing: Any, total: Any, weights: Any, matrix: Any, column: Any, first: Any, end: Any, ahead: Any
+) -> Any:
     """Do the work of `_add_rows` for `_LANES` columns. Numba's own loops would store the sums after every row."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
         arrays = zip(signature.args[:3], arguments[:3], strict=True)
         total, weights, matrix = (context.make_array(kind)(context, builder, array) for kind, array in arrays)
-        column, first, end = arguments[3:]
+        column, first, end, ahead = arguments[3:]
         vector, fused = ir.VectorType(ir.FloatType(), _LANES), ["contract"]
 
         def address(array: Any, index: Any) -> Any:
             return builder.bitcast(builder.gep(array.data, [index]), vector.as_pointer())
 
+        int32, pointer = ir.IntType(32), cgutils.voidptr_t
+        kind = ir.FunctionType(ir.VoidType(), [pointer, int32, int32, int32])
+        prefetch = builder.module.declare_intrinsic("llvm.prefetch", [pointer], kind)
         sums = cgutils.alloca_once_value(builder, builder.load(address(total, column), align=4))
         with cgutils.for_range(builder, end, first) as loop:
+            line = builder.inttoptr(builder.add(ahead, builder.mul(loop.index, end.type(_LINE_BYTES))), pointer)
+            builder.call(prefetch, [line, int32(0), int32(2), int32(1)])  # Read data into the L2 cache.
             scalar = builder.load(builder.gep(weights.data, [loop.index]))
-            in_first_lane = builder.insert_element(vector(None), scalar, ir.IntType(32)(0))
-            weight = builder.shuffle_vector(in_first_lane, vector(None), ir.VectorType(ir.IntType(32), _LANES)(None))
+            in_first_lane = builder.insert_element(vector(None), scalar, int32(0))
+            weight = builder.shuffle_vector(in_first_lane, vector(None), ir.VectorType(int32, _LANES)(None))
             row = builder.load(address(matrix, builder.add(builder.mul(loop.index, total.nitems), column)), align=4)
             builder.store(builder.fadd(builder.load(sums), builder.fmul(weight, row, flags=fused), flags=fused), sums)
         builder.store(builder.load(sums), address(total, column), align=4)
 
-    return void(total, weights, matrix, intp, intp, intp), generate
+    return void(total, weights, matrix, intp, intp, intp, intp), generate
 
 
 @njit(inline="always", **_OPTIONS)
-def _add_rows(total: Any, weights: Any, matrix: Any, first: int, end: int) -> None:
-    """Add the rows of a flat matrix from `first` to `end` to `total`, each multiplied by its entry in `weights`."""
+def _add_rows(total: Any, weights: Any, matrix: Any, first: int, end: int, ahead: int) -> None:
+    """Add the rows of a flat matrix from `first` to `end` to `total`, each multiplied by its entry in `weights`.
+
+    Meanwhile, prefetch 2 bytes per number of the matrix, from the memory address `ahead`. Otherwise the processor would
+    alternate between waiting for a block and computing with it.
+    """
     width = len(total)
     for column in range(0, width - _LANES + 1, _LANES):
-        _add_columns(total, weights, matrix, column, first, end)
+        _add_columns(total, weights, matrix, column, first, end, ahead + column // _LANES * end * _LINE_BYTES)
     for column in range(width - width % _LANES, width):
         for row in range(first, end):
             total[column] += weights[row] * matrix[row * width + column]
@@ -200,7 +216,7 @@ def _as_float32(bits: Any, float16_values: Any, buffer: Any) -> Any:
     return buffer
 
 
-@njit(fastmath={"contract"})
+@njit(**_OPTIONS)
 def _exp(x: Any) -> Any:
     """Compute exp(x) for x <= 0 in float32, to about one unit in the last place. Unlike `np.exp`, this vectorizes."""
     f = np.float32
@@ -213,11 +229,11 @@ def _exp(x: Any) -> Any:
 
 
 @njit(inline="always", **_OPTIONS)
-def _score_block(scores: Any, query: Any, keys: Any, soft_cap: float, slope: float, position: int) -> None:
+def _score_block(scores: Any, query: Any, keys: Any, soft_cap: float, slope: float, position: int, ahead: int) -> None:
     """Compute a query's scores for all slots of a block. `position` counts from the block's first slot."""
     for token in range(len(scores)):
         scores[token] = 0
-    _add_rows(scores, query, keys, 0, len(query))
+    _add_rows(scores, query, keys, 0, len(query), ahead)
     if soft_cap:
         for token in range(len(scores)):
             scores[token] = soft_cap * np.tanh(scores[token] / soft_cap)
@@ -227,7 +243,7 @@ def _score_block(scores: Any, query: Any, keys: Any, soft_cap: float, slope: flo
 
 
 @njit(inline="always", **_OPTIONS)
-def _add_block(output: Any, softmax: Any, scores: Any, values: Any, first: int, end: int) -> None:
+def _add_block(output: Any, softmax: Any, scores: Any, values: Any, first: int, end: int, ahead: int) -> None:
     """Add a block's tokens from `first` to `end` to a query's output, which is not normalized yet.
 
     `softmax` holds the query's highest score so far and its sum of weights, which are relative to that score.
@@ -239,24 +255,16 @@ def _add_block(output: Any, softmax: Any, scores: Any, values: Any, first: int, 
     total = softmax[1] * rescale
     for token in range(uint64(first), uint64(end)):
         scores[token] = _exp(scores[token] - highest)
+    for token in range(uint64(first), uint64(end)):
         total += scores[token]
     softmax[0], softmax[1] = highest, total
     for d in range(len(output)):
         output[d] *= rescale
-    _add_rows(output, scores, values, first, end)
+    _add_rows(output, scores, values, first, end, ahead)
 
 
-_ATTEND_SIGNATURES = [
-    "void(intp, intp, float32[:, :, ::1], float32[:, :, ::1], float32[:, ::1], float32[:, :, ::1], "
-    f"{bits}[::1], UniTuple(intp, 4), float32[::1], int32[:, :], int32[:], int32[:], intp, float32, float32[::1])"
-    for bits in ("uint16", "uint32")
-]
-
-
-@njit(_ATTEND_SIGNATURES, cache=True, **_OPTIONS)
-def _attend(
-    part: int,
-    num_parts: int,
+@njit(**_OPTIONS)
+def _attend_part(
     outputs: Any,
     softmax: Any,
     buffers: Any,
@@ -275,6 +283,7 @@ def _attend(
 
     `layout` holds the cache's strides between blocks and between heads, its number of heads and its block size.
     """
+    part, num_parts = _thread_index(), _thread_count()
     block_stride, head_stride, num_kv_heads, block_size = layout
     heads_per_kv_head, half = queries.shape[1] // num_kv_heads, block_size * queries.shape[2]
     scores, buffer = buffers[part, :block_size], buffers[part, block_size:]
@@ -286,11 +295,30 @@ def _attend(
             start = block_tables[request, index] * block_stride + kv_head * head_stride
             block = _as_float32(cache[start : start + 2 * half], float16_values, buffer)
             values = block[half:]
+            # The products of this block prefetch the following one, piece by piece.
+            following = block_tables[request, min(index + 1, (lengths[request] - 1) // block_size)]
+            ahead = intp(cache.ctypes.data) + (following * block_stride + kv_head * head_stride) * cache.itemsize
+            last_piece = ahead + 2 * half * cache.itemsize - 4 * half
             for row in range(first_row, end_row):
                 own = first_position + row - first_row - index * block_size  # The query's position in the block.
                 first, end = max(0, own + 1 - window), min(own + 1, block_size)
                 if first >= end:
                     continue
                 for head in range(kv_head * heads_per_kv_head, (kv_head + 1) * heads_per_kv_head):
-                    _score_block(scores, queries[row, head], block, soft_cap, slopes[head] if len(slopes) else 0, own)
-                    _add_block(outputs[row, head], softmax[row, head], scores, values, first, end)
+                    _score_block(
+                        scores, queries[row, head], block, soft_cap, slopes[head] if len(slopes) else 0, own, ahead
+                    )
+                    _add_block(outputs[row, head], softmax[row, head], scores, values, first, end, ahead + 2 * half)
+                    ahead = min(ahead + 4 * half, last_piece)
+
+
+_ATTEND_SIGNATURES = [
+    "void(intp, Tuple((float32[:, :, ::1], float32[:, :, ::1], float32[:, ::1], float32[:, :, ::1], "
+    f"{bits}[::1], UniTuple(intp, 4), float32[::1], int32[:, :], int32[:], int32[:], intp, float32, float32[::1])))"
+    for bits in ("uint16", "uint32")
+]
+
+
+@njit(_ATTEND_SIGNATURES, cache=True, **_OPTIONS)
+def _attend(num_threads: int, arguments: Any) -> None:
+    _run_on_threads(num_threads, arguments)

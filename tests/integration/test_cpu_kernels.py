@@ -2,6 +2,8 @@
 
 import multiprocessing
 import os
+import subprocess
+import sys
 from concurrent.futures import ProcessPoolExecutor
 from unittest import mock
 
@@ -55,3 +57,21 @@ def test_replacement_equals_the_kernel_of_vllm(call, name):
 
 def test_every_replacement_is_checked(call):
     assert set(call("replaced_names()")) == set(KERNELS) - {"attention"}
+
+
+ATTENTION_HASH = """
+import hashlib, torch
+from quorum.rollout.cpu_platform.paged_attention import attend
+torch.manual_seed(0)
+tables, starts, lengths = torch.arange(32).int().view(4, 8), torch.arange(5).int(), torch.full((4,), 250).int()
+result = attend(torch.randn(4, 9, 64) / 8, torch.randn(32, 3, 32, 128), tables, starts, lengths)
+print(hashlib.sha256(result.numpy()).hexdigest())
+"""
+
+
+@pytest.mark.all
+def test_newly_compiled_attention_gives_the_same_bits_as_cached_attention(tmp_path):
+    environment = os.environ | {"NUMBA_CACHE_DIR": str(tmp_path)}
+    first = subprocess.check_output([sys.executable, "-c", ATTENTION_HASH], env=environment, timeout=250)
+    assert list(tmp_path.rglob("*_attend*.nbc"))
+    assert subprocess.check_output([sys.executable, "-c", ATTENTION_HASH], env=environment, timeout=250) == first
