@@ -133,6 +133,7 @@ torch.cuda.is_available = lambda: os.environ.get("CUDA_VISIBLE_DEVICES") != ""
 torch.version.cuda, torch.utils.cpp_extension.CUDA_HOME = "13.0", None
 import deepspeed.ops
 sys.path.insert(0, deepspeed.ops.__path__[0])
+sys.path.append(deepspeed.__path__[0])
 from op_builder.all_ops import ALL_OPS
 assert "fp_quantizer" in ALL_OPS
 for builder in ALL_OPS.values():
