@@ -67,8 +67,8 @@ def evaluated_annotations(function: Callable[..., Any]) -> Iterator[None]:
             one.__annotations__ = get_type_hints(one, include_extras=True)
         yield
     finally:
-        for one, annotations in originals.items():
-            one.__annotations__ = annotations
+        for one, hints in originals.items():
+            one.__annotations__ = hints
 
 
 def save_function(function: Callable[..., Any], name: str, folder: Path) -> str:
