@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
@@ -12,6 +13,7 @@ from quorum.errors import ConfigError, one_line
 from .execution import argument_validators
 
 _JSON_HINTS = (int, float, str, bool, NoneType, list, tuple, dict, Any, ...)
+_ARGS_SECTION = re.compile(r"(?<=Args:\n).*?(?=Returns:|Raises:|\Z)", re.DOTALL)
 
 
 def describe_tool(function: Callable[..., Any], name: str) -> dict[str, Any]:
@@ -40,10 +42,18 @@ def _with_json_hints(function: Callable[..., Any]) -> Callable[..., Any]:
 
     def stand_in() -> None: ...
 
-    stand_in.__name__, stand_in.__doc__ = function.__name__, inspect.getdoc(function)
+    stand_in.__name__, stand_in.__doc__ = function.__name__, _flatten_arguments(inspect.getdoc(function) or "")
     stand_in.__dict__["__signature__"] = inspect.signature(function)
     stand_in.__annotations__ = {name: _json_hint(hint) for name, hint in get_type_hints(function).items()}
     return stand_in
+
+
+def _flatten_arguments(docstring: str) -> str:
+    """Remove the indentation under `Args:`, so that any line such as `Example: 12` ends an argument's description.
+
+    The definition is part of the prompts, and a stored run can resume only with the prompts that it had.
+    """
+    return _ARGS_SECTION.sub(lambda section: re.sub(r"(?m)^[ \t]+", "", section[0]), docstring)
 
 
 def _json_hint(hint: Any) -> Any:

@@ -43,3 +43,18 @@ def test_classes_in_type_hints_are_described_as_objects():
         "parameters": {"type": "object", "properties": properties, "required": ["start", "stops"]},
         "return": {"type": "object"},
     }
+
+
+def test_an_indented_line_with_a_colon_ends_the_description_of_an_argument() -> None:
+    def square(x: int) -> int:
+        """Square a number.
+
+        Args:
+            x: the number,
+                which is whole.
+                Example: 12
+        """
+        return x * x
+
+    properties = describe_tool(square, "square")["function"]["parameters"]["properties"]
+    assert properties == {"x": {"type": "integer", "description": "the number, which is whole."}}
