@@ -10,8 +10,6 @@ from typing import Any
 
 RUNS_WITHOUT_TORCHVISION = frozenset(("gemma3",))
 """The vision-language models, by Hugging Face `model_type`, that can generate text without torchvision."""
-_TOWER_NOT_IN_LEARNER = frozenset(("llama4", "qwen3_5", "qwen3_5_moe"))
-"""The vision-language models of which the learner loads only the language model."""
 
 
 def has_torchvision() -> bool:
@@ -27,10 +25,19 @@ def model_arguments(model: str, revision: str | None) -> dict[str, Any]:
     if config.get("model_type") in RUNS_WITHOUT_TORCHVISION and not has_torchvision():
         # vLLM's own implementations import torchvision even for text. Its Transformers backend does not.
         arguments |= {"model_impl": "transformers", "language_model_only": True}
-    if config.get("model_type") in _TOWER_NOT_IN_LEARNER:
-        # The memory plan has no room for the tower, and a weight sync does not restore it after the engine has slept.
+    if _learner_omits_tower(config):
+        # The memory plan has no room for the tower, and vLLM refuses a weight update that leaves it out.
         arguments["language_model_only"] = True
     return arguments
+
+
+def _learner_omits_tower(config: dict[str, Any]) -> bool:
+    """Return whether `config` describes a multimodal model of which transformers loads only the language model."""
+    if "text_config" not in config:
+        return False
+    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+    return MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.get("model_type"), "").endswith("ForCausalLM")
 
 
 def _read_config(model: str, revision: str | None) -> dict[str, Any]:

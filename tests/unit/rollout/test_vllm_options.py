@@ -30,11 +30,13 @@ def test_cpu_environment_keeps_the_instruction_set_that_the_user_chose() -> None
     assert environ["ONEDNN_MAX_CPU_ISA"] == "DEFAULT"
 
 
-@pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_qwen3_5_runs_without_its_vision_tower(tmp_path: Path, device: str) -> None:
-    (tmp_path / "config.json").write_text(json.dumps({"model_type": "qwen3_5"}))
-    arguments = engine_arguments(settings(model=str(tmp_path), device=device))
-    assert arguments["language_model_only"]
+@pytest.mark.parametrize(
+    ("family", "is_omitted"), [("qwen3_5", True), ("llama4", True), ("mllama", True), ("gemma3n", False)]
+)
+def test_engine_omits_a_vision_tower_that_the_learner_omits(tmp_path: Path, family: str, is_omitted: bool) -> None:
+    pytest.importorskip("transformers")
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": family, "text_config": {}}))
+    assert engine_arguments(settings(model=str(tmp_path))).get("language_model_only", False) is is_omitted
 
 
 def test_gpu_environment_keeps_vllm_defaults() -> None:
