@@ -28,6 +28,17 @@ class PortableCpuPlatform(CpuPlatform):
         """Import nothing, because the wheel's extensions need CUDA."""
 
     @classmethod
+    def import_ir_kernels(cls) -> None:
+        from . import fused_ops  # noqa: F401 - the import registers the kernels
+
+    @classmethod
+    def get_default_ir_op_priority(cls, vllm_config: Any) -> Any:
+        from vllm.config.kernel import IrOpPriorityConfig
+
+        fused = ["numba", "native"]
+        return IrOpPriorityConfig.with_default(["native"], rms_norm=fused, rotary_embedding=fused)
+
+    @classmethod
     def get_attn_backend_cls(cls, selected_backend: Any, attn_selector_config: Any, num_heads: Any = None) -> str:
         if attn_selector_config.use_sparse:
             raise ValueError("This model has sparse attention, which Quorum cannot run on a CPU. Use a GPU.")

@@ -17,6 +17,15 @@ from numba import njit
 from torch import Tensor
 from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p_pytorch
 
+_LOGITS_PER_THREAD = 2**17
+"""The number of logits whose probabilities fit into one core's cache."""
+
+
+def _row_slices(logits: Tensor) -> list[slice]:
+    """Split the rows of `logits` into slices whose softmax stays in the processor's cache."""
+    size = torch.get_num_threads() * max(1, _LOGITS_PER_THREAD // logits.shape[1])
+    return [slice(start, start + size) for start in range(0, len(logits), size)]
+
 
 def apply_temperature(logits: Tensor, expanded_idx_mapping: Tensor, temperature: Tensor) -> None:
     """Divide each row of logits by its temperature, unless that is zero."""
@@ -32,7 +41,10 @@ def apply_min_p(logits: Tensor, expanded_idx_mapping: Tensor, min_p: Tensor) -> 
 
 def compute_token_logprobs(logits: Tensor, token_ids: Tensor) -> Tensor:
     """Return the log-probabilities of the given tokens of each row."""
-    return logits.log_softmax(-1, dtype=torch.float32).gather(1, token_ids.long())
+    logprobs = torch.empty(token_ids.shape, dtype=torch.float32)
+    for rows in _row_slices(logits):
+        logprobs[rows] = logits[rows].log_softmax(-1, dtype=torch.float32).gather(1, token_ids[rows].long())
+    return logprobs
 
 
 def count_ranks(ranks: Tensor, logits: Tensor, stride: int, token_ids: Tensor, *unused: Any, **constants: Any) -> None:
@@ -60,7 +72,9 @@ def sample(
     if apply_temperature:
         logits = logits / torch.where(is_greedy, 1.0, temperatures)[:, None]
     quantiles = _uniform(seed[expanded_idx_mapping].numpy(), pos.numpy())
-    tokens = torch.from_numpy(_find_quantiles(logits.softmax(-1).numpy(), quantiles))
+    tokens = torch.empty(len(logits), dtype=torch.int64)
+    for rows in _row_slices(logits):
+        tokens.numpy()[rows] = _find_quantiles(logits[rows].softmax(-1).numpy(), quantiles[rows])
     tokens[is_greedy] = logits[is_greedy].argmax(-1)
     return tokens
 

@@ -98,10 +98,12 @@ USED = {
         "vllm.platforms.cpu.CpuPlatform": """
             import_kernels() get_attn_backend_cls(selected_backend, attn_selector_config, num_heads)
             check_and_update_config(vllm_config) register_triton_kernel_overrides()
+            import_ir_kernels() get_default_ir_op_priority(vllm_config)
         """,
         "vllm.config.model.ModelConfig": "is_hybrid is_attention_free use_mla",
         "vllm.config.cache.CacheConfig": "mamba_block_size",
         "vllm.config.kernel.KernelConfig": "enable_jit_warmup",
+        "vllm.config.kernel.IrOpPriorityConfig": "with_default rms_norm rotary_embedding",
         "vllm.triton_utils.dispatcher": "register_kernels(overrides)",
         "vllm.v1.attention.backends.mla.cpu_mla": "CPUMLABackend",
         "vllm.v1.attention.selector.AttentionSelectorConfig": "use_mla use_sparse",
@@ -137,6 +139,10 @@ USED = {
         f"{_RUNNER}.sample.gumbel": "apply_temperature gumbel_sample",
         f"{_RUNNER}.sample.logprob": "compute_token_logprobs _ranks_kernel",
         f"{_RUNNER}.sample.min_p": "apply_min_p",
+    },
+    "rollout/cpu_platform/fused_ops.py": {
+        "vllm.ir.op.IrOp": "register_impl(provider, supports_args, ...)",
+        "vllm.ir.ops": "rms_norm rotary_embedding",
     },
     "rollout/cpu_platform/layers.py": {
         "vllm.model_executor.layers.utils": "dispatch_cpu_unquantized_gemm(layer, remove_weight)",

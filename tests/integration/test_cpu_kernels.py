@@ -29,6 +29,8 @@ KERNELS = (
     "compute_token_logprobs",
     "_ranks_kernel",
     "gumbel_sample",
+    "rms_norm",
+    "rotary_embedding",
     "attention",
     "mla_decode_kvcache_cpu",
     "cpu_fused_moe",

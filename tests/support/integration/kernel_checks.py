@@ -13,6 +13,7 @@ from unittest import mock
 import torch
 import vllm.v1.worker.cpu.shm  # noqa: F401 - lets the model runner's buffers live on a CPU
 from torch.testing import assert_close
+from vllm.ir.op import IrOp
 from vllm.platforms import current_platform
 from vllm.triton_utils import tl
 from vllm.triton_utils.dispatcher import KernelOverride
@@ -20,6 +21,7 @@ from vllm.triton_utils.dispatcher import KernelOverride
 from quorum.rollout.cpu_platform import layers, paged_attention, recurrent, sampling
 from quorum.rollout.cpu_platform.platform import replacements
 
+current_platform.import_ir_kernels()
 REPLACEMENTS = replacements()
 CHECKS = {}
 """The check of each kernel, by the last part of its name."""
@@ -39,7 +41,8 @@ def run_check(name):
 
 
 def replaced_names():
-    return [path.rpartition(".")[2] for path in REPLACEMENTS]
+    fused = [name for name, op in IrOp.registry.items() if "numba" in op.impls]
+    return [path.rpartition(".")[2] for path in REPLACEMENTS] + fused
 
 
 def path_of(name):
@@ -165,7 +168,8 @@ def check_truncation(name):
 
 @checks("compute_token_logprobs")
 def check_log_probabilities(name):
-    assert_same_effect(name, torch.randn(4, 1500) * 5, random_ints(4, 2))
+    with mock.patch.object(sampling, "_LOGITS_PER_THREAD", 1000):  # Split the rows into several slices.
+        assert_same_effect(name, torch.randn(5, 1500) * 5, random_ints(5, 2))
 
 
 @checks("_ranks_kernel")
@@ -200,6 +204,37 @@ def check_sampled_tokens(name):
     for seed_step, position_step in ((1, 0), (0, 1), (1, -1)):
         others = sample(sampling.sample, seeds + seed_step, positions + position_step, temperature)
         assert_distribution(tokens * 5 + others, expected.outer(expected).flatten())
+
+
+# ---- Fused operators, which vLLM defines in PyTorch
+
+
+def assert_same_as_native(name, provider, *arguments):
+    """Check that vLLM selects `provider` for the arguments, and that the result equals vLLM's definition."""
+    op = IrOp.registry[name]
+    with current_platform.get_default_ir_op_priority(None).set_priority():
+        assert op.dispatch(*arguments).provider == provider
+        assert_close(op(*arguments), op.impls["native"].impl_fn(*arguments))
+
+
+@checks("rms_norm")
+def check_norm(name):
+    x, weight = torch.randn(5, 3, 200)[..., :75], torch.randn(75)
+    x[0] = 0
+    assert_same_as_native(name, "numba", x, weight, 0.01)
+    assert_same_as_native(name, "native", x, weight, 0.01, 20)
+    assert_same_as_native(name, "native", x, None, 0.01)
+    assert_same_as_native(name, "native", x.bfloat16(), weight, 0.01)
+
+
+@checks("rotary_embedding")
+def check_rotation(name):
+    positions = random_ints(5).long()
+    query, key = torch.randn(5, 96).split([64, 32], dim=-1)
+    for cache in (torch.randn(50, 16), torch.randn(50, 6)):  # The second one rotates only a part of each head.
+        assert_same_as_native(name, "numba", positions, query, key, 16, cache, True)
+        assert_same_as_native(name, "native", positions, query, key, 16, cache, False)
+        assert_same_as_native(name, "native", positions, query.bfloat16(), key.bfloat16(), 16, cache, True)
 
 
 # ---- Attention and experts
