@@ -65,7 +65,7 @@ fmt: setup ## Format the code and apply automatic lint fixes
 lock: setup ## Resolve requirements/*.in into the lock files
 	@scripts/lock.sh
 
-lock-check: setup ## Check that the lock files contain only pins and resolve on Python 3.12
+lock-check: setup ## Check that the lock files contain only pins and resolve on the supported Pythons
 	@scripts/lock.sh --check
 
 bundle: setup ## Build an offline installer for a GPU machine (ARGS="--set NAME", --list, --verify)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Resolve requirements/*.in into fully pinned lock files, and check that the CPU lock also resolves for Python 3.12. The
+# Resolve requirements/*.in into fully pinned lock files for Python 3.11, and check that they also resolve for 3.12. The
 # script uses the package indexes from pip's configuration. `lock.sh --check` writes nothing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -41,16 +41,29 @@ check_312() {
   echo "lock: cpu.lock resolves on Python 3.12 ($(wc -l <requirements/cpu.lock) pins)"
 }
 
+check_gpu() {
+  local version
+  for version in 3.11 3.12; do
+    compile requirements/gpu.in --constraint requirements/gpu.lock --python-version $version \
+      --output-file "$work/gpu-$version.lock" >/dev/null
+    diff "$work/gpu-$version.lock" requirements/gpu.lock ||
+      { echo "lock: gpu.lock does not resolve to the same pins on Python $version (above)" >&2; return 1; }
+  done
+  echo "lock: gpu.lock resolves on Python 3.11 and 3.12 ($(wc -l <requirements/gpu.lock) pins)"
+}
+
 if [[ ${1:-} == --check ]]; then
   no_local_paths requirements/cpu.lock
   no_local_paths requirements/gpu.lock
   check_312
+  check_gpu
   exit
 fi
 compile requirements/cpu.in --override requirements/overrides.txt --python-version 3.11 --output-file "$work/cpu.lock" >/dev/null
 no_local_paths "$work/cpu.lock"
 cp "$work/cpu.lock" requirements/cpu.lock
-compile requirements/gpu.in --python-version 3.12 --output-file "$work/gpu.lock" >/dev/null
+compile requirements/gpu.in --python-version 3.11 --output-file "$work/gpu.lock" >/dev/null
 no_local_paths "$work/gpu.lock"
 cp "$work/gpu.lock" requirements/gpu.lock
 check_312
+check_gpu

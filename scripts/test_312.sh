@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Check on Python 3.12 that the base package installs from source, its tests pass and the CPU lock resolves. If there is
+# Check on Python 3.12 that the base package installs from source, its tests pass and both locks resolve. If there is
 # no Python 3.12, print a note and succeed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
