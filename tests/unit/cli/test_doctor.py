@@ -101,21 +101,20 @@ def test_replay_and_export_refuse_an_old_deepspeed(tmp_path: Path, monkeypatch: 
             pass
 
 
-def test_cpu_stack_with_a_standard_torch_is_refused_only_on_a_gpu_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_stack_with_a_standard_torch_is_refused_only_for_a_gpu_run(monkeypatch: pytest.MonkeyPatch) -> None:
     installed_are(monkeypatch, pins("cpu") | {"torch": pins("cuda")["torch"]})
-    monkeypatch.setattr(diagnostics, "cuda_devices", list)
-    assert diagnostics.check_vllm().status == "ok"
     monkeypatch.setattr(diagnostics, "cuda_devices", lambda: [diagnostics.Gpu()])
-    check = diagnostics.check_vllm()
+    assert diagnostics.blocking_problems("cpu") == []
+    check = diagnostics.check_vllm("cuda")
     assert (check.status, check.fix) == ("missing", "quorum install cuda")
     installed_are(monkeypatch, pins("cuda"))
-    assert diagnostics.check_vllm().status == "ok"
+    assert diagnostics.check_vllm("cuda").status == "ok"
 
 
 def test_cpu_needs_the_entry_point_that_earlier_installations_lack(monkeypatch: pytest.MonkeyPatch) -> None:
     installed_are(monkeypatch, pins("cpu"))
     monkeypatch.setattr(importlib.metadata, "entry_points", lambda **_: ())
-    check = diagnostics.check_vllm()
+    check = diagnostics.check_vllm("cpu")
     assert check.status == "missing" and "pip install ." in check.fix
 
 
