@@ -7,7 +7,6 @@ control actor passes scaling requests to the driver, and reports the run's statu
 from __future__ import annotations
 
 import logging
-import os
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -182,7 +181,6 @@ def connected(run: Path) -> Iterator[RunControl]:
     if info.state != "running" or not is_locked(run):
         raise ConfigError(f"Run {run} cannot be scaled: {_describe_state(run)}")
     _check_reachable(run, info)
-    use_token()
     import ray
 
     try:
@@ -234,16 +232,6 @@ def _check_reachable(run: Path, info: RunInfo) -> None:
         ) from exc
 
 
-def use_token() -> None:
-    """Make this process send Ray's authentication token, if a token exists.
-
-    Before Ray 2.61, a client sends the token only if token authentication is turned on explicitly.
-    """
-    paths = [os.environ.get("RAY_AUTH_TOKEN_PATH"), Path.home() / ".ray" / "auth_token"]
-    if os.environ.get("RAY_AUTH_TOKEN") or any(path and Path(path).is_file() for path in paths):
-        os.environ.setdefault("RAY_AUTH_MODE", "token")
-
-
 def _join(info: RunInfo) -> None:
     import ray
 
@@ -253,7 +241,8 @@ def _join(info: RunInfo) -> None:
         raise ResourceError(
             f"Ray at {info.address} refused the connection: {first_line(exc)}. If it uses token authentication, set "
             "RAY_AUTH_TOKEN_PATH or RAY_AUTH_TOKEN to the driver's token. By default, that token is in "
-            "~/.ray/auth_token of the user who started the run."
+            "~/.ray/auth_token of the user who started the run. If the cluster runs without authentication, set "
+            "RAY_AUTH_MODE=disabled instead."
         ) from exc
 
 

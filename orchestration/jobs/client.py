@@ -22,7 +22,6 @@ from quorum.configs.secrets import refuse_secrets
 from quorum.errors import ConfigError, DataError, ResourceError, first_line
 from quorum.utils.deadline import run_within
 
-from ..cluster.scaling import use_token
 from ..records.run_dir import COMMIT, commit, resolve_run
 from .runtime_env import merge_runtime_envs
 from .supervisor import resume_overrides
@@ -186,7 +185,6 @@ class Jobs:
         """
         self.address = _resolve_address(address)
         require_ray()
-        use_token()
         with _hide_address_variables(address is not None):
             self._client = self._request(lambda: _client(self.address))
 

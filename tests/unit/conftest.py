@@ -13,7 +13,6 @@ from tests.unit.orchestration.jobs.fake_ray import FakeRay
 def ray(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     fake = FakeRay()
     monkeypatch.setattr("quorum.orchestration.jobs.client._client", lambda address: fake)
-    monkeypatch.setattr("quorum.orchestration.jobs.client.use_token", lambda: None)
     for module in ("quorum.orchestration.jobs.following", "quorum.experiments.runner"):
         monkeypatch.setattr(f"{module}.LOOK_SECONDS", 0.0)
     return fake
