@@ -33,11 +33,7 @@ from .policy import Policy
 logger = logging.getLogger(__name__)
 
 FLASH_ATTENTION_4 = "vllm.vllm_flash_attn.cute.interface"
-"""The module of the FlashAttention 4 that vLLM's GPU package includes.
-
-Quorum calls the module directly. torch 2.13 has an adapter for FlashAttention 4, but the adapter expects two return
-values from the forward function, and this version returns four.
-"""
+"""The module of the FlashAttention 4 that vLLM's GPU package includes."""
 FLASH_ATTENTION_4_GPUS = (9, 10)
 """The major compute capabilities on which FlashAttention 4 can be used: Hopper, and Blackwell for data centers."""
 _ALL_KERNELS = "its GPU kernels"
