@@ -189,6 +189,8 @@ def no_process_is_left() -> Iterator[None]:
     yield
     if (warm := sys.modules.get("quorum.voting.workers.pool")) is not None:
         warm.end_all()  # `vote` keeps its workers running for the next call.
+    if (trl := sys.modules.get("trl.rewards.accuracy_rewards")) is not None and trl._grader._process is not None:
+        trl._grader._process.kill()  # TRL keeps its grading process until Python exits.
     _end_ray()
     if importlib.util.find_spec("psutil") is None:
         return
