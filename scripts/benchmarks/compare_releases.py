@@ -2,7 +2,7 @@
 
     python scripts/benchmarks/compare_releases.py OTHER/.venv/bin/python MODEL PROBLEMS.jsonl
 
-Each release starts one engine on all cores. The engines take turns to generate 8 x 8 completions for the same prompts.
+Each release starts one engine on all cores. The engines alternately generate 8 x 8 completions for the same prompts.
 PROBLEMS.jsonl needs the field `question`, as GSM8K has.
 """
 
