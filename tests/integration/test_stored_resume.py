@@ -17,7 +17,7 @@ from quorum.orchestration.records.run_dir import read_info
 from tests.integration.test_exits import terminate_all_processes
 from tests.support.integration.exact_runs import assert_same, plain_arguments
 from tests.support.integration.run_helpers import RUN_SECONDS, Finished, finish, quorum, start, wait_for_ledger
-from tests.support.stored_run import unpack
+from tests.support.stored_run import NEXT_GROUPS, unpack
 
 pytestmark = [pytest.mark.stack, pytest.mark.ci, pytest.mark.timeout(900)]
 
@@ -27,6 +27,7 @@ def resumed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, A
     """Resume the stored run and stop it with SIGTERM. Return its directory, the expected results and the process."""
     folder = tmp_path_factory.mktemp("stored")
     expected, run = unpack(folder), folder / "runs/old"
+    shutil.copy(NEXT_GROUPS, run / "groups/step-000003.b00.i00.parquet")
     process = start("train", "--resume", "runs/old", "run.num_steps=100000", cwd=folder)
     wait_for_ledger(run, len(read_ledger(run)) + 1, limit=240)
     return run, expected, terminate_all_processes(process)

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 ARCHIVE = Path(__file__).parents[1] / "data/run-5283677.tar.gz"
+NEXT_GROUPS = ARCHIVE.with_name("run-5283677-step-3.parquet")
+"""The completions of the step after the checkpoint. vLLM 0.36 would draw others from the same seeds."""
 
 
 def unpack(folder: Path) -> dict[str, Any]:
