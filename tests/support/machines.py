@@ -1,0 +1,44 @@
+"""Machines that a run can detect, and models that have published sizes but no weights."""
+
+import json
+import shutil
+from functools import cache
+
+from quorum.orchestration.cluster.diagnostics import Gpu
+from quorum.orchestration.planning.shape import read_shape
+from tests.support.integration.run_helpers import ROOT
+from tests.support.published_models import sizes_of
+
+cached_shape = cache(read_shape)
+
+
+def gpus_of(name, mib, count, capability=9.0, has_nvlink=True):
+    """Return the GPUs of nodes that have up to eight each, and 2 TB of host memory."""
+    return [Gpu(name, "", f"{mib} MiB", capability, 2 * 10**12, min(count, 8), has_nvlink)] * count
+
+
+def use_machine(monkeypatch, gpus=(), cores=2, has_bfloat16=False, host_bytes=24e9):
+    """Make every run detect this machine."""
+    monkeypatch.setattr("torch.cuda.device_count", lambda: len(gpus))
+    replaced = {
+        "driver.startup.preflight.cuda_devices": lambda: gpus,
+        "planning.auto_defaults.usable_cores": lambda: cores,
+        "planning.auto_defaults.has_bfloat16_units": lambda: has_bfloat16,
+        "planning.capacity.memory_bytes": lambda: (host_bytes, host_bytes),
+        "planning.capacity.read_shape": cached_shape,
+    }
+    for name, value in replaced.items():
+        monkeypatch.setattr(f"quorum.orchestration.{name}", value)
+
+
+def inputs_for(folder, model):
+    """Write a model with the sizes of `model` and 1,000 prompts, unless they exist. Return their overrides."""
+    path = folder / model.replace("/", "-")
+    if not path.exists():
+        shutil.copytree(ROOT / "data/demo/base", path, ignore=shutil.ignore_patterns("*.safetensors"))
+        (path / "pytorch_model.bin").touch()
+        (path / "config.json").write_text(json.dumps({**sizes_of(model), "max_position_embeddings": 32768}))
+    prompts = folder / "prompts.jsonl"
+    if not prompts.exists():
+        prompts.write_text("\n".join(json.dumps({"prompt": f"1+{number}"}) for number in range(1000)))
+    return [f"run.dir={folder}/run", f"model.path={path}", f"data.train=[{{path: {prompts}}}]"]

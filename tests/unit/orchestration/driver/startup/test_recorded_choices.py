@@ -1,0 +1,84 @@
+"""Compares every preset's choices on a grid of hardware with recorded ones.
+
+After an intended change to `auto`, run this file with RECORD_CHOICES=1 and review the difference.
+"""
+
+import os
+
+import pytest
+
+from quorum.configs.load import load_config, preset_names
+from tests.support.integration.run_helpers import ROOT
+from tests.support.machines import gpus_of, inputs_for, use_machine
+from tests.support.published_models import MODELS
+
+SMALL = "Qwen/Qwen2.5-Math-1.5B"
+MACHINES = {
+    "2-cores": {},
+    "16-cores": {"cores": 16, "has_bfloat16": True, "host_bytes": 64e9},
+    "1-t4": {"gpus": gpus_of("Tesla T4", 15360, 1, 7.5)},
+    "2-l4": {"gpus": gpus_of("NVIDIA L4", 23034, 2, has_nvlink=False)},
+    "4-a100": {"gpus": gpus_of("NVIDIA A100-SXM4-40GB", 40960, 4)},
+    "8-h100": {"gpus": gpus_of("NVIDIA H100", 81559, 8)},
+    "16-h200": {"gpus": gpus_of("NVIDIA H200", 143771, 16)},
+}
+AUTO_VARIANTS = {
+    "synchronous": [],
+    "asynchronous": ["rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"],
+    "safe": ["run.safe_mode=always"],
+    "one-rank": ["learner.num_ranks=1", "cluster.colocate=true"],
+}
+
+
+def chosen(preset, words):
+    """Return a run's choices as overrides, or "refused" if the machine cannot hold its actors."""
+    from contextlib import suppress
+
+    from quorum.configs.choices import latest_choices
+    from quorum.errors import QuorumError
+    from quorum.orchestration.driver.startup import preflight as p
+    from quorum.orchestration.driver.startup.resume import config_of_run
+
+    choices = []
+    try:
+        config = p.with_safe_mode(config_of_run(preset, words, None, choices)[0])
+        teacher = p.choose_teacher(config)
+        plan, gpus = p._plan(config, config.run.mode, teacher.num_samplers if teacher else 0)
+        choices += p._choose(config, config.run.mode, True, False)
+    except QuorumError:
+        return "refused"
+    if not config.run.auto:
+        model, longest = p.check_model_dir(config.model), config.data.max_prompt_tokens
+        if plan.device == "cpu":
+            with suppress(QuorumError):
+                longest = p.load_training_prompts(config, p.load_tokenizer(config.model))[0].longest
+        config = p.changed(config, p.supported_dtypes(config, plan, gpus, model.model_type))
+        if limit := p.memory_limit(config, plan, model, longest, gpus):
+            choices += p.checkpointing_to_fit(config, limit.fits)
+    given = load_config(preset, words)
+    return " ".join(sorted(one.override for one in latest_choices(choices) if not one.holds_in(given))) or "nothing"
+
+
+def cases(folder):
+    """Yield the name, the preset and the overrides of each case."""
+    for preset in sorted(set(preset_names()) - {"auto"}):
+        model = SMALL if preset == "stable" else load_config(preset).model.path
+        yield preset, preset, inputs_for(folder, model if model in MODELS else SMALL)
+    for model in ("Qwen/Qwen3-0.6B", SMALL, "Qwen/Qwen2.5-Math-7B", "Qwen/Qwen2.5-32B"):
+        for variant, words in AUTO_VARIANTS.items():
+            yield f"auto:{model}:{variant}", "auto", [*inputs_for(folder, model), *words]
+
+
+@pytest.mark.all
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("machine", MACHINES)
+def test_choices_equal_the_recorded_ones(machine, tmp_path_factory, monkeypatch):
+    use_machine(monkeypatch, **MACHINES[machine])
+    names = {}
+    for name, preset, words in cases(tmp_path_factory.getbasetemp() / "grid"):
+        names.setdefault(chosen(preset, words), []).append(name)
+    text = "".join(f"{' '.join(group)}\n    {choices}\n" for choices, group in names.items())
+    record = ROOT / f"tests/data/choices/{machine}.txt"
+    if os.environ.get("RECORD_CHOICES"):
+        record.write_text(text)
+    assert text == record.read_text()
