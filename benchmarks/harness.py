@@ -202,9 +202,9 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     from quorum.orchestration.cluster.actors import open_run_actors
     from quorum.orchestration.driver.attempts import Attempts
     from quorum.orchestration.driver.settings import RunSettings
-    from quorum.orchestration.driver.startup.preflight import preflight
     from quorum.orchestration.monitoring.display import Display
     from quorum.orchestration.records.run_dir import RunDir
+    from quorum.orchestration.setup.preflight import preflight
     from quorum.utils.signals import StopSignals
 
     checked = preflight(config, new_run=True, is_simulated=open_stack is not None)

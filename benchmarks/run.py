@@ -29,12 +29,12 @@ from quorum.orchestration.cluster.scaling import CALL_SECONDS, RunControl, sampl
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.reporting.utilization import count_devices
-from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.planning.estimate import busy_rate, measured_cost
 from quorum.orchestration.planning.fit_suggestions import format_overrides
 from quorum.orchestration.planning.measured_steps import sample_run
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.setup.preflight import preflight
 from quorum.utils.progress import track
 
 from .harness import report_progress, training_loop

@@ -19,10 +19,10 @@ from quorum.configs.choices import with_choices
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StageError
 from quorum.orchestration.cluster.running_cluster import nodes_at
-from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.planning.capacity import memory_limit
 from quorum.orchestration.planning.shape import read_shape
 from quorum.orchestration.records.run_dir import cannot_create_error
+from quorum.orchestration.setup.preflight import preflight
 from quorum.stats import Interval
 from quorum.utils.progress import format_duration
 from quorum.utils.signals import StopSignals

@@ -17,10 +17,10 @@ from typing import NamedTuple
 import pyarrow.parquet as pq
 
 from quorum.configs.schema import GuardSection, Plugin
-from quorum.orchestration.driver.startup.evaluation_schedule import DETECTORS, WANTED_EVALUATIONS
 from quorum.orchestration.guard.guard import HEALTH
 from quorum.orchestration.guard.replay import ACCURACY, accuracy_loss_step, replay_series
 from quorum.orchestration.guard.selection import Candidates
+from quorum.orchestration.setup.choosers.evaluation_schedule import DETECTORS, WANTED_EVALUATIONS
 
 RESULTS = Path(__file__).resolve().parents[1] / "docs/results"
 Series = dict[str, dict[int, float]]

@@ -20,11 +20,11 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.auto_defaults import layout_for, with_gpu_layout
-from quorum.orchestration.planning.auto_fit import memory_choices
-from quorum.orchestration.planning.auto_layout import with_fastest_layout
 from quorum.orchestration.planning.estimate import Planner
 from quorum.orchestration.planning.fit_suggestions import GB, Hardware, memory_shortfalls
 from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, make_shape
+from quorum.orchestration.setup.choosers.memory import memory_choices
+from quorum.orchestration.setup.choosers.speed import with_fastest_layout
 from quorum.rollout.cost import sample_lengths
 
 from ..harness import report_progress

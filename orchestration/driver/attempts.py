@@ -30,6 +30,7 @@ from ..records.checkpoint import checkpoint_of_step, checkpoint_steps
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import RunDir
 from ..records.start_times import StartTimes
+from ..setup.preflight import Preflight
 from .callbacks import Callbacks
 from .guard_actions import RollbackOrdered, complete_rollback
 from .handover import Handover
@@ -45,10 +46,9 @@ from .recovery import (
     can_reduce_memory,
     choose_action,
 )
+from .restore import checkpoint_to_load
 from .run import Run
 from .settings import RunSettings
-from .startup.preflight import Preflight
-from .startup.resume import checkpoint_to_load
 
 _LOG = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consisten
 from ..monitoring.tool_metrics import tool_metrics
 from ..records.evaluation_identity import record_evaluation_settings
 from ..records.log_client import RecoveredGroup, WriteAheadLog
-from .evaluation_passes import (
+from ..setup.evaluation_passes import (
     EvaluationPasses,
     evaluation_passes,
     greedy_sampling,

@@ -12,8 +12,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from quorum.configs.schema import GuardSection, RunConfig
-from quorum.configs.sections import changed
+from quorum.configs.schema import GuardSection
 from quorum.errors import StoppedByGuard
 from quorum.learner.batching import StepFactors
 from quorum.utils.terminal import shell_quote
@@ -310,11 +309,6 @@ def complete_rollback(run_path: Path) -> None:
     last = record.last_rollback
     if last is not None and last.rollback_to is not None:
         roll_back_checkpoints(run_path, last.rollback_to, record.branch)
-
-
-def switched(config: RunConfig) -> RunConfig:
-    """Return a copy of `config` with `voting.labels` set to the collapse guard's fallback, `guard.safe_labels`."""
-    return changed(config, {"voting.labels": config.guard.safe_labels})
 
 
 def _nearest(scores: Mapping[str, float]) -> str:

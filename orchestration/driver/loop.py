@@ -26,16 +26,16 @@ from ..records.evaluation_identity import first_comparable_attempt
 from ..records.label_history import Visit
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
+from ..setup.evaluation_passes import evaluated_prompts
 from .evaluation import Evaluator
-from .evaluation_passes import evaluated_prompts
 from .groups.batches import Batches
 from .groups.votes import StepVote, explain_empty_step, has_too_few_answers, unread
 from .guard_actions import GuardActions
 from .recovery import FIRST_STEPS, Phase
 from .reporting.step_metrics import StepClock
 from .reporting.step_report import StepReporter
+from .restore import restore
 from .run import Run
-from .startup.resume import restore
 from .weight_sync import Weights
 
 _LOG = logging.getLogger(__name__)

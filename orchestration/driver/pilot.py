@@ -13,7 +13,7 @@ from quorum.types import Outcome, Tally
 from quorum.voting.rewards.rewards import earns_without_label
 
 from ..guard.probe_set import majority_texts
-from .evaluation_passes import MIN_COMPLETIONS
+from ..setup.evaluation_passes import MIN_COMPLETIONS
 
 _LOG = logging.getLogger(__name__)
 

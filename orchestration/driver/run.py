@@ -25,11 +25,11 @@ from ..monitoring.audit.audit import AuditProcess
 from ..monitoring.display import Display
 from ..records.run_dir import RunDir
 from ..records.start_times import StartTimes
+from ..setup.preflight import Preflight
 from .callbacks import Callbacks
 from .handover import Handover
 from .recovery import Phase
 from .settings import RunSettings
-from .startup.preflight import Preflight
 
 
 @dataclass

@@ -17,12 +17,12 @@ from quorum.errors import LearnerOutOfMemory
 from quorum.learner.micro_batches import micro_batch_tokens
 
 from ..cluster.resources import ResourcePlan
-from ..planning.auto_layout import WIDTH, single_gpu_samplers
 from ..planning.capacity import memory_limit, with_gpu_budget
 from ..records.choice_files import append_choices, logged_choices, read_learned_budgets, write_learned_budget
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import RunDir
-from .startup.preflight import Preflight
+from ..setup.choosers.speed import WIDTH, single_gpu_samplers
+from ..setup.preflight import Preflight
 
 
 def budget_choices(stored: RunConfig, run_path: Path) -> list[Choice]:

@@ -21,7 +21,7 @@ from quorum.utils.storage import replacing, storage_errors
 
 from ..records.group_table import closed_files, read_file
 from ..records.log_client import RecoveredGroups
-from .groups.stored_groups import open_stored_groups
+from ..setup.stored_groups import open_stored_groups
 
 _LOG = logging.getLogger(__name__)
 

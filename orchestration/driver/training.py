@@ -34,15 +34,15 @@ from ..records.copy_process import background_copy
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.selection_record import write_selection
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
+from ..setup.checked_run import CheckedRun, check_run
+from ..setup.data_summary import data_lines
+from ..setup.plan_text import dtype_notes, mode_notes
 from .attempts import Attempts
 from .callbacks import Callbacks
 from .export_model import select_model, write_model
 from .guard_actions import RollbackOrdered
 from .loop import TrainingLoop
 from .settings import RunSettings, choices_in_force
-from .startup.checked_run import CheckedRun, check_run
-from .startup.data_summary import data_lines
-from .startup.plan_text import dtype_notes, mode_notes
 
 _LOG = logging.getLogger(__name__)
 

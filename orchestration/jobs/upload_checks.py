@@ -21,7 +21,7 @@ from quorum.configs.sections import changed, flattened
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, join_names
 
-from ..driver.startup.database_checks import database_paths
+from ..setup.checks.database_checks import database_paths
 
 NOT_UPLOADED = ("/runs/", "*.env", ".env.*", ".netrc", ".aws/", "*.pem", "*.key")
 """Patterns that are never uploaded: run directories and files that usually hold secrets. Ray also leaves out whatever

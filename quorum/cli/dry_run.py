@@ -10,11 +10,11 @@ from quorum.configs.load import dump_config
 from quorum.configs.schema import RunConfig
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
-from quorum.orchestration.driver.startup.checked_run import check_run
-from quorum.orchestration.driver.startup.data_summary import data_lines
-from quorum.orchestration.driver.startup.plan_text import note_lines, plan_lines
-from quorum.orchestration.driver.startup.preflight import Preflight
 from quorum.orchestration.records.run_dir import as_stored
+from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.data_summary import data_lines
+from quorum.orchestration.setup.plan_text import note_lines, plan_lines
+from quorum.orchestration.setup.preflight import Preflight
 
 from ..errors import DataError
 from ..utils.terminal import counted, print_escaped

@@ -132,15 +132,15 @@ def plan(
 def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None) -> Estimate:
     from quorum.configs.choices import Choice, describe_choices, with_choices
     from quorum.configs.safe_mode import with_safe_mode
-    from quorum.orchestration.driver.startup.auto_choices import planned_choices
     from quorum.orchestration.planning.auto_defaults import unset_settings, with_gpu_layout
-    from quorum.orchestration.planning.auto_layout import WIDTH
     from quorum.orchestration.planning.estimate import Planner, make_estimate
     from quorum.orchestration.planning.fit_suggestions import (
         checkpointing_to_fit,
         memory_shortfalls,
     )
     from quorum.orchestration.planning.shape import read_shape
+    from quorum.orchestration.setup.auto_choices import planned_choices
+    from quorum.orchestration.setup.choosers.speed import WIDTH
 
     if config.rollout.fleet:
         raise ConfigError(
@@ -188,9 +188,9 @@ def _load_rates(source: str) -> Rates:
 def _print_machine(config: str, overrides: Sequence[str]) -> None:
     """Print the memory and disk that a CPU run would need on this machine."""
     from quorum.configs.choices import describe_choices, with_choices
-    from quorum.orchestration.driver.startup.plan_text import note_lines, plan_lines
-    from quorum.orchestration.driver.startup.preflight import preflight
-    from quorum.orchestration.driver.startup.resume import config_of_run
+    from quorum.orchestration.setup.plan_text import note_lines, plan_lines
+    from quorum.orchestration.setup.preflight import preflight
+    from quorum.orchestration.setup.resume import config_of_run
 
     resolved, _ = config_of_run(config, overrides, None)
     checked = preflight(resolved, new_run=True, is_preview=True)

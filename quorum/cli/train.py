@@ -102,12 +102,12 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         ResourceError: The remote storage cannot be reached.
         StorageError: The upload is still incomplete.
     """
-    from quorum.orchestration.driver.startup.resume import config_of_run
     from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
     from quorum.orchestration.records.remote_copy import check_copy_to, is_url
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
     from quorum.orchestration.records.run_reader import RunReader
+    from quorum.orchestration.setup.resume import config_of_run
 
     from ..analysis.report.report import write_report
     from ..api import RunResult

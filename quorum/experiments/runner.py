@@ -29,7 +29,6 @@ from quorum.data.ground_truth.references import load_agreements
 from quorum.data.model_files import check_model_dir, check_trainable
 from quorum.data.sources.rows import check_source_exists
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.driver.startup.labels import check_label_table
 from quorum.orchestration.jobs.client import Job, Jobs
 from quorum.orchestration.jobs.following import OutageTolerantCaller
 from quorum.orchestration.jobs.submissions import submission_from_config
@@ -40,6 +39,7 @@ from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
+from quorum.orchestration.setup.labels import check_label_table
 
 from ..api import train
 from ..errors import ConfigError, DataError, Interrupted, QuorumError, ResourceError, StageError, StoppedByGuard

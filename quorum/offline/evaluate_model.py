@@ -27,13 +27,13 @@ from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.evaluation import Evaluator
 from quorum.orchestration.driver.groups.rollout_manager import RolloutManager
 from quorum.orchestration.driver.settings import effective_config
-from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS
 from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.preflight import preflight
 
 from ..errors import DataError, StageError
 from ..types import Prompt, Role

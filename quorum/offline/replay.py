@@ -26,16 +26,17 @@ from quorum.learner.rank_group import LearnerRanks
 from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.cluster.stored_address import with_reachable_cluster
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.driver.groups.votes import kept_states, label_history, load_base_agreements, prompt_histories
+from quorum.orchestration.driver.groups.votes import kept_states, label_history, prompt_histories
 from quorum.orchestration.driver.reporting.step_metrics import learn_metrics
 from quorum.orchestration.driver.settings import budget_choices
-from quorum.orchestration.driver.startup.balance_checks import check_balance
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
 from quorum.orchestration.records.group_table import VOTE_FIELDS, closed_files, groups_of, read_file, tally_at, to_batch
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
+from quorum.orchestration.setup.checks.balance_checks import check_balance
+from quorum.orchestration.setup.inputs import load_base_agreements
 from quorum.voting.api import READING, VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
 from quorum.voting.rewards.rewards import summarize_scores

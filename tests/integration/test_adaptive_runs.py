@@ -22,7 +22,6 @@ from quorum.errors import ConfigError, EngineDied, Interrupted, RolloutError, St
 from quorum.offline.distill import DistillOptions, distill
 from quorum.offline.replay import batch_of, read_step, vote_on
 from quorum.orchestration.cluster.cluster import Cluster
-from quorum.orchestration.driver.startup.notes import setting_notes
 from quorum.orchestration.guard.guard import DETECTORS, Reading
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.checkpoint import latest_checkpoint, read_labels
@@ -30,6 +29,7 @@ from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
+from quorum.orchestration.setup.checks.notes import setting_notes
 from quorum.registry import Entry
 from quorum.rollout.engines.fake import FakeOptions
 from quorum.rollout.pool import SamplerPool

@@ -186,8 +186,8 @@ def test_a_model_that_states_no_limits_is_accepted(
 def begun_run(tmp_path: Path, prompts: Path) -> Path:
     """Return the directory of a run on `prompts`, as a killed driver would leave it."""
     from quorum.orchestration.config_loader import load_run_config
-    from quorum.orchestration.driver.startup.preflight import preflight
     from quorum.orchestration.records.run_dir import RunDir
+    from quorum.orchestration.setup.preflight import preflight
 
     words = [word for word in train(tmp_path, prompts)[3:]]
     config = load_run_config("demo", words)
@@ -208,8 +208,8 @@ def test_resuming_with_other_prompts_is_refused(
 
 
 def test_resuming_with_another_number_of_ranks_says_what_that_changes(tmp_path: Path, prompts: Path) -> None:
-    from quorum.orchestration.driver.startup.preflight import preflight
-    from quorum.orchestration.driver.startup.resume import config_of_run, resume_notes
+    from quorum.orchestration.setup.preflight import preflight
+    from quorum.orchestration.setup.resume import config_of_run, resume_notes
 
     begun = begun_run(tmp_path, prompts)
     learner = begun / "checkpoints" / "step-000002" / "learner"

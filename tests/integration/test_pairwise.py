@@ -21,7 +21,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.sampling import evaluation_sampling, for_prompt, train_key, train_sampling
-from quorum.orchestration.driver.startup.preflight import Preflight, preflight
+from quorum.orchestration.setup.preflight import Preflight, preflight
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.types import Completion, GroupRequest, RolloutGroup, SamplingSettings, ScoredGroup, group_seed
 from quorum.voting.api import VotedGroup, Voting

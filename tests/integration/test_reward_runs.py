@@ -15,11 +15,11 @@ from quorum.api import train
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError, VotingError
 from quorum.offline.replay import read_step, vote_on
-from quorum.orchestration.driver.startup.preflight import _check_voting
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
+from quorum.orchestration.setup.preflight import _check_voting
 from quorum.voting import Voting
 from tests.simulation.gpu_node import SimulatedRank
 from tests.simulation.settings import NO_GUARD, NUM_STEPS, SMALL, node_of, overrides_for

@@ -23,6 +23,7 @@ LAYERS = (
     ("orchestration/guard",),
     ("orchestration/config_loader.py",),
     ("orchestration/planning",),
+    ("orchestration/setup",),
     ("orchestration/driver",),
     ("orchestration/jobs",),
     ("quorum/analysis",),
@@ -96,7 +97,7 @@ def test_only_one_module_of_a_training_run_reads_ground_truth() -> None:
             seen.add(path)
             todo |= {module for _, module in rules.imported(path, at_import_time=True)}
     readers = {name(path) for path in seen if "load_references" in path.read_text(encoding="utf-8")}
-    assert readers == {"data/ground_truth/references.py", "orchestration/driver/startup/labels.py"}
+    assert readers == {"data/ground_truth/references.py", "orchestration/setup/labels.py"}
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,12 @@ from quorum.data.ground_truth.answer_kinds import answer_kind
 from quorum.errors import ConfigError
 from quorum.learner.algorithms import ALGORITHMS, Algorithm
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.driver.groups.adaptive import settings_that_need_full_groups
-from quorum.orchestration.driver.startup.database_checks import sql_notes
 from quorum.orchestration.monitoring.trackers.registry import temporary_store_problems
 from quorum.orchestration.monitoring.vote_metrics import vote_metrics
 from quorum.orchestration.planning.memory import checkpoint_bytes, learner_memory
 from quorum.orchestration.planning.operations import learner_flops_per_token
+from quorum.orchestration.setup.checks.adaptive_checks import settings_that_need_full_groups
+from quorum.orchestration.setup.checks.database_checks import sql_notes
 from quorum.registry import _REGISTRIES, Entry, built_in_name
 from quorum.voting import EXTRACTORS, Jury, as_groups, vote
 from quorum.voting.answer_endings import reads_closing_marks

@@ -16,16 +16,16 @@ from ...records.checkpoint import LoopState
 from ...records.jsonl import Ledger, LedgerRow
 from ...records.label_history import LabelHistory, Visit
 from ...records.log_client import RecoveredGroup, WriteAheadLog
+from ...setup.labels import needs_pairs
+from ...setup.stored_groups import with_stored_groups
 from ..reporting.step_metrics import StepClock
 from ..run import Run
-from ..startup.labels import needs_pairs
 from ..weight_sync import Weights
 from .adaptive import AdaptiveSampling
 from .buffer import Buffer
 from .group_state import Group
 from .prompt_scheduler import PromptScheduler
 from .rollout_manager import RolloutManager
-from .stored_groups import with_stored_groups
 from .votes import StepVote, has_too_few_answers, kept_states, prompt_data, prompt_histories, unread
 
 

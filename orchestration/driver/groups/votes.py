@@ -8,9 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from quorum.configs.schema import RunConfig, VotingSection
-from quorum.data.ground_truth.references import load_agreements
-from quorum.data.prompts.loading import PromptSet
-from quorum.errors import DataError, NothingToLearn, StorageError
+from quorum.errors import NothingToLearn, StorageError
 from quorum.learner.batching import StepTable
 from quorum.registry import built_in_name
 from quorum.types import EndState, Outcome, Prompt, PromptData, Resolution, ScoreReceipt, Tally, UpdateStats
@@ -107,28 +105,6 @@ def label_history(section: VotingSection, state: Mapping[str, Any] | None = None
     """
     memory = 0 if section.prompts.flips is None else section.prompts.flips.memory
     return LabelHistory.from_state(state or {}, memory, keeps_votes=uses_past_votes(section))
-
-
-def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt] | None = None) -> Mapping[str, float]:
-    """Load how strongly the base model's answers agreed on each prompt, by prompt ID.
-
-    The values come from the file `voting.prompts.table` and determine each prompt's weight in the loss. The result is
-    empty if that setting is unset.
-
-    Raises:
-        DataError: the file cannot be read, or it contains none of the given `prompts`.
-    """
-    path = config.voting.prompts.table
-    if path is None:
-        return {}
-    agreements = load_agreements(path)
-    known = prompts if isinstance(prompts, PromptSet) or prompts is None else PromptSet(prompts)
-    if known is not None and not any(prompt_id in agreements for prompt_id, _ in known.identities()):
-        raise DataError(
-            f"voting.prompts.table={path} contains none of the training prompts. Create it by running `quorum label` "
-            "on the training data."
-        )
-    return agreements
 
 
 def prompt_histories(

@@ -17,9 +17,9 @@ from quorum.configs.saved_functions import without_copy_folders
 from quorum.data.sources.rows import read_rows
 from quorum.errors import ConfigError, DataError
 from quorum.inputs.arguments import resolve_arguments
-from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.resume import config_of_run
 from quorum.rollout.tools.execution import execute
 from quorum.tools import calc
 from quorum.utils.fingerprint import fingerprint

@@ -18,11 +18,11 @@ from quorum.errors import ConfigError, DataError
 from quorum.inputs.arguments import resolve_arguments
 from quorum.inputs.options import with_options
 from quorum.offline import probe
-from quorum.orchestration.driver.startup.inputs import load_run_prompts
-from quorum.orchestration.driver.startup.labels import make_label_provider
-from quorum.orchestration.driver.startup.prompt_notes import check_formats
-from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.checks.prompt_notes import check_formats
+from quorum.orchestration.setup.inputs import load_run_prompts
+from quorum.orchestration.setup.labels import make_label_provider
+from quorum.orchestration.setup.resume import config_of_run
 
 
 @pytest.fixture(autouse=True)

@@ -20,11 +20,11 @@ from quorum.data.sources.identity import source_identities
 from quorum.errors import ConfigError
 from quorum.inputs.arguments import resolve_arguments
 from quorum.inputs.options import with_options
-from quorum.orchestration.driver.evaluation_passes import evaluation_sources
-from quorum.orchestration.driver.startup.preflight import Preflight
-from quorum.orchestration.driver.startup.resume import config_of_run, resume_notes
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.evaluation_passes import evaluation_sources
+from quorum.orchestration.setup.preflight import Preflight
+from quorum.orchestration.setup.resume import config_of_run, resume_notes
 from quorum.utils.ray_job import JOB_CONFIG
 from quorum.utils.source_hashes import SourceReader
 from tests.support.kinds import others

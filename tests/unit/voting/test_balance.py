@@ -12,11 +12,11 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
-from quorum.orchestration.driver.groups.adaptive import adaptive_problems
 from quorum.orchestration.driver.groups.batches import Batches
 from quorum.orchestration.driver.groups.group_state import Group, GroupState
 from quorum.orchestration.driver.groups.votes import StepVote
-from quorum.orchestration.driver.startup.balance_checks import balance_notes, check_balance
+from quorum.orchestration.setup.checks.adaptive_checks import adaptive_problems
+from quorum.orchestration.setup.checks.balance_checks import balance_notes, check_balance
 from quorum.types import EndState, GroupKey, Role, Tally
 from quorum.voting import vote
 from quorum.voting.resolve import StepContext, resolve

@@ -10,8 +10,8 @@ from quorum.offline.evaluate_model import config_for
 from quorum.offline.replay import replay_config
 from quorum.orchestration.cluster import resources
 from quorum.orchestration.driver import export_model
-from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.resume import config_of_run
 from quorum.utils.ray_job import JOB_CONFIG
 from tests.support.kinds import others
 

@@ -18,8 +18,6 @@ from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.offline.evaluate_model import evaluate as evaluate_model
 from quorum.orchestration.driver.evaluation import Evaluator
-from quorum.orchestration.driver.evaluation_passes import evaluation_passes, evaluation_sources, health_notes
-from quorum.orchestration.driver.startup.model_checks import check_fit
 from quorum.orchestration.guard.guard import health_of_run, pick
 from quorum.orchestration.guard.replay import read_source, replay
 from quorum.orchestration.monitoring.source_metrics import source_metrics
@@ -32,6 +30,8 @@ from quorum.orchestration.records.evaluation_identity import (
     record_evaluation_settings,
 )
 from quorum.orchestration.records.jsonl import append_rows, needs_reference
+from quorum.orchestration.setup.checks.model_checks import check_fit
+from quorum.orchestration.setup.evaluation_passes import evaluation_passes, evaluation_sources, health_notes
 from quorum.types import Role
 from tests.support.builders import make_prompt
 from tests.support.published_models import shape_of

@@ -8,8 +8,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from quorum.configs.load import load_config
-from quorum.orchestration.driver.evaluation_passes import main_sampling
 from quorum.orchestration.driver.shared_baseline import SharedBaseline
+from quorum.orchestration.setup.evaluation_passes import main_sampling
 from quorum.types import Prompt, Role
 
 

@@ -12,8 +12,8 @@ from quorum.cli.main import app
 from quorum.cli.train import _job_overrides
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
-from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.resume import config_of_run
 from quorum.utils.ray_job import JOB_CONFIG, is_ray_job, without_job_config
 
 GROWING = ["cluster.device=cuda", "cluster.can_grow=true"]

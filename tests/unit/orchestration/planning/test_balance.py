@@ -14,7 +14,6 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError
 from quorum.orchestration.cluster.diagnostics import has_bfloat16_units
-from quorum.orchestration.driver.startup.plan_text import dtype_notes
 from quorum.orchestration.planning.auto_defaults import (
     num_gpus,
     with_auto_defaults,
@@ -33,6 +32,7 @@ from quorum.orchestration.planning.memory import learner_memory
 from quorum.orchestration.planning.operations import learner_flops_per_token
 from quorum.orchestration.planning.scale_study import fit_of_file, study
 from quorum.orchestration.planning.shape import PUBLISHED, find_device, make_shape
+from quorum.orchestration.setup.plan_text import dtype_notes
 from tests.support.builders import run_config
 
 RATES = Rates(sampler_tokens_per_second=1000.0, learner_tokens_per_second=500.0, mean_completion_tokens=100.0)

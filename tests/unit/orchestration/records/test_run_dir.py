@@ -19,7 +19,6 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.orchestration.driver.startup import preflight
 from quorum.orchestration.records import start_times
 from quorum.orchestration.records.run_dir import RunDir, is_locked, read_info, resolve_run
 from quorum.orchestration.records.start_times import (
@@ -33,6 +32,7 @@ from quorum.orchestration.records.start_times import (
     StartTimes,
     read_start,
 )
+from quorum.orchestration.setup import preflight
 from quorum.utils.machine import SUBMITTED_AS
 from quorum.utils.storage import write_atomic
 from tests.support.builders import run_config

@@ -11,10 +11,10 @@ from quorum import vote
 from quorum.configs import trust
 from quorum.configs.load import dump_config
 from quorum.errors import ConfigError, DataError
-from quorum.orchestration.driver.startup.resume import config_of_run
 from quorum.orchestration.jobs.upload_checks import check_needed_files
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.resume import config_of_run
 from quorum.voting.rewards.function_loader import with_absolute_function_paths
 from quorum.voting.rewards.reward_functions import load_functions
 from tests.support.builders import run_config

@@ -16,7 +16,7 @@ import pytest
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
 from quorum.learner.batching import plan_step, token_weights
-from quorum.orchestration.driver.groups.adaptive import AdaptiveSampling, adaptive_problems
+from quorum.orchestration.driver.groups.adaptive import AdaptiveSampling
 from quorum.orchestration.driver.groups.batches import record_votes
 from quorum.orchestration.driver.groups.group_state import Group, GroupState
 from quorum.orchestration.driver.groups.votes import StepVote
@@ -24,6 +24,7 @@ from quorum.orchestration.guard.guard import Guard
 from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, label_metrics
 from quorum.orchestration.monitoring.vote_metrics import fraction_standard_error, vote_metrics
 from quorum.orchestration.records.label_history import LabelHistory
+from quorum.orchestration.setup.checks.adaptive_checks import adaptive_problems
 from quorum.types import GroupKey, Role, RolloutMetadata, TrainingBatch
 from quorum.voting.adaptive import (
     SamplingPlan,

@@ -22,13 +22,13 @@ from quorum.orchestration.driver.groups.votes import (
     has_too_few_answers,
     kept_states,
     label_history,
-    load_base_agreements,
     prompt_histories,
     unread,
 )
 from quorum.orchestration.driver.settings import effective_config
-from quorum.orchestration.driver.startup.preflight import preflight
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
+from quorum.orchestration.setup.inputs import load_base_agreements
+from quorum.orchestration.setup.preflight import preflight
 from quorum.types import EndState, GroupKey, Role, RolloutGroup, RolloutMetadata, UpdateStats, prompt_id_of
 from quorum.voting.api import Voting
 from quorum.voting.resolve import PromptPast

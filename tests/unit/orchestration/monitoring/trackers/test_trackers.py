@@ -18,13 +18,13 @@ import pytest
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.startup import preflight
 from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.orchestration.monitoring.trackers import fan_out
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.trackers.prometheus import label
 from quorum.orchestration.monitoring.trackers.registry import temporary_store_problems
 from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
+from quorum.orchestration.setup import preflight
 from quorum.registry import Entry
 from tests.support.captured_log import CapturedLog
 from tests.unit.orchestration.monitoring.trackers.sink_runs import exported_names, log, writer_for

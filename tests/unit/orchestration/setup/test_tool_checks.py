@@ -11,12 +11,12 @@ from quorum.configs.identity import identity_differences, result_fields
 from quorum.data.prompts import table
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.cluster.tool_settings import tool_settings
-from quorum.orchestration.driver.startup.inputs import load_run_prompts
-from quorum.orchestration.driver.startup.preflight import preflight
-from quorum.orchestration.driver.startup.resume import config_of_run
-from quorum.orchestration.driver.startup.tool_checks import check_tools, tool_notes
 from quorum.orchestration.jobs.upload_checks import check_needed_files
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.checks.tool_checks import check_tools, tool_notes
+from quorum.orchestration.setup.inputs import load_run_prompts
+from quorum.orchestration.setup.preflight import preflight
+from quorum.orchestration.setup.resume import config_of_run
 from quorum.rollout.tools.formats import make_format
 from quorum.rollout.tools.interface import ToolCall, Turn
 from quorum.types import CallStatus, ToolResult

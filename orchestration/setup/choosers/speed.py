@@ -9,10 +9,10 @@ from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
-from .auto_defaults import final_problems, num_gpus, teacher_gpus, unset_settings
-from .auto_fit import pass_choices
-from .estimate import Planner, splits
-from .fit_suggestions import CHECKPOINTING, memory_shortfalls, tensor_parallel_sizes
+from ...planning.auto_defaults import final_problems, num_gpus, teacher_gpus, unset_settings
+from ...planning.estimate import Planner, splits
+from ...planning.fit_suggestions import CHECKPOINTING, memory_shortfalls, tensor_parallel_sizes
+from .memory import pass_choices
 
 WIDTH, STAGE = "rollout.tensor_parallel_size", "learner.zero_stage"
 _PLACES = (WIDTH, "rollout.num_samplers", "learner.num_ranks")

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from quorum.configs import trust
-from quorum.orchestration.driver.startup.reward_trial import trial_notes
+from quorum.orchestration.setup.checks.reward_trial import trial_notes
 from quorum.voting import VotingSection
 from tests.support.builders import make_prompt
 

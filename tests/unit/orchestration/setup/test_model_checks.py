@@ -12,10 +12,10 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError
-from quorum.orchestration.driver.startup.model_checks import check_sampler_parity, check_weights
-from quorum.orchestration.driver.startup.preflight import Preflight
-from quorum.orchestration.driver.startup.resume import resume_notes
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.checks.model_checks import check_sampler_parity, check_weights
+from quorum.orchestration.setup.preflight import Preflight
+from quorum.orchestration.setup.resume import resume_notes
 from tests.support.builders import run_config
 
 pytest.importorskip("transformers")

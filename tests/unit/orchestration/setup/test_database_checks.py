@@ -10,8 +10,8 @@ import pytest
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.startup.database_checks import database_paths, sql_notes
 from quorum.orchestration.jobs.upload_checks import check_needed_files
+from quorum.orchestration.setup.checks.database_checks import database_paths, sql_notes
 from tests.support.sql_databases import create_staff
 
 

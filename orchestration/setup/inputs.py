@@ -2,30 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from quorum.configs.legacy import LATEX_REPAIR_VERSION
 from quorum.configs.schema import DataSource, ModelSection, RunConfig
+from quorum.configs.sections import changed
+from quorum.data.ground_truth.references import load_agreements
 from quorum.data.model_files import check_model_dir, load_tokenizer
 from quorum.data.prompts.loading import PromptSet, load_prompts
 from quorum.data.prompts.table import FOLDER
 from quorum.data.sources.json_escapes import latex_repair
 from quorum.data.sources.voting_columns import require_columns
-from quorum.errors import ConfigError
+from quorum.errors import ConfigError, DataError
+from quorum.types import Prompt
 from quorum.voting.resolve import check as check_voting
 from quorum.voting.resolve import needs_scores
 
-from ...cluster.resources import Teacher, teacher_of
-from ...records.guard_record import GuardRecord
-from ...records.run_config import stored_config, suffix_reader
-from ...records.run_dir import readers_of
-from ..groups.stored_groups import GroupSource, find_groups
-from ..guard_actions import switched
+from ..cluster.resources import Teacher, teacher_of
+from ..records.guard_record import GuardRecord
+from ..records.run_config import stored_config, suffix_reader
+from ..records.run_dir import readers_of
+from .checks.model_checks import check_fit, check_same_rope
+from .checks.tool_checks import check_tools, prompt_tools
 from .labels import check_pairs, needs_pairs
-from .model_checks import check_fit, check_same_rope
-from .tool_checks import check_tools, prompt_tools
+from .stored_groups import GroupSource, find_groups
 
 
 def choose_teacher(config: RunConfig) -> Teacher | None:
@@ -126,3 +128,30 @@ def with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher 
     check_tools(config, tokenizer)
     prompts = load_run_prompts(config, config.data.train, tokenizer)
     return replace(teacher, prompts={prompt.prompt_id: prompt for prompt in prompts.prompts})
+
+
+def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt] | None = None) -> Mapping[str, float]:
+    """Load how strongly the base model's answers agreed on each prompt, by prompt ID.
+
+    The values come from the file `voting.prompts.table` and determine each prompt's weight in the loss. The result is
+    empty if that setting is unset.
+
+    Raises:
+        DataError: the file cannot be read, or it contains none of the given `prompts`.
+    """
+    path = config.voting.prompts.table
+    if path is None:
+        return {}
+    agreements = load_agreements(path)
+    known = prompts if isinstance(prompts, PromptSet) or prompts is None else PromptSet(prompts)
+    if known is not None and not any(prompt_id in agreements for prompt_id, _ in known.identities()):
+        raise DataError(
+            f"voting.prompts.table={path} contains none of the training prompts. Create it by running `quorum label` "
+            "on the training data."
+        )
+    return agreements
+
+
+def switched(config: RunConfig) -> RunConfig:
+    """Return a copy of `config` with `voting.labels` set to the collapse guard's fallback, `guard.safe_labels`."""
+    return changed(config, {"voting.labels": config.guard.safe_labels})

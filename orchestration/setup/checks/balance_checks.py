@@ -8,7 +8,7 @@ from quorum.registry import built_in_name
 from quorum.voting.balance import MIN_GROUPS, check_batch_size, is_balanced
 
 from ...records.run_config import stored_config
-from ..groups.stored_groups import GroupSource
+from ..stored_groups import GroupSource
 
 MAX_CLASSES = 10
 """The most classes for which the rule is recommended. With more, a small batch lacks most of them."""

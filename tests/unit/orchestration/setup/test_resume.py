@@ -14,11 +14,11 @@ from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError
 from quorum.offline.replay import read_step, replay_config, vote_on
 from quorum.offline.revote import Votes, find_rollouts, make_step_record, parse_rules
-from quorum.orchestration.driver.startup.preflight import Preflight
-from quorum.orchestration.driver.startup.resume import config_of_run, resume_notes
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.preflight import Preflight
+from quorum.orchestration.setup.resume import config_of_run, resume_notes
 from quorum.types import Outcome, Role
 from quorum.voting import Voting, as_groups, vote
 

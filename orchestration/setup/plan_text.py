@@ -8,9 +8,9 @@ from quorum.configs.schema import RunConfig
 from quorum.data.prompts.preview import PromptSample, describe_requested_format, format_stop_conditions, format_tokens
 from quorum.utils.terminal import counted, escape_control_characters
 
-from ...planning.capacity import disk_lines
+from ..planning.capacity import disk_lines
+from .checks.reward_trial import trial_notes
 from .preflight import Preflight
-from .reward_trial import trial_notes
 
 
 def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:

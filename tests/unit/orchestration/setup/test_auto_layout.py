@@ -12,11 +12,11 @@ from quorum.configs.identity import config_identity_hash
 from quorum.configs.load import load_config
 from quorum.configs.sections import changed
 from quorum.orchestration.planning.auto_defaults import num_gpus, with_gpu_layout
-from quorum.orchestration.planning.auto_fit import memory_choices
-from quorum.orchestration.planning.auto_layout import with_fastest_layout
 from quorum.orchestration.planning.estimate import Planner, faster_layout
 from quorum.orchestration.planning.fit_suggestions import Hardware, memory_shortfalls
 from quorum.orchestration.planning.shape import find_device
+from quorum.orchestration.setup.choosers.memory import memory_choices
+from quorum.orchestration.setup.choosers.speed import with_fastest_layout
 from scripts.published_runs import RUNS, read_runs, score, table
 from tests.support.kinds import others
 from tests.support.published_models import shape_of

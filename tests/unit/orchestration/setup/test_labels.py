@@ -22,7 +22,7 @@ from quorum.orchestration.cluster.resources import teacher_of
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.driver.groups.group_state import Group, Groups
 from quorum.orchestration.driver.groups.vote_scheduler import VoteScheduler
-from quorum.orchestration.driver.startup.labels import check_pairs, make_label_provider, needs_pairs
+from quorum.orchestration.setup.labels import check_pairs, make_label_provider, needs_pairs
 from quorum.types import GroupScores, Prompt, Role, RolloutGroup, Tally, prompt_id_of
 from quorum.voting.phases import Phases
 from quorum.voting.resolve import needs_scores, resolve

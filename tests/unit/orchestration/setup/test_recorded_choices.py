@@ -36,8 +36,8 @@ def chosen(preset, words):
 
     from quorum.configs.choices import latest_choices
     from quorum.errors import QuorumError
-    from quorum.orchestration.driver.startup import preflight as p
-    from quorum.orchestration.driver.startup.resume import config_of_run
+    from quorum.orchestration.setup import preflight as p
+    from quorum.orchestration.setup.resume import config_of_run
 
     choices = []
     try:

@@ -17,11 +17,11 @@ from quorum.configs.schema import DataSource
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.startup.notes import answer_notes, setting_notes
-from quorum.orchestration.driver.startup.plan_text import plan_lines
-from quorum.orchestration.driver.startup.preflight import Preflight, preflight, prompt_notes
-from quorum.orchestration.driver.startup.resume import config_of_run, resume_notes
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.checks.notes import answer_notes, setting_notes
+from quorum.orchestration.setup.plan_text import plan_lines
+from quorum.orchestration.setup.preflight import Preflight, preflight, prompt_notes
+from quorum.orchestration.setup.resume import config_of_run, resume_notes
 from quorum.types import Prompt
 from tests.support.builders import run_config
 from tests.support.checkpoints import checkpoints, save

@@ -15,13 +15,13 @@ from quorum.configs.load import load_config
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError
 from quorum.orchestration.cluster.diagnostics import Check, Gpu, cuda_devices
-from quorum.orchestration.driver.startup import preflight
-from quorum.orchestration.driver.startup.auto_choices import planned_choices
-from quorum.orchestration.driver.startup.checked_run import check_run
 from quorum.orchestration.planning.auto_defaults import with_gpu_layout
 from quorum.orchestration.planning.capacity import memory_limit
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup import preflight
+from quorum.orchestration.setup.auto_choices import planned_choices
+from quorum.orchestration.setup.checked_run import check_run
 from quorum.voting import vote
 from quorum.voting.balance import MIN_GROUPS
 from tests.support.integration.run_helpers import ROOT

@@ -14,17 +14,17 @@ from quorum.utils.terminal import counted
 from quorum.voting.balance import MIN_GROUPS, is_balanced
 from quorum.voting.resolve import check as check_voting
 
-from ...cluster.diagnostics import Gpu
-from ...cluster.resources import ResourcePlan
-from ...planning.auto_defaults import SMALL_BATCH, if_unset, unset_settings
-from ...planning.auto_fit import cpu_cache_choices, gpu_batch_choices, memory_choices, rate_choices
-from ...planning.auto_layout import with_fastest_layout
-from ...planning.capacity import MemoryLimit, memory_limit, supported_dtypes
-from ...planning.estimate import Planner
-from ...planning.fit_suggestions import Hardware, memory_shortfalls
-from ...planning.shape import ModelShape, read_model_config
-from ..groups.adaptive import adaptive_problems
-from .token_limits import PromptSurvey, limit_choices, survey_prompts
+from ..cluster.diagnostics import Gpu
+from ..cluster.resources import ResourcePlan
+from ..planning.auto_defaults import SMALL_BATCH, if_unset, unset_settings
+from ..planning.capacity import MemoryLimit, memory_limit, supported_dtypes
+from ..planning.estimate import Planner
+from ..planning.fit_suggestions import Hardware, memory_shortfalls
+from ..planning.shape import ModelShape, read_model_config
+from .checks.adaptive_checks import adaptive_problems
+from .choosers.memory import cpu_cache_choices, gpu_batch_choices, memory_choices, rate_choices
+from .choosers.speed import with_fastest_layout
+from .choosers.token_limits import PromptSurvey, limit_choices, survey_prompts
 
 _VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer", "last_number", "json_field", "chain")
 """The extractors whose answers can be numbers or formulas."""

@@ -17,7 +17,7 @@ from quorum.utils.reasoning import MARKERS, trailing_opening
 
 from ...planning.auto_defaults import if_unset, unset_settings
 from ..evaluation_passes import evaluation_sources
-from .inputs import load_run_prompts
+from ..inputs import load_run_prompts
 
 PROMPT, COMPLETION = "data.max_prompt_tokens", "rollout.max_completion_tokens"
 ANSWER_TOKENS = {"cpu": 256, "cuda": 1024}

@@ -1,16 +1,15 @@
-"""Resumes a run: resolves its configuration, rejects changes that a resume cannot make and restores its state."""
+"""Loads the configuration of a resumed run, and rejects changes that a resume cannot make."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from pydantic_core import to_json
 
 from quorum.configs.choices import Choice
-from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
+from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, SINGLE_FORMAT_VERSION
 from quorum.configs.load import read_places, read_tree
 from quorum.configs.places import moved_paths
@@ -20,24 +19,16 @@ from quorum.configs.sections import changed
 from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.learner.checkpoint import read_manifest
-from quorum.types import GroupKey, Role
 from quorum.utils.terminal import counted, shell_quote
 
-from ...cluster.actors import RunActors
-from ...config_loader import load_run_config, registries
-from ...planning.auto_defaults import with_auto_defaults, with_defaults_of_run
-from ...records.checkpoint import LoopState, latest_checkpoint, read_labels
-from ...records.code_record import code_changes
-from ...records.guard_record import GuardRecord
-from ...records.jsonl import quarantined_groups
-from ...records.label_history import LabelHistory
-from ...records.log_client import RecoveredGroup, WriteAheadLog
-from ...records.remote_copy import fetch_run, is_url
-from ...records.run_config import setting_changes, stored_config, with_moved_evaluation_data
-from ...records.run_dir import RunDir, read_info, resolve_run
-from ..groups.votes import label_history
-from ..guard_actions import complete_rollback
-from .model_checks import check_same_rope
+from ..config_loader import load_run_config, registries
+from ..planning.auto_defaults import with_auto_defaults, with_defaults_of_run
+from ..records.checkpoint import latest_checkpoint
+from ..records.code_record import code_changes
+from ..records.remote_copy import fetch_run, is_url
+from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
+from ..records.run_dir import read_info, resolve_run
+from .checks.model_checks import check_same_rope
 from .preflight import Preflight
 
 _LOG = logging.getLogger(__name__)
@@ -182,41 +173,3 @@ def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]
             f"`quorum report {shell_quote(path)}`. To export a checkpoint, run `quorum export {shell_quote(path)} OUT`."
         )
     return [f"All {step} steps are complete. Only model/ and the report remain to be written."]
-
-
-def checkpoint_to_load(run_dir: RunDir) -> Path | None:
-    """Complete any interrupted rollback, then return the checkpoint to start from, or None for the base model."""
-    complete_rollback(run_dir.path)
-    found = latest_checkpoint(run_dir.path) if run_dir.info.incarnation else None
-    return None if found is None else found[0]
-
-
-def restore(
-    config: RunConfig, run_dir: RunDir, actors: RunActors, log: WriteAheadLog
-) -> tuple[LoopState, LabelHistory, Mapping[GroupKey, RecoveredGroup | None]]:
-    """Restore the training loop's state from the latest checkpoint, or create the initial state.
-
-    Returns:
-        (the step counters, each prompt's earlier pseudo-labels, the saved completions that are not yet trained on). In
-        the last item, None marks a prompt that was dropped after repeated sampler failures.
-    """
-    made_of = config_identity_hash(config)
-    state = LoopState(
-        step=0, next_group_id=0, version=0, branch=0, num_empty_steps=0, num_updates=0, identity_hash=made_of
-    )
-    history = label_history(config.voting)
-    if run_dir.info.incarnation == 0:
-        return state, history, {}
-    if (found := latest_checkpoint(run_dir.path)) is not None:
-        path, state = found
-        history = label_history(config.voting, read_labels(path))
-    record = GuardRecord(run_dir.path)
-    state = replace(state, branch=record.branch)
-    roles = [Role.TRAIN] if actors.teachers is None else [Role.TRAIN, Role.TEACHER]
-    given_up = quarantined_groups(run_dir.path, state.branch, config.rollout.prompts_per_step)
-    recovered = log.recover(state.branch, roles, state.step, record.first_reusable_attempt(state.branch), given_up)
-    num_own = sum(key.role is Role.TRAIN for key in recovered.keys() - set(given_up))
-    _LOG.info(
-        f"Resumed after step {state.step}. The saved completions of {num_own} prompts were recovered for training."
-    )
-    return state, history, recovered

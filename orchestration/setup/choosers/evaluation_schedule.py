@@ -20,7 +20,7 @@ from quorum.registry import built_in_name
 
 from ...planning.auto_defaults import if_unset
 from ..evaluation_passes import evaluation_passes, evaluation_sources, greedy_sampling, needs_greedy_pass
-from .inputs import load_run_prompts
+from ..inputs import load_run_prompts
 
 BUDGET = 1 / 4
 """The fraction of a run's work that its evaluations may take."""

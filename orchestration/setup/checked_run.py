@@ -10,7 +10,7 @@ from quorum.configs.choices import Choice, latest_choices, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.utils.machine import gc_reduced
 
-from ...records.remote_copy import check_copy_to
+from ..records.remote_copy import check_copy_to
 from .preflight import Preflight, preflight
 from .resume import config_of_run, resume_notes
 

@@ -25,14 +25,14 @@ from quorum.voting.resolve import check as check_voting
 from quorum.voting.rewards.reward_functions import load_functions
 from quorum.voting.rewards.subset import stop_problems
 
-from ...cluster.diagnostics import Gpu, blocking_problems, cluster_gpus, cuda_devices, detect_device
-from ...cluster.nodes import unneeded_packages
-from ...cluster.resources import ResourcePlan, Teacher, make_plan
-from ...cluster.running_cluster import nodes_at, total_resources
-from ...guard.guard import make_detectors
-from ...monitoring.trackers.registry import SINKS, temporary_store_problems
-from ...planning.auto_defaults import final_problems
-from ...planning.capacity import (
+from ..cluster.diagnostics import Gpu, blocking_problems, cluster_gpus, cuda_devices, detect_device
+from ..cluster.nodes import unneeded_packages
+from ..cluster.resources import ResourcePlan, Teacher, make_plan
+from ..cluster.running_cluster import nodes_at, total_resources
+from ..guard.guard import make_detectors
+from ..monitoring.trackers.registry import SINKS, temporary_store_problems
+from ..planning.auto_defaults import final_problems
+from ..planning.capacity import (
     check_disk_space,
     check_gpu_dtypes,
     check_memory,
@@ -40,26 +40,25 @@ from ...planning.capacity import (
     supported_dtypes,
     with_gpu_budget,
 )
-from ...planning.fit_suggestions import checkpointing_to_fit
-from ...records.run_dir import already_exists_error, cannot_create_error
-from ..evaluation_passes import evaluated_prompts, evaluation_sources
-from ..groups.adaptive import adaptive_problems
-from ..groups.stored_groups import GroupSource
-from ..groups.votes import load_base_agreements
+from ..planning.fit_suggestions import checkpointing_to_fit
+from ..records.run_dir import already_exists_error, cannot_create_error
 from .auto_choices import auto_choices
-from .balance_checks import check_balance
-from .database_checks import check_databases, sql_notes
-from .engine_checks import check_sampling, early_stop_notes
-from .evaluation_schedule import evaluation_choices
-from .inputs import choose_teacher, load_run_prompts, load_training_prompts, with_teacher_prompts
+from .checks.adaptive_checks import adaptive_problems
+from .checks.balance_checks import check_balance
+from .checks.database_checks import check_databases, sql_notes
+from .checks.engine_checks import check_sampling, early_stop_notes
+from .checks.lora_checks import check_lora
+from .checks.model_checks import check_fit, check_sampler_parity, check_tokens, check_torchvision, check_weights
+from .checks.notes import answer_notes, setting_notes, unwatched_notes
+from .checks.prompt_notes import check_formats, prompt_notes
+from .checks.reward_trial import reward_notes
+from .checks.tool_checks import check_tools, tool_notes
+from .choosers.evaluation_schedule import evaluation_choices
+from .choosers.token_limits import thinking_notes
+from .evaluation_passes import evaluated_prompts, evaluation_sources
+from .inputs import choose_teacher, load_base_agreements, load_run_prompts, load_training_prompts, with_teacher_prompts
 from .labels import make_label_provider
-from .lora_checks import check_lora
-from .model_checks import check_fit, check_sampler_parity, check_tokens, check_torchvision, check_weights
-from .notes import answer_notes, setting_notes, unwatched_notes
-from .prompt_notes import check_formats, prompt_notes
-from .reward_trial import reward_notes
-from .token_limits import thinking_notes
-from .tool_checks import check_tools, tool_notes
+from .stored_groups import GroupSource
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -9,11 +9,11 @@ from itertools import product
 from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.schema import RunConfig
 
-from .auto_defaults import FULL_RATE, LORA_RANK, LORA_RATE, SMALL_BATCH, if_unset, num_gpus, unset_settings
-from .fit_suggestions import CHECKPOINTING, layouts
-from .gpu_budget import kv_bytes_per_token, sampler_memory
-from .memory import FLOAT, GIB, HALF
-from .shape import ModelShape
+from ...planning.auto_defaults import FULL_RATE, LORA_RANK, LORA_RATE, SMALL_BATCH, if_unset, num_gpus, unset_settings
+from ...planning.fit_suggestions import CHECKPOINTING, layouts
+from ...planning.gpu_budget import kv_bytes_per_token, sampler_memory
+from ...planning.memory import FLOAT, GIB, HALF
+from ...planning.shape import ModelShape
 
 MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""

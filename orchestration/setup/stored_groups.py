@@ -25,12 +25,12 @@ from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, DataError
 from quorum.types import EndState, GroupKey, Prompt, Role, RolloutGroup, RolloutMetadata
 
-from ...records.group_log import RECOVERED, on_this_node
-from ...records.group_table import closed_files, group_at, read_file
-from ...records.jsonl import FILE_NAME, stream_rows
-from ...records.log_client import RecoveredGroup, RecoveredGroups
-from ...records.run_config import stored_config
-from .adaptive import settings_that_need_full_groups
+from ..records.group_log import RECOVERED, on_this_node
+from ..records.group_table import closed_files, group_at, read_file
+from ..records.jsonl import FILE_NAME, stream_rows
+from ..records.log_client import RecoveredGroup, RecoveredGroups
+from ..records.run_config import stored_config
+from .checks.adaptive_checks import settings_that_need_full_groups
 
 _COLUMNS = ("group_id", "prompt_id", "data_source", "prompt_text", "prompt_token_ids", "loss_weight")
 

@@ -1,1 +1,0 @@
-"""Everything before a run's first step: the checks, the inputs, the printed plan and the resume."""

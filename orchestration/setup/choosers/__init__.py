@@ -1,0 +1,1 @@
+"""Functions that choose values for the settings that the user has left unset."""
