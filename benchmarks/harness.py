@@ -198,17 +198,18 @@ def training_loop(config: RunConfig, open_stack: OpenActors | None = None) -> It
     `open_stack` is an optional function that starts the run's Ray actors. It can supply a simulated learner, for
     example.
     """
-    from quorum.configs.choices import with_choices
     from quorum.orchestration.cluster.actors import open_run_actors
     from quorum.orchestration.driver.attempts import Attempts
     from quorum.orchestration.driver.settings import RunSettings
     from quorum.orchestration.monitoring.display import Display
     from quorum.orchestration.records.run_dir import RunDir
-    from quorum.orchestration.setup.preflight import preflight
+    from quorum.orchestration.setup.checked_run import check_run
+    from quorum.orchestration.setup.resume import with_defaults_of_run
     from quorum.utils.signals import StopSignals
 
-    checked = preflight(config, new_run=True, is_simulated=open_stack is not None)
-    config = with_choices(config, checked.choices)
+    # A benchmark measures `config` as it is, so the hardware must not change its data types, cores or layout.
+    run = check_run(with_defaults_of_run(config, config), purpose="simulate" if open_stack else "train")
+    config, checked = run.config, run.checked
     run_dir = RunDir.create(config)
     with StopSignals() as signals, Display(config, run_dir.path, live=False) as display:
         settings = RunSettings(config, run_dir, checked)

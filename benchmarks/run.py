@@ -19,22 +19,21 @@ from operator import attrgetter
 from pathlib import Path
 from statistics import fmean
 
-from quorum.configs.choices import Choice, describe_choices, with_choices
+from quorum.configs.choices import Choice, describe_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, StageError
-from quorum.orchestration.cluster.resources import ResourcePlan, resolve_device
-from quorum.orchestration.cluster.running_cluster import nodes_at, total_resources
+from quorum.orchestration.cluster.resources import ResourcePlan
 from quorum.orchestration.cluster.scaling import CALL_SECONDS, RunControl, sampler_count
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.loop import TrainingLoop
 from quorum.orchestration.driver.reporting.utilization import count_devices
-from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.planning.estimate import busy_rate, measured_cost
 from quorum.orchestration.planning.fit_suggestions import format_overrides
 from quorum.orchestration.planning.measured_steps import sample_run
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.orchestration.setup.preflight import preflight
+from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.resolve import resolve
 from quorum.utils.progress import track
 
 from .harness import report_progress, training_loop
@@ -107,7 +106,7 @@ def measure(
         # A late refusal would discard the earlier measurements. The first run is checked when it starts.
         for group, run_config in runs[1:]:
             report_progress(f"checking the run with {sampler_count(group[0].num_samplers)}")
-            preflight(run_config, new_run=True)
+            check_run(run_config)
         for group, run_config in track(runs, "runs", lambda run: run[1].run.num_steps):
             report_progress(f"starting a run with {sampler_count(group[0].num_samplers)}")
             with training_loop(run_config) as loop:
@@ -116,17 +115,15 @@ def measure(
     return summarize(largest, points, device=plan.device, is_colocated=plan.colocate)
 
 
-def load_benchmarked(source: str, overrides: Sequence[str]) -> RunConfig:
-    """Load a configuration with the defaults for this hardware. Raise ConfigError if it cannot be benchmarked."""
-    base = with_auto_defaults(load_run_config(source, overrides))
-    if base.run.mode == "train_only":
+def refuse_train_only(source: str, overrides: Sequence[str]) -> None:
+    if load_run_config(source, overrides).run.mode == "train_only":
         raise ConfigError("run.mode=train_only has no samplers to benchmark. Set run.mode to train or rollout_only.")
-    return base
 
 
 def step_choices(choices: Sequence[Choice]) -> list[Choice]:
     """Print and return the automatic choices that affect a training step."""
-    kept = [one for one in choices if not one.setting.startswith(("evaluation.", "guard.", "checkpoint."))]
+    others = ("evaluation.", "guard.", "checkpoint.", "cluster.cpus_per_")  # Each layout divides the cores anew.
+    kept = [one for one in choices if not one.setting.startswith(others)]
     for line in describe_choices(kept):
         report_progress(line)
     return kept
@@ -141,11 +138,12 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
     Raises:
         ConfigError: The configuration is invalid, or its number of samplers cannot be varied.
     """
-    base = load_benchmarked(source, overrides)
+    refuse_train_only(source, overrides)
+    # With wider samplers, the requested numbers would need more GPUs.
+    run = resolve(source, overrides, keep_placement=bool(samplers))
+    base = run.config
     if base.run.auto:  # Every layout gets the settings that training would choose, so that all do the same work.
-        # With wider samplers, the requested numbers would need more GPUs.
-        choices = step_choices(preflight(base, new_run=True, is_preview=True, keep_placement=bool(samplers)).choices)
-        base = with_choices(base, choices)
+        choices = step_choices(run.choices)
         fixed = [f"{name}={attrgetter(name)(base)}" for name in WORKLOAD]
         overrides = [*overrides, *(one.override for one in choices), *fixed]
     if base.rollout.fleet:
@@ -154,17 +152,13 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
                 "--samplers cannot be used, because the setting rollout.fleet already fixes the number of samplers of "
                 "each kind. Leave out --samplers to measure those samplers, or set rollout.fleet=[]."
             )
-        return [Layout(with_auto_defaults(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS])), ())]
-    is_colocated = (
-        base.cluster.colocate and resolve_device(base, total_resources(nodes_at(base.cluster.address)))[0] == "cuda"
-    )
+        return [Layout(resolve(source, [*overrides, *WITHOUT_SIDE_EFFECTS]).config, ())]
+    is_colocated = base.cluster.colocate and run.machine is not None and run.machine.device == "cuda"
     layouts = []
     for count in sorted(set(samplers or [base.rollout.num_samplers]), reverse=True):
         num_ranks = count * base.rollout.tensor_parallel_size if is_colocated else base.learner.num_ranks
         words = tuple(format_overrides(base, {"rollout.num_samplers": count, "learner.num_ranks": num_ranks}).split())
-        layouts.append(
-            Layout(with_auto_defaults(load_run_config(source, [*overrides, *WITHOUT_SIDE_EFFECTS, *words])), words)
-        )
+        layouts.append(Layout(resolve(source, [*overrides, *WITHOUT_SIDE_EFFECTS, *words]).config, words))
     return layouts
 
 

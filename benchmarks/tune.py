@@ -15,14 +15,13 @@ from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.choices import with_choices
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StageError
 from quorum.orchestration.cluster.running_cluster import nodes_at
 from quorum.orchestration.planning.capacity import memory_limit
 from quorum.orchestration.planning.shape import read_shape
 from quorum.orchestration.records.run_dir import cannot_create_error
-from quorum.orchestration.setup.preflight import preflight
+from quorum.orchestration.setup.checked_run import check_run
 from quorum.stats import Interval
 from quorum.utils.progress import format_duration
 from quorum.utils.signals import StopSignals
@@ -30,7 +29,7 @@ from quorum.utils.terminal import format_table
 
 from .harness import report_progress, tensor_parallel_advice
 from .results import Figures
-from .run import load_benchmarked, scratch_folder, step_choices
+from .run import refuse_train_only, scratch_folder, step_choices
 from .tune_candidates import SearchSpace, as_overrides
 from .tune_speedup import GENERATED, STEP, Timing, seconds_for, speedup_interval
 from .tune_trial import TrialRequest, run_trial
@@ -222,14 +221,14 @@ def tune(
 
 
 def _search_space(source: str, overrides: Sequence[str]) -> tuple[SearchSpace, list[str]]:
-    """Check the configuration. Return its search space, and the settings that the checks chose as overrides."""
-    base = load_benchmarked(source, overrides)
-    checked = preflight(base, new_run=True, is_preview=True)
-    base = with_choices(base, checked.choices)
+    """Check the configuration. Return its search space, and its automatic choices as overrides."""
+    refuse_train_only(source, overrides)
+    run = check_run(source, overrides, purpose="preview")
+    base, checked = run.config, run.checked
     limit = memory_limit(base, checked.plan, checked.model, checked.train.longest, checked.gpus)
     shape, hardware = (limit.shape, limit.hardware) if limit else (read_shape(base.model), None)
     space = SearchSpace(base, checked.plan, shape, checked.train.longest, hardware, nodes_at(base.cluster.address))
-    return space, [choice.override for choice in step_choices(checked.choices)]
+    return space, [choice.override for choice in step_choices(run.choices)]
 
 
 def format_tuning(figures: Mapping[str, Any]) -> str:

@@ -17,7 +17,6 @@ from quorum.learner.micro_batches import micro_batch_tokens
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.cluster.resources import ResourcePlan, make_plan
 from quorum.orchestration.cluster.running_cluster import total_resources
-from quorum.orchestration.planning.auto_defaults import final_problems
 from quorum.orchestration.planning.capacity import estimate_process_memory, total_bytes
 from quorum.orchestration.planning.estimate import SPREAD, Planner
 from quorum.orchestration.planning.fit_suggestions import (
@@ -25,7 +24,6 @@ from quorum.orchestration.planning.fit_suggestions import (
     GB,
     HOST_HEADROOM,
     Hardware,
-    layouts,
     memory_shortfalls,
 )
 from quorum.orchestration.planning.gpu_budget import kv_bytes_per_token
@@ -124,7 +122,7 @@ class SearchSpace:
         changes = self.changes(config)
         # Each tensor-parallel worker quantizes its shard separately, so another size gives other weights.
         is_quantized = any(config.rollout.engine.options.get(name) for name in ("quantization", "quantization_config"))
-        if not changes.keys() <= TUNED or (is_quantized and _WIDTH in changes) or final_problems(config):
+        if not changes.keys() <= TUNED or (is_quantized and _WIDTH in changes) or config.problems(is_final=True):
             return False
         try:
             plan = make_plan(
@@ -161,12 +159,9 @@ class SearchSpace:
         hardware = replace(hardware, gpus=gpus, device=hardware.device or assumed)
         planner = Planner(self.shape, hardware, mean_tokens=mean_tokens)
         found: list[RunConfig] = []
-        for layout in layouts(self.base, self.shape, gpus):
-            config = changed(
-                self.base, layout if self.plan.num_ranks else layout | {_RANKS: self.base.learner.num_ranks}
-            )
-            if self.plan.num_ranks and (split := planner.best_split(changed(config, SPREAD))):
-                config = changed(config, {_SAMPLERS: split.num_samplers, _RANKS: split.num_ranks})
+        for layout in planner.balanced_layouts(self.base):
+            ranks = layout.num_ranks if self.plan.num_ranks else self.base.learner.num_ranks
+            config = layout._replace(num_ranks=ranks).apply(self.base)
             if config not in found and self.allows(config):
                 found.append(config)
         return sorted(map(self._relaxed, found), key=lambda config: planner.step(config).seconds)[:NUM_LAYOUTS]

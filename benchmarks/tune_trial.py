@@ -14,8 +14,7 @@ from pathlib import Path
 
 from quorum.configs.sections import changed
 from quorum.errors import QuorumError, StageError, one_line
-from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.planning.auto_defaults import with_auto_defaults
+from quorum.orchestration.setup.resolve import resolve
 from quorum.utils.signals import signals_postponed
 
 from .harness import BenchProcess, training_loop
@@ -77,7 +76,7 @@ def serve_trial(pipe: Connection, request: TrialRequest) -> None:
     """Run in the child process: take the steps, and send their timing or the message of an error."""
     os.setsid()  # Only the parent gets Ctrl-C. A second signal would interrupt this run's cleanup.
     try:
-        config = with_auto_defaults(load_run_config(request.source, [*request.overrides, *WITHOUT_SIDE_EFFECTS]))
+        config = resolve(request.source, [*request.overrides, *WITHOUT_SIDE_EFFECTS]).config
         num_steps = request.warm_up + request.steps
         # The extra steps are never taken. They keep asynchronous samplers busy during the last measured step.
         planned = num_steps + config.rollout.max_off_policy_steps

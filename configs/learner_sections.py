@@ -352,14 +352,16 @@ class LearnerSection(Section):
             return self.old_logprobs
         return "current" if self.updates_per_step == 1 else "rollout"
 
-    def problems(self, *, top_p: float, num_steps: int = 0, top_k: int = 0, min_p: float = 0.0) -> list[str]:
+    def problems(
+        self, *, top_p: float, num_steps: int = 0, top_k: int = 0, min_p: float = 0.0, is_final: bool = False
+    ) -> list[str]:
         """Return an error message for each conflict that involves the learner's settings.
 
         `top_p`, `top_k` and `min_p` are the `rollout` settings of those names, and `num_steps` is `run.num_steps`.
         """
         objective = [*self._schedule_problems(num_steps), *self._objective_problems()]
         ratios = [*self._ratio_problems(), *self._truncation_problems(top_p, top_k, min_p)]
-        return [*objective, *ratios, *self._layout_problems(), *self._deepspeed_problems()]
+        return [*objective, *ratios, *self._layout_problems(is_final), *self._deepspeed_problems()]
 
     def _schedule_problems(self, num_steps: int) -> Iterator[str]:
         if self.schedule == "constant":
@@ -469,8 +471,8 @@ class LearnerSection(Section):
         for name in sorted(given & DEEPSPEED_OWNED.keys()):
             yield f"learner.deepspeed.{name} is set by {DEEPSPEED_OWNED[name]}; remove it from learner.deepspeed"
 
-    def _layout_problems(self) -> Iterator[str]:
-        if "num_ranks" in self.model_fields_set and self.num_ranks % self.sequence_parallel_size:
+    def _layout_problems(self, is_final: bool) -> Iterator[str]:
+        if (is_final or "num_ranks" in self.model_fields_set) and self.num_ranks % self.sequence_parallel_size:
             yield (
                 f"learner.sequence_parallel_size {self.sequence_parallel_size} does not divide learner.num_ranks "
                 f"{self.num_ranks}"

@@ -200,8 +200,8 @@ class RolloutSection(Section):
         """Number of samplers at the start of the run."""
         return sum(kind.num_samplers for kind in self.fleet) if self.fleet else self.num_samplers
 
-    def problems(self) -> Iterator[str]:
-        """Yield an error message for each conflict between these settings."""
+    def problems(self, *, is_final: bool = False) -> Iterator[str]:
+        """Yield an error message for each conflict between these settings. See `RunConfig.problems` for `is_final`."""
         most = max(0, self.max_off_policy_steps * self.prompts_per_step - 1)
         if self.carried_groups > most:
             yield (
@@ -209,7 +209,7 @@ class RolloutSection(Section):
                 f"{self.max_off_policy_steps} and prompts_per_step {self.prompts_per_step}, at most {most} groups can "
                 "be deferred. Lower rollout.carried_groups, or raise rollout.max_off_policy_steps."
             )
-        if not self.fleet and "num_samplers" not in self.model_fields_set:
+        if not is_final and not self.fleet and "num_samplers" not in self.model_fields_set:
             return
         if self.min_samplers > self.num_started:
             yield (

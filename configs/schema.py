@@ -578,19 +578,19 @@ class RunConfig(Section):
             raise ValueError("\n".join(problems))
         return self
 
-    def problems(self) -> list[str]:
+    def problems(self, *, is_final: bool = False) -> list[str]:
         """Return an error message for each conflict between settings.
 
-        Quorum chooses some unset settings automatically at startup. Conflicts that involve those settings are not
-        reported before their values are known.
+        Quorum chooses some unset settings automatically at startup. Conflicts that involve those settings are reported
+        only with `is_final`, which says that all choices have been made.
         """
         rollout, vote_seconds = self.rollout, self.deadlines.vote_seconds
         return [
-            *self._length_problems(),
+            *self._length_problems(is_final),
             *self._split_problems(),
             *self._transfer_problems(),
-            *self._dither_problems(),
-            *rollout.problems(),
+            *self._dither_problems(is_final),
+            *rollout.problems(is_final=is_final),
             *self._tool_problems(),
             *self._overlap_problems(),
             *self._checkpoint_problems(),
@@ -600,7 +600,11 @@ class RunConfig(Section):
                 rollout.completions_per_prompt, vote_seconds=vote_seconds, stop_decided=rollout.stop_decided
             ),
             *self.learner.problems(
-                top_p=rollout.top_p, top_k=rollout.top_k, min_p=rollout.min_p, num_steps=self.run.num_steps
+                top_p=rollout.top_p,
+                top_k=rollout.top_k,
+                min_p=rollout.min_p,
+                num_steps=self.run.num_steps,
+                is_final=is_final,
             ),
         ]
 
@@ -613,7 +617,7 @@ class RunConfig(Section):
                     f"{source.path} has another one, so the parts would overlap. Give both the same template."
                 )
 
-    def _length_problems(self) -> Iterator[str]:
+    def _length_problems(self, is_final: bool) -> Iterator[str]:
         if (k := self.rollout.completions_per_prompt) < 2:
             yield (
                 f"rollout.completions_per_prompt is {k}: a vote needs at least 2 completions per prompt "
@@ -622,7 +626,7 @@ class RunConfig(Section):
         setting, completion = self.longest_completion
         needed = self.data.max_prompt_tokens + completion
         given = self.data.model_fields_set | self.rollout.model_fields_set
-        is_decided = not self.run.auto or {"max_prompt_tokens", "max_completion_tokens"} <= given
+        is_decided = is_final or not self.run.auto or {"max_prompt_tokens", "max_completion_tokens"} <= given
         if is_decided and self.rollout.max_model_len is not None and self.rollout.max_model_len < needed:
             yield (
                 f"the context length is too short: prompt {self.data.max_prompt_tokens:,} + completion "
@@ -641,8 +645,8 @@ class RunConfig(Section):
         """Whether `learner.dither` applies to the merge of LoRA adapters, which holds if samplers use bfloat16."""
         return self.learner.dither and self.rollout.dtype == "bfloat16" and bool(self.learner.lora.rank)
 
-    def _dither_problems(self) -> Iterator[str]:
-        is_decided = "precision" in self.learner.model_fields_set
+    def _dither_problems(self, is_final: bool) -> Iterator[str]:
+        is_decided = is_final or "precision" in self.learner.model_fields_set
         if self.dithers_masters and is_decided and self.learner.stage < 2 and self.rollout.dtype != "bfloat16":
             yield (
                 f"learner.dither=true at learner.zero_stage={self.learner.stage} would leave random offsets in the "

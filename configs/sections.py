@@ -164,3 +164,12 @@ def flattened(tree: Any, name: str = "") -> Iterator[tuple[str, Any]]:
             yield from flattened(value, f"{name}.{key}" if name else str(key))
     else:
         yield name, tree
+
+
+def given_settings(section: Section) -> frozenset[str]:
+    """Return the dotted names of the settings to which a preset, a file or an override has given a value."""
+    names = set(section.model_fields_set)
+    for name in section.model_fields_set:
+        if isinstance(inner := getattr(section, name), Section):
+            names.update(f"{name}.{rest}" for rest in given_settings(inner))
+    return frozenset(names)

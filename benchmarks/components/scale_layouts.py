@@ -14,17 +14,20 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from quorum.configs.choices import with_choices
 from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.planning.auto_defaults import layout_for, with_gpu_layout
+from quorum.orchestration.planning.capacity import gpu_limit
 from quorum.orchestration.planning.estimate import Planner
-from quorum.orchestration.planning.fit_suggestions import GB, Hardware, memory_shortfalls
+from quorum.orchestration.planning.fit_suggestions import GB, Hardware
+from quorum.orchestration.planning.layout import usual_layout
 from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, make_shape
-from quorum.orchestration.setup.choosers.memory import memory_choices
-from quorum.orchestration.setup.choosers.speed import with_fastest_layout
+from quorum.orchestration.setup.choosers.draft import Draft
+from quorum.orchestration.setup.choosers.hardware import choose_gpu_layout
+from quorum.orchestration.setup.choosers.memory import choose_memory_settings
+from quorum.orchestration.setup.choosers.speed import choose_fastest_layout
+from quorum.orchestration.setup.machine import Machine
 from quorum.rollout.cost import sample_lengths
 
 from ..harness import report_progress
@@ -88,7 +91,7 @@ def compare_layouts(config: RunConfig, planner: Planner, seeds: range) -> dict[s
     """Simulate a sampler and a rank on every GPU, the recommended layout, and any faster asynchronous layouts."""
     gpus, fastest = planner.hardware.gpus, planner.fastest_layout(config)
     assert fastest is not None, "the model fits on eight GPUs"
-    layouts = {"default": layout_for(config, gpus, most=gpus), "recommended": fastest[0]}
+    layouts = {"default": usual_layout(config, gpus).settings, "recommended": fastest[0]}
     for values, _ in planner.staler_layouts(config, fastest[1].seconds):
         layouts[f"staleness_{values['rollout.max_off_policy_steps']}"] = values
     figures: dict[str, object] = {}
@@ -107,12 +110,15 @@ def compare_auto(work: RunConfig, planner: Planner, seeds: range) -> dict[str, M
     """Simulate the preset `auto` on the batch of `work`, when it only fits the memory and with its chosen layout."""
     shape, hardware = planner.shape, planner.hardware
     config = load_run_config("auto", ["model.path=unused", "data.train.0.path=unused.jsonl"])
-    config = with_gpu_layout(changed(config, {name: attrgetter(name)(work) for name in WORK}), hardware.gpus)
-    fitted = memory_choices(config, shape, "cuda", lambda one: not memory_shortfalls(one, shape, hardware))
-    chosen = with_fastest_layout(config, fitted, Planner(shape, hardware))  # A new run does not know the lengths.
+    draft = Draft(changed(config, {name: attrgetter(name)(work) for name in WORK}), Machine.of(hardware))
+    draft.limit = gpu_limit(shape, hardware, "train")  # The simulated model has no files.
+    choose_gpu_layout(draft)
+    choose_memory_settings(draft)
+    fitted = draft.config
+    choose_fastest_layout(draft)
     before, after = (
         [make_scenario(one, planner, at).step_seconds(one.rollout.num_samplers) for at in seeds]
-        for one in (with_choices(config, fitted), with_choices(config, chosen))
+        for one in (fitted, draft.config)
     )
     return {
         "auto_fitted_step_seconds": Median(before),

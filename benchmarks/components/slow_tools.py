@@ -17,7 +17,7 @@ from statistics import fmean
 
 from quorum.data.prepare.tasks import write_tasks
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.planning.auto_defaults import with_auto_defaults
+from quorum.orchestration.setup.resolve import resolve
 
 from ..harness import report_progress, training_loop
 from ..results import Figures
@@ -86,7 +86,7 @@ def _train(folder: Path, slow_seconds: float, num_steps: int, seed: int) -> tupl
         "report.audit": False,
     }
     config = load_run_config(PRESET, [f"{name}={json.dumps(value)}" for name, value in settings.items()])
-    with training_loop(with_auto_defaults(config)) as loop:
+    with training_loop(resolve(config).config) as loop:
         for _ in range(WINDOW):
             loop.step()
         began = time.monotonic()

@@ -61,19 +61,13 @@ def total_resources(nodes: Sequence[Mapping[str, float]] | None) -> dict[str, fl
     return None if nodes is None else {kind: sum(node.get(kind, 0) for node in nodes) for kind in ("CPU", "GPU")}
 
 
-def processors_of(address: str, *, beside_gpus: bool) -> list[str]:
-    """Return the text of /proc/cpuinfo from every node that offers CPUs to Ray.
-
-    Args:
-        address: the cluster's address.
-        beside_gpus: if False, return an empty list whenever the cluster has a GPU. If True, always query the nodes.
-    """
+def processors_of(address: str) -> list[str]:
+    """Return the text of /proc/cpuinfo from every node that offers CPUs to Ray."""
     read = "ray.remote(num_cpus=0)(lambda: open('/proc/cpuinfo').read())"
     place = "ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node['NodeID'], soft=False)"
     nodes = "[node for node in ray.nodes() if node['Alive'] and node['Resources'].get('CPU')]"
     texts = f"ray.get([{read}.options(scheduling_strategy={place}).remote() for node in {nodes}], timeout=30)"
-    asked = texts if beside_gpus else f"[] if ray.cluster_resources().get('GPU') else {texts}"
-    found: list[str] = ask_cluster(address, asked)
+    found: list[str] = ask_cluster(address, texts)
     return found
 
 

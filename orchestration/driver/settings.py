@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from quorum.configs.choices import Choice, with_choices
+from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory
@@ -18,10 +18,10 @@ from quorum.learner.micro_batches import micro_batch_tokens
 
 from ..cluster.resources import ResourcePlan
 from ..planning.capacity import memory_limit, with_gpu_budget
+from ..planning.layout import WIDTH, Layout
 from ..records.choice_files import append_choices, logged_choices, read_learned_budgets, write_learned_budget
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import RunDir
-from ..setup.choosers.speed import WIDTH, single_gpu_samplers
 from ..setup.preflight import Preflight
 
 
@@ -86,13 +86,14 @@ class RunSettings:
             return False
         if all(choice.setting != WIDTH for choice in logged_choices(self._run_dir.path, self._stored)):
             return False
-        split = with_choices(config, single_gpu_samplers(config, ""))
+        split = Layout.of(config).without_tensor_parallelism().apply(config)
         limit = memory_limit(split, checked.plan, checked.model, config.data.max_prompt_tokens, checked.gpus)
         return limit is not None and limit.fits(split) and not split.problems()
 
     def split_samplers(self, reason: str) -> list[Choice]:
         """Turn off tensor parallelism and keep the GPUs. Return the choices."""
-        choices, plan = single_gpu_samplers(self.config, reason), self._checked.plan
+        layout, plan = Layout.of(self.config).without_tensor_parallelism(), self._checked.plan
+        choices = choices_of({WIDTH: 1, "rollout.num_samplers": layout.num_samplers}, reason)
         self.choose(*choices)
         samplers = tuple(part for sampler in plan.samplers for part in sampler.split())
         self._checked = replace(self._checked, plan=replace(plan, samplers=samplers))

@@ -19,11 +19,12 @@ from quorum.utils.storage import nearest_folder
 from ..cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
 from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
 from ..records.group_table import GroupFile, closed_files
-from .auto_defaults import LORA_RANK, LORA_RATE, MAX_AUTO_GPUS
 from .estimate import Planner, faster_layout, fp8_note
 from .fit_suggestions import (
     GB,
     HOST_HEADROOM,
+    LORA_RANK,
+    LORA_RATE,
     Hardware,
     explain_memory_shortfall,
     format_overrides,
@@ -39,6 +40,7 @@ from .gpu_budget import (
     offloaded_bytes,
     sampler_memory,
 )
+from .layout import MAX_AUTO_GPUS
 from .memory import (
     FLOAT,
     GIB,
@@ -164,6 +166,10 @@ Such a model needs little memory, and ignoring it saves the time to read its dim
 """
 
 
+def is_negligible(num_parameters: int | None) -> bool:
+    return (num_parameters or math.inf) <= SMALL_MODEL
+
+
 def check_memory(
     config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu] = ()
 ) -> tuple[list[str], list[str]]:
@@ -175,7 +181,7 @@ def check_memory(
     Raises:
         ResourceError: the run does not fit. The message gives the sizes and the settings that would make it fit.
     """
-    is_small = (model.num_parameters or SMALL_MODEL + 1) <= SMALL_MODEL
+    is_small = is_negligible(model.num_parameters)
     if config.rollout.uses_vllm and plan.device == "cuda" and not is_small:
         return _check_gpus(config, plan, gpus)
     if not config.rollout.uses_vllm or plan.device == "cuda" or config.cluster.address != "local":
@@ -208,15 +214,12 @@ def memory_limit(
     config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu] = ()
 ) -> MemoryLimit | None:
     """Return the memory that is available to a run, or None if it is unknown or the model's size is negligible."""
-    if not config.rollout.uses_vllm or (model.num_parameters or math.inf) <= SMALL_MODEL:
+    if not config.rollout.uses_vllm or is_negligible(model.num_parameters):
         return None
     if plan.device == "cuda":
         if config.cluster.can_grow or (known := _largest(config, plan, gpus)) is None:
             return None
-        shape, room = known
-        return MemoryLimit(
-            shape, room.gpu_bytes, lambda one: not memory_shortfalls(_with_mode_of(one, plan), shape, room), room
-        )
+        return gpu_limit(*known, _with_mode_of(config, plan).run.mode)
     if config.cluster.address != "local":
         return None
     shape, there = read_shape(config.model), memory_bytes()[0]
@@ -225,6 +228,13 @@ def memory_limit(
         return total_bytes(estimate_process_memory(one, plan, shape, longest_prompt)) <= HOST_HEADROOM * there
 
     return MemoryLimit(shape, there, fits)
+
+
+def gpu_limit(shape: ModelShape, room: Hardware, mode: str) -> MemoryLimit:
+    """Return the memory limit of a run that starts the actors of the `run.mode` `mode` on the GPUs of `room`."""
+    return MemoryLimit(
+        shape, room.gpu_bytes, lambda one: not memory_shortfalls(changed(one, {"run.mode": mode}), shape, room), room
+    )
 
 
 def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[list[str], list[str]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from itertools import product
@@ -25,13 +25,11 @@ from ..monitoring.metrics import read_metrics
 from ..records.run_config import stored_config
 from ..records.run_dir import resolve_run
 from ..records.run_reader import RunReader
-from .auto_defaults import num_gpus, teacher_gpus
 from .fit_suggestions import (
     ENGINE_OPTIONS,
     Hardware,
     explain_memory_shortfall,
     format_overrides,
-    layouts,
     memory_shortfalls,
 )
 from .gpu_budget import (
@@ -41,6 +39,7 @@ from .gpu_budget import (
     offloaded_bytes,
     sampler_memory,
 )
+from .layout import WIDTH, Layout, cheapest_split, layouts, num_gpus, splits
 from .measured_steps import sample_run
 from .memory import FLOAT, HALF, Memory, learner_memory
 from .operations import learner_flops_per_token, micro_batches_per_update, recomputed_layers, trained_completions
@@ -298,8 +297,6 @@ def busy_rate(row: dict[str, Any], *, overlaps: bool) -> float:
 MEAN_SHARE = 0.5
 """The assumed mean completion length as a fraction of the maximum, if no measurement is available."""
 SPREAD = {"rollout.dispatch.split_groups": "spread"}
-SEARCH_POINTS = 8
-"""The number of splits that each round of the search compares, before it narrows the range."""
 MIN_SUGGESTED_SPEEDUP = 4 / 3
 """Another GPU layout is suggested before a run only if it is estimated to be at least this many times as fast."""
 
@@ -360,28 +357,8 @@ def expected_step(config: RunConfig, rates: Rates, sync: float) -> Step:
     )
 
 
-Layout = tuple[dict[str, Any], Step]
+TimedLayout = tuple[dict[str, Any], Step]
 """A division of the GPUs between samplers and learner, as (setting overrides, estimated step times)."""
-
-
-def splits(config: RunConfig, most_gpus: int, gpus_per_node: int) -> Iterator[tuple[int, int]]:
-    """Yield the ways to divide the GPUs, as pairs (number of samplers, number of learner ranks).
-
-    GPUs reserved for a teacher model are set aside first. All GPUs of one sampler must be on the same node. The number
-    of ranks is a multiple of the sequence parallel size.
-    """
-    most_gpus -= teacher_gpus(config)
-    workers, part = config.rollout.tensor_parallel_size, config.learner.sequence_parallel_size
-    if config.cluster.colocate:
-        both = math.lcm(part, workers)
-        yield from ((ranks // workers, ranks) for ranks in range(both, most_gpus + 1, both))
-        return
-    nodes, rest = divmod(most_gpus, gpus_per_node)
-    most = nodes * (gpus_per_node // workers) + rest // workers
-    for ranks in range(part, most_gpus, part):
-        samplers = min((most_gpus - ranks) // workers, most)
-        if samplers >= config.rollout.min_samplers:
-            yield samplers, ranks
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,16 +391,23 @@ class Planner:
         wins.
         """
         most = config.rollout.prompts_per_step * config.rollout.completions_per_prompt
-        pairs = [pair for pair in splits(config, self.hardware.gpus, self.hardware.gpus_per_node) if pair[1] <= most]
-
-        def split(pair: tuple[int, int]) -> RunConfig:
-            return changed(config, _split_overrides(*pair))
-
+        shape, hardware = self.shape, self.hardware
+        found = [one for one in splits(config, hardware.gpus, hardware.gpus_per_node) if one.num_ranks <= most]
         # More ranks need less memory each, so a binary search finds the first split that fits.
-        fits = bisect_left(pairs, True, key=lambda pair: not memory_shortfalls(split(pair), self.shape, self.hardware))
-        return _fastest_split(pairs[fits:], cache(lambda pair: self.step(split(pair))))
+        first = bisect_left(found, True, key=lambda one: not memory_shortfalls(one.apply(config), shape, hardware))
+        step_of = cache(lambda layout: self.step(layout.apply(config)))
+        return step_of(cheapest_split(found[first:], lambda one: step_of(one).seconds)) if found[first:] else None
 
-    def fastest_layout(self, config: RunConfig) -> Layout | None:
+    def balanced_layouts(self, config: RunConfig) -> Iterator[Layout]:
+        """Yield the layout with the best split for each colocation and tensor parallel size. It need not fit."""
+        for layout in layouts(config, self.shape, self.hardware.gpus):
+            is_measured = not self.given or layout.width == config.rollout.tensor_parallel_size
+            if layout.width > self.hardware.gpus_per_node or not is_measured:
+                continue
+            best = self.best_split(changed(config, layout.settings | SPREAD)) if config.run.mode == "train" else None
+            yield layout._replace(num_samplers=best.num_samplers, num_ranks=best.num_ranks) if best else layout
+
+    def fastest_layout(self, config: RunConfig) -> TimedLayout | None:
         """Return the fastest layout at the configured staleness that fits in memory, or None if no layout fits.
 
         The search covers colocation, the tensor parallel size, the split of the GPUs and spreading the groups. If the
@@ -431,25 +415,20 @@ class Planner:
         Without NVLink, it raises that size only if nothing else fits.
         """
         found, hardware, problems = [], self.hardware, set(config.problems())
-        distinct = {frozenset(values.items()): values for values in layouts(config, self.shape, hardware.gpus)}
-        for values in distinct.values():
-            width = values["rollout.tensor_parallel_size"]
-            if width > hardware.gpus_per_node or (self.given and width != config.rollout.tensor_parallel_size):
-                continue
-            best = self.best_split(changed(config, values | SPREAD)) if config.run.mode == "train" else None
-            split = values if best is None else values | _split_overrides(best.num_samplers, best.num_ranks)
+        for layout in self.balanced_layouts(config):
+            split = layout.settings
             other = changed(config, split)
             is_valid = num_gpus(other) <= hardware.gpus and problems.issuperset(other.problems())
             if is_valid and not memory_shortfalls(other, self.shape, hardware):
                 found += [(one, self.step(changed(config, one))) for one in (split, split | SPREAD)]
 
-        def cost(layout: Layout) -> tuple[bool, float]:
-            width = layout[0]["rollout.tensor_parallel_size"]
+        def cost(layout: TimedLayout) -> tuple[bool, float]:
+            width = layout[0][WIDTH]
             return width > config.rollout.tensor_parallel_size and not hardware.has_nvlink_for(width), layout[1].seconds
 
         return min(found, key=cost, default=None)
 
-    def staler_layouts(self, config: RunConfig, seconds: float) -> Iterator[Layout]:
+    def staler_layouts(self, config: RunConfig, seconds: float) -> Iterator[TimedLayout]:
         """Yield the fastest layout for each higher staleness, if it clearly beats `seconds` and any lower staleness."""
         for change in more_staleness(config):
             other = changed(config, change.values)
@@ -459,7 +438,7 @@ class Planner:
                 seconds = best[1].seconds
                 yield {**change.values, **best[0]}, best[1]
 
-    def tradeoffs(self, config: RunConfig, fastest: Layout, staler: Sequence[Layout]) -> list[Tradeoff]:
+    def tradeoffs(self, config: RunConfig, fastest: TimedLayout, staler: Sequence[TimedLayout]) -> list[Tradeoff]:
         """Return the changes to training that clearly beat the layout `fastest`, given the `staler_layouts`."""
         limit = self.given.length_limit if self.given and not self.mean_tokens else None
         timed = []
@@ -489,21 +468,6 @@ class Planner:
         step = self.step(config)
         others = (step.learn_seconds, step.sync_seconds) if config.run.mode == "train" else (0.0, 0.0)
         return Forecast(model, *others).advice(step.num_samplers, on_gpus=True)
-
-
-def _split_overrides(num_samplers: int, num_ranks: int) -> dict[str, Any]:
-    return {"rollout.num_samplers": num_samplers, "rollout.fleet": (), "learner.num_ranks": num_ranks}
-
-
-def _fastest_split(pairs: Sequence[tuple[int, int]], step_of: Callable[[tuple[int, int]], Step]) -> Step | None:
-    """Compare evenly spaced splits, and repeat the search around the best one."""
-    if not pairs:
-        return None
-    stride = math.ceil(len(pairs) / SEARCH_POINTS)
-    best = min([*range(0, len(pairs), stride), len(pairs) - 1], key=lambda index: step_of(pairs[index]).seconds)
-    if stride == 1:
-        return step_of(pairs[best])
-    return _fastest_split(pairs[max(0, best - stride + 1) : best + stride], step_of)
 
 
 def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> str | None:

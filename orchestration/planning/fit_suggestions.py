@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
-from quorum.configs.choices import Choice, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
-from .auto_defaults import LORA_RANK, LORA_RATE, MAX_AUTO_GPUS, layout_for, num_gpus
 from .gpu_budget import (
     HEADROOM,
     bytes_beside_engine,
@@ -23,6 +21,7 @@ from .gpu_budget import (
     sampler_memory,
     share_left,
 )
+from .layout import LAYOUT_SETTINGS, MAX_AUTO_GPUS, layouts, num_gpus, tensor_parallel_sizes
 from .memory import learner_memory, long_prompt_micro_batch
 from .shape import Device, ModelShape
 
@@ -31,7 +30,8 @@ NETWORK = 50e9
 """The assumed bandwidth between nodes in bytes per second and GPU (400 Gbit/s)."""
 HOST_HEADROOM = 0.95
 """The fraction of a machine's memory that a run may fill. Ray kills processes above it."""
-_LAYOUT = ("cluster.colocate", "rollout.num_samplers", "learner.num_ranks", "rollout.tensor_parallel_size")
+FULL_RATE, LORA_RATE, LORA_RANK = 2e-6, 5e-5, 16
+"""The learning rates and the LoRA rank that `run.auto` chooses and that messages recommend."""
 ENGINE_OPTIONS = "rollout.engine.options"
 _ENGINE_LIMITS = ("gpu_memory_utilization", "kv_cache_memory_bytes")
 
@@ -128,21 +128,6 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 
 # ---- Suggested settings
 
-CHECKPOINTING = Choice("learner.gradient_checkpointing", True, "the run does not fit in memory without it")
-
-
-def checkpointing_to_fit(config: RunConfig, fits: Callable[[RunConfig], bool]) -> list[Choice]:
-    """Choose gradient checkpointing if the user left it unset and the run fits only with it.
-
-    `fits` says whether a configuration fits in memory.
-    """
-    if "gradient_checkpointing" not in config.learner.model_fields_set:
-        for one in (config, with_long_prompts(config)):
-            for choices in ([], [CHECKPOINTING]):
-                if fits(with_choices(one, choices)):
-                    return choices
-    return []
-
 
 def with_long_prompts(config: RunConfig) -> RunConfig:
     """Return a configuration that needs as much GPU memory as `config` does if all prompts have the maximum length.
@@ -190,7 +175,7 @@ def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dic
     """
     most = max(room.gpus, num_gpus(config))
     sizes = [] if config.rollout.fleet else sorted({min(room.gpus, MAX_AUTO_GPUS), room.gpus})
-    others = [layout for gpus in sizes for layout in layouts(config, shape, gpus)]
+    others = [layout.settings for gpus in sizes for layout in layouts(config, shape, gpus)]
     places = [{}, *_engine_overrides(config, shape, room.gpu_bytes), *others]
 
     def fits(values: dict[str, Any]) -> bool:
@@ -211,24 +196,6 @@ def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dic
                         values = without if fits(without) else values
                     return values
     return None
-
-
-def layouts(config: RunConfig, shape: ModelShape, most_gpus: int) -> Iterator[dict[str, Any]]:
-    """Yield possible ways to divide `most_gpus` GPUs between samplers and learner ranks, as setting overrides.
-
-    There are two candidates for each tensor parallel size: one in which samplers and ranks share GPUs if the run allows
-    it, and one in which they do not. All candidates of the first kind come first, smallest size first.
-    """
-    widths = [{"rollout.tensor_parallel_size": width, "rollout.fleet": ()} for width in tensor_parallel_sizes(shape)]
-    yield from (usual | layout_for(changed(config, usual), most_gpus, most=most_gpus) for usual in widths)
-    for apart in [one | {"cluster.colocate": False} for one in widths]:
-        yield apart | layout_for(changed(config, apart), most_gpus, may_share=False, most=most_gpus)
-
-
-def tensor_parallel_sizes(shape: ModelShape) -> list[int]:
-    """Return the sizes at which vLLM can split the model. It either splits or replicates the key-value heads."""
-    even = [width for width in (1, 2, 4, 8) if shape.heads % width == shape.intermediate % width == 0]
-    return [width for width in even if shape.kv_heads % width == 0 or width % shape.kv_heads == 0]
 
 
 def _engine_overrides(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> Iterator[dict[str, Any]]:
@@ -270,11 +237,11 @@ def format_overrides(config: RunConfig, values: Mapping[str, Any]) -> str:
     """
     settings: dict[str, Any] = {}
     if values.keys() & {"rollout.num_samplers", "learner.num_ranks"}:
-        names = [name for name in _LAYOUT if not (config.rollout.fleet and name.startswith("rollout."))]
+        names = [name for name in LAYOUT_SETTINGS if not (config.rollout.fleet and name.startswith("rollout."))]
         settings = {name: attrgetter(name)(config) for name in names}
     for name, value in values.items():
         if name == ENGINE_OPTIONS:
             settings |= {f"{name}.{limit}": value[limit] for limit in _ENGINE_LIMITS if limit in value}
-        elif name != "rollout.fleet" and changed(config, {name: value}) != config:
+        elif changed(config, {name: value}) != config:
             settings[name] = value
     return " ".join(f"{name}={'null' if value is None else str(value).lower()}" for name, value in settings.items())

@@ -1,4 +1,4 @@
-"""Resolves and checks a new or resumed run. Training and the dry run both begin here."""
+"""Resolves and checks a new or resumed run. Every command that starts actors begins here."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorum.configs.choices import Choice, latest_choices, with_choices
+from quorum.configs.choices import Choice
 from quorum.configs.schema import RunConfig
 from quorum.utils.machine import gc_reduced
 
 from ..records.remote_copy import check_copy_to
-from .preflight import Preflight, preflight
-from .resume import config_of_run, resume_notes
+from .preflight import Preflight, Purpose, preflight
+from .resolve import resolve
+from .resume import resume_notes
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +22,7 @@ class CheckedRun:
 
     config: RunConfig
     """The configuration to store. It includes `choices`."""
-    choices: list[Choice]
+    choices: Sequence[Choice]
     """The values that were chosen for this start. Earlier choices of a resumed run are not included."""
     checked: Preflight
     resumed: Path | None
@@ -29,13 +30,17 @@ class CheckedRun:
     resume_notes: list[str]
 
 
-def check_run(source: str | Path | RunConfig | None, overrides: Sequence[str], resume: str | Path | None) -> CheckedRun:
-    """Load a configuration, fill in its automatic settings and check it. See `config_of_run` for the arguments."""
-    choices: list[Choice] = []
+def check_run(
+    source: str | Path | RunConfig | None,
+    overrides: Sequence[str] = (),
+    resume: str | Path | None = None,
+    purpose: Purpose = "train",
+) -> CheckedRun:
+    """Resolve a run for the detected hardware, and check it. See `resolve` for the arguments."""
     with gc_reduced():  # The checks import PyTorch and transformers.
-        config, path = config_of_run(source, overrides, resume, choices)
-        checked = preflight(config, new_run=path is None)
-    config = with_choices(config, checked.choices)
-    notes = resume_notes(path, config, checked) if path is not None else []
-    check_copy_to(config, new_run=path is None)
-    return CheckedRun(config, latest_choices([*choices, *checked.choices]), checked, path, notes)
+        run = resolve(source, overrides, resume=resume, with_learner=purpose != "evaluate")
+        checked = preflight(run, purpose)
+    notes = resume_notes(run.resumed, run.config, checked.prompts_hash) if run.resumed else []
+    if purpose == "train":
+        check_copy_to(run.config, new_run=run.resumed is None)
+    return CheckedRun(run.config, run.choices, checked, run.resumed, notes)

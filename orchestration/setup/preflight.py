@@ -8,9 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Literal, ParamSpec, TypeVar
 
-from quorum.configs.choices import Choice, with_choices
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
@@ -25,24 +24,19 @@ from quorum.voting.resolve import check as check_voting
 from quorum.voting.rewards.reward_functions import load_functions
 from quorum.voting.rewards.subset import stop_problems
 
-from ..cluster.diagnostics import Gpu, blocking_problems, cluster_gpus, cuda_devices, detect_device
+from ..cluster.diagnostics import Gpu, blocking_problems, detect_device
 from ..cluster.nodes import unneeded_packages
-from ..cluster.resources import ResourcePlan, Teacher, make_plan
-from ..cluster.running_cluster import nodes_at, total_resources
+from ..cluster.resources import ResourcePlan, Teacher
 from ..guard.guard import make_detectors
 from ..monitoring.trackers.registry import SINKS, temporary_store_problems
-from ..planning.auto_defaults import final_problems
 from ..planning.capacity import (
     check_disk_space,
     check_gpu_dtypes,
     check_memory,
-    memory_limit,
     supported_dtypes,
     with_gpu_budget,
 )
-from ..planning.fit_suggestions import checkpointing_to_fit
 from ..records.run_dir import already_exists_error, cannot_create_error
-from .auto_choices import auto_choices
 from .checks.adaptive_checks import adaptive_problems
 from .checks.balance_checks import check_balance
 from .checks.database_checks import check_databases, sql_notes
@@ -53,15 +47,22 @@ from .checks.notes import answer_notes, setting_notes, unwatched_notes
 from .checks.prompt_notes import check_formats, prompt_notes
 from .checks.reward_trial import reward_notes
 from .checks.tool_checks import check_tools, tool_notes
-from .choosers.evaluation_schedule import evaluation_choices
 from .choosers.token_limits import thinking_notes
 from .evaluation_passes import evaluated_prompts, evaluation_sources
 from .inputs import choose_teacher, load_base_agreements, load_run_prompts, load_training_prompts, with_teacher_prompts
 from .labels import make_label_provider
+from .resolve import ResolvedRun
 from .stored_groups import GroupSource
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Purpose = Literal["train", "evaluate", "preview", "simulate"]
+"""The use of a run, which decides the checks that apply.
+
+- `evaluate` starts samplers but no learner, regardless of `run.mode`.
+- `preview` starts nothing, so the run's directory may exist.
+- `simulate` has a simulated learner, which can also train with the fake engine.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +91,6 @@ class Preflight:
     """The first prompt, exactly as the model receives it."""
     gpus: Sequence[Gpu] = ()
     """The GPUs that the run can use."""
-    choices: Sequence[Choice] = ()
-    """The values that the checks chose for unset settings. Apply them before the run starts."""
 
     @property
     def prompts_hash(self) -> str:
@@ -122,41 +121,23 @@ class _Problems:
         return None
 
 
-def preflight(
-    config: RunConfig,
-    *,
-    new_run: bool,
-    with_learner: bool = True,
-    is_simulated: bool = False,
-    is_preview: bool = False,
-    keep_placement: bool = False,
-) -> Preflight:
+def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
     """Check the configuration, model, data and resources before any actor starts.
-
-    Args:
-        new_run: whether this is a new run, whose directory must not exist yet.
-        with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
-        is_simulated: True for a benchmark with a simulated learner, which can also train with the fake engine.
-        is_preview: True if the new run will not be started, so that its directory may exist.
-        keep_placement: True if `run.auto` must not search for a faster split of the GPUs or tensor parallel size.
 
     Raises:
         ConfigError, DataError, ResourceError: one error that lists all problems. Its type is the first of these three
             that occurred.
     """
-    config = with_safe_mode(config)
+    config = with_safe_mode(run.config)
     problems = _Problems()
     attempt = problems.attempt
+    new_run = run.resumed is None
+    with_learner = purpose != "evaluate"
     mode = config.run.mode if with_learner else "rollout_only"
+    gpus = run.machine.gpus if run.machine else ()
 
-    choices = (attempt(_choose, config, mode, with_learner, keep_placement) or []) if new_run else []
-    config = with_choices(config, choices)
-    _check_settings(config, problems, new_run=new_run and not is_preview)
+    plan = _check_settings_and_machine(run, mode, purpose, problems)
     teacher = attempt(choose_teacher, config) if with_learner else None
-    plan, gpus = attempt(_plan, config, mode, teacher.num_samplers if teacher else 0) or (None, [])
-    problems.machine += _find_machine_problems(config, plan, mode)
-    attempt(_check_engine, config, plan)
-    attempt(check_sampling, config, syncs_weights=mode == "train" and not is_simulated)
     model = attempt(check_model_dir, config.model)
     if plan is not None:
         attempt(check_gpu_dtypes, config, plan, gpus, model.model_type if model else "")
@@ -185,37 +166,46 @@ def preflight(
     memory: list[str] = []
     if plan is not None and model is not None:
         longest = train.longest or (evaluation.longest if evaluation else 0) or config.data.max_prompt_tokens
-        fitted, memory, memory_notes = attempt(_fit_in_memory, config, plan, model, longest, gpus) or ([], [], [])
-        choices += fitted
+        # Another check refuses unsupported data types. The advice on memory must hold once they are corrected.
+        corrected = changed(config, supported_dtypes(config, plan, gpus, model.model_type))
+        memory, memory_notes = attempt(check_memory, corrected, plan, model, longest, gpus) or ([], [])
         notes += memory_notes
     if found := problems.machine + problems.others:
         raise _combine_errors(found)
     assert plan is not None and model is not None
-    plan = with_gpu_budget(with_choices(config, choices), plan, gpus)
+    plan = with_gpu_budget(config, plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
     told = (*notes, *unread, *reward_notes(config.voting), *tool_notes(config, tokenizer, [train, evaluation]))
     return Preflight(
-        plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus, choices
+        plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus
     )
+
+
+def _check_settings_and_machine(
+    run: ResolvedRun, mode: str, purpose: Purpose, problems: _Problems
+) -> ResourcePlan | None:
+    """Run the checks that need neither the model nor the data. Return the run's actors if the machine can hold them."""
+    config = with_safe_mode(run.config)
+    if conflicts := config.problems(is_final=run.error is None):
+        raise ConfigError(conflicts)
+    if run.resumed is None and purpose != "preview":
+        problems.attempt(_check_run_dir, config)
+    problems.attempt(refuse_secrets, config.model_dump(mode="json"))
+    for check in (_check_port, _check_sinks, _check_voting):
+        problems.attempt(check, config)
+    problems.attempt(make_detectors, config.guard.detectors)
+    plan = problems.attempt(run.machine.plan, config, with_learner=purpose != "evaluate") if run.machine else None
+    problems.machine += _find_machine_problems(config, plan, mode)
+    problems.attempt(run.require_complete)
+    problems.attempt(_check_engine, config, plan)
+    problems.attempt(check_sampling, config, syncs_weights=mode == "train" and purpose != "simulate")
+    return plan
 
 
 def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None) -> list[str]:
     """Return the warnings about the prompts and the settings."""
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
     return notes + (unwatched_notes(config) if train.prompts else [])
-
-
-def _choose(config: RunConfig, mode: str, with_learner: bool, keep_placement: bool) -> list[Choice]:
-    """Return the choices of `run.auto`, or none if a package is missing, which the checks then report."""
-    if not config.run.auto:
-        return []
-    teacher = choose_teacher(config) if with_learner else None
-    try:
-        plan, gpus = _plan(config, mode, teacher.num_samplers if teacher else 0)
-        choices = auto_choices(config, plan, gpus, keep_placement=keep_placement)
-        return choices + (evaluation_choices(with_choices(config, choices)) if with_learner else [])
-    except ImportError:
-        return []
 
 
 def _check_model(config: RunConfig, model: ModelFacts, mode: str, problems: _Problems) -> None:
@@ -241,23 +231,6 @@ def _check_answer_columns(config: RunConfig, mode: str) -> list[str]:
     return answer_notes(config.data.train, with_fallback_answers(config.evaluation.data, config.voting.columns))
 
 
-def _fit_in_memory(
-    config: RunConfig, plan: ResourcePlan, model: ModelFacts, longest_prompt: int, gpus: Sequence[Gpu]
-) -> tuple[list[Choice], list[str], list[str]]:
-    """Check that the run fits in memory, with gradient checkpointing if it needs that.
-
-    Returns:
-        The choices that make the run fit, lines that describe its memory, and notes for the user.
-    """
-    # Another check refuses unsupported data types. The advice on memory must hold once they are corrected.
-    config = changed(config, supported_dtypes(config, plan, gpus, model.model_type))
-    choices: list[Choice] = []
-    if not config.run.auto and (limit := memory_limit(config, plan, model, longest_prompt, gpus)):
-        choices = checkpointing_to_fit(config, limit.fits)
-    lines, notes = check_memory(with_choices(config, choices), plan, model, longest_prompt, gpus)
-    return choices, lines, notes
-
-
 def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -> list[str]:
     """Check the LoRA settings, and return warnings for the user.
 
@@ -266,22 +239,6 @@ def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -
     if model is None:
         return []
     return check_lora(config, is_resumed=not new_run and config.run_path.exists())
-
-
-def _check_settings(config: RunConfig, problems: _Problems, *, new_run: bool) -> None:
-    """Run the checks that need neither the model nor the data, and add their errors to `problems`."""
-    if new_run:
-        problems.attempt(_check_run_dir, config)
-    problems.attempt(refuse_secrets, config.model_dump(mode="json"))
-    for check in (_check_port, _check_sinks, _check_voting, _check_precision):
-        problems.attempt(check, config)
-    problems.attempt(make_detectors, config.guard.detectors)
-
-
-def _check_precision(config: RunConfig) -> None:
-    """Raise ConfigError for conflicts with the default precision, which loading the configuration cannot check."""
-    if conflicts := [problem for problem in final_problems(config) if problem not in config.problems()]:
-        raise ConfigError(conflicts)
 
 
 def _sample(
@@ -353,22 +310,6 @@ def _check_run_dir(config: RunConfig) -> None:
         raise already_exists_error(path)
     if path.parent.is_dir() and not os.access(path.parent, os.W_OK | os.X_OK):
         raise cannot_create_error(path, f"{path.parent} is not writable")
-
-
-def _plan(config: RunConfig, mode: str, num_teachers: int) -> tuple[ResourcePlan, list[Gpu]]:
-    nodes = nodes_at(config.cluster.address)
-    plan = make_plan(
-        config,
-        with_learner=mode != "rollout_only",
-        with_samplers=mode != "train_only",
-        cluster=total_resources(nodes),
-        num_teachers=num_teachers,
-    )
-    if nodes is not None and not config.cluster.can_grow:
-        plan.check_nodes(nodes)
-    if nodes is None or plan.device == "cpu":
-        return plan, list(cuda_devices()[: plan.local_gpus])
-    return plan, cluster_gpus(config.cluster.address, nodes)
 
 
 def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:

@@ -3,58 +3,43 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 from pathlib import Path
 
 from pydantic_core import to_json
 
-from quorum.configs.choices import Choice
+from quorum.configs.choices import Choice, with_choices
 from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, SINGLE_FORMAT_VERSION
 from quorum.configs.load import read_places, read_tree
 from quorum.configs.places import moved_paths
 from quorum.configs.saved_functions import without_copy_folders
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import changed
+from quorum.configs.sections import changed, given_settings
 from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.learner.checkpoint import read_manifest
+from quorum.utils.ray_job import is_ray_job
 from quorum.utils.terminal import counted, shell_quote
+from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
-from ..config_loader import load_run_config, registries
-from ..planning.auto_defaults import with_auto_defaults, with_defaults_of_run
+from ..config_loader import registries
 from ..records.checkpoint import latest_checkpoint
 from ..records.code_record import code_changes
 from ..records.remote_copy import fetch_run, is_url
 from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
 from ..records.run_dir import read_info, resolve_run
 from .checks.model_checks import check_same_rope
-from .preflight import Preflight
+from .choosers.hardware import HARDWARE_SETTINGS
 
 _LOG = logging.getLogger(__name__)
 
 
-def config_of_run(
-    config: str | Path | RunConfig | None,
-    overrides: Sequence[str],
-    resume: str | Path | None,
-    choices: list[Choice] | None = None,
-) -> tuple[RunConfig, Path | None]:
-    """Load the configuration of a new or resumed run, and warn about code that has changed since the run started.
-
-    Args:
-        config: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
-        overrides: settings in the form `section.field=value`.
-        resume: the name, directory or URL of the run to resume, or None for a new run.
-        choices: collects the hardware-dependent defaults of a new run.
-
-    Returns:
-        (the configuration, the directory of the resumed run). The directory is None for a new run.
-    """
-    if resume is None:
-        if config is None and not overrides:
-            raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
-        return with_auto_defaults(load_run_config(config, overrides), choices=choices), None
+def resumed_config(
+    config: str | Path | RunConfig | None, overrides: Sequence[str], resume: str | Path
+) -> tuple[RunConfig, Path]:
+    """Return the configuration and the directory of a resumed run, and warn about code that has changed since."""
     if is_url(str(resume)):
         resume, overrides = fetch_run(str(resume), overrides)
     path = resolve_run(str(resume))
@@ -79,6 +64,34 @@ def config_of_run(
     return new, path
 
 
+def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Choice] = ()) -> RunConfig:
+    """Fill the unset, hardware-dependent settings of `config` with the values from an existing run.
+
+    `run` is the configuration of that run. Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
+    The paths of reward functions become absolute, and a parameter named like the answer column gets the pseudo-label.
+    With `run.auto`, the settings of the run's `choices` are filled too.
+
+    Raises:
+        ConfigError: The numbers of samplers and ranks contradict other settings.
+    """
+    names = [*HARDWARE_SETTINGS, *(choice.setting for choice in choices if config.run.auto)]
+    if run.learner.gradient_checkpointing:
+        names.append("learner.gradient_checkpointing")
+    config = with_answer_parameters(with_absolute_function_paths(with_choices(config, job_choices(config))))
+    given = given_settings(config)
+    config = changed(config, {name: attrgetter(name)(run) for name in names if name not in given})
+    if problems := config.problems():
+        raise ConfigError(problems)
+    return config
+
+
+def job_choices(config: RunConfig) -> list[Choice]:
+    """Choose the job's cluster, if `cluster.address` is unset and this process runs as a Ray job."""
+    if is_ray_job() and "cluster.address" not in given_settings(config):
+        return [Choice("cluster.address", "auto", "the run is a Ray job")]
+    return []
+
+
 def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]) -> None:
     """Raise `ConfigError` if an override sets `run.dir` to a directory other than that of the resumed run."""
     is_named = any(word.partition("=")[0].strip() == "run.dir" for word in overrides)
@@ -89,7 +102,7 @@ def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]
         )
 
 
-def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
+def resume_notes(path: Path, new: RunConfig, prompts_hash: str) -> list[str]:
     """Check that the run can be resumed, without modifying it. Return notes for the user on what will change.
 
     Raises:
@@ -99,8 +112,8 @@ def resume_notes(path: Path, new: RunConfig, checked: Preflight) -> list[str]:
     held = read_info(path).prompts_hash
     if not held:
         raise DataError(f"{path} contains an evaluation, not a training run, so there is nothing to resume.")
-    if held != checked.prompts_hash:
-        where = "data.train" if checked.source is None else "data.groups"
+    if held != prompts_hash:
+        where = "data.groups" if new.run.mode == "train_only" else "data.train"
         raise DataError(
             f"The training prompts in {where} differ from those that run {path} started with, so its saved groups "
             "would not match them. Restore the original data, or start a new run from this run's model/ directory."

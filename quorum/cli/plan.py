@@ -130,17 +130,14 @@ def plan(
 
 
 def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None) -> Estimate:
-    from quorum.configs.choices import Choice, describe_choices, with_choices
+    from quorum.configs.choices import Choice, describe_choices
     from quorum.configs.safe_mode import with_safe_mode
-    from quorum.orchestration.planning.auto_defaults import unset_settings, with_gpu_layout
+    from quorum.configs.sections import given_settings
     from quorum.orchestration.planning.estimate import Planner, make_estimate
-    from quorum.orchestration.planning.fit_suggestions import (
-        checkpointing_to_fit,
-        memory_shortfalls,
-    )
+    from quorum.orchestration.planning.layout import COUNT_SETTINGS, WIDTH
     from quorum.orchestration.planning.shape import read_shape
-    from quorum.orchestration.setup.auto_choices import planned_choices
-    from quorum.orchestration.setup.choosers.speed import WIDTH
+    from quorum.orchestration.setup.machine import Machine
+    from quorum.orchestration.setup.resolve import resolve
 
     if config.rollout.fleet:
         raise ConfigError(
@@ -151,21 +148,19 @@ def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tok
     planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
     measured_width = planner.given.tensor_parallel_size if planner.given else None
     choices: list[Choice] = []
-    if measured_width and config.run.auto and unset_settings(with_gpu_layout(config, hardware.gpus), [WIDTH]):
+    if measured_width and config.run.auto and given_settings(config).isdisjoint([WIDTH, *COUNT_SETTINGS]):
         choices.append(Choice(WIDTH, measured_width, "the rates were measured at that size"))
-    config = with_gpu_layout(with_safe_mode(with_choices(config, choices)), hardware.gpus)
+    run = resolve(config, [choice.override for choice in choices], Machine.of(hardware), keep_placement=bool(rates))
+    run.require_complete()
+    config = with_safe_mode(run.config)
     if measured_width not in (None, config.rollout.tensor_parallel_size):
         print_status(
             f"warning: The rates were measured with {WIDTH}={measured_width}, but this plan uses "
             f"{config.rollout.tensor_parallel_size}, so its rollout times are unreliable. Use the same size for both."
         )
-    if config.run.auto:
-        choices += planned_choices(config, planner.shape, hardware, keep_placement=bool(rates))
-    else:
-        choices = checkpointing_to_fit(config, lambda one: not memory_shortfalls(one, planner.shape, hardware))
-    for line in describe_choices(choices):
+    for line in describe_choices([*choices, *run.choices]):
         print_status(line)
-    return make_estimate(with_choices(config, choices), planner)
+    return make_estimate(config, planner)
 
 
 def _load_rates(source: str) -> Rates:
@@ -187,15 +182,13 @@ def _load_rates(source: str) -> Rates:
 
 def _print_machine(config: str, overrides: Sequence[str]) -> None:
     """Print the memory and disk that a CPU run would need on this machine."""
-    from quorum.configs.choices import describe_choices, with_choices
+    from quorum.configs.choices import describe_choices
+    from quorum.orchestration.setup.checked_run import check_run
     from quorum.orchestration.setup.plan_text import note_lines, plan_lines
-    from quorum.orchestration.setup.preflight import preflight
-    from quorum.orchestration.setup.resume import config_of_run
 
-    resolved, _ = config_of_run(config, overrides, None)
-    checked = preflight(resolved, new_run=True, is_preview=True)
-    resolved = with_choices(resolved, checked.choices)
-    for line in (*plan_lines(resolved, checked), *describe_choices(checked.choices), *note_lines(resolved, checked)):
+    run = check_run(config, overrides, purpose="preview")
+    resolved, checked = run.config, run.checked
+    for line in (*plan_lines(resolved, checked), *describe_choices(run.choices), *note_lines(resolved, checked)):
         print_escaped(line)
 
 

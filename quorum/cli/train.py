@@ -107,7 +107,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
     from quorum.orchestration.records.run_reader import RunReader
-    from quorum.orchestration.setup.resume import config_of_run
+    from quorum.orchestration.setup.resume import resumed_config
 
     from ..analysis.report.report import write_report
     from ..api import RunResult
@@ -118,7 +118,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     path = resolve_run(resume)
     if not (path / PENDING_FILE).exists() or read_info(path).state != "done":
         return None
-    resolved, _ = config_of_run(config, overrides, resume)
+    resolved, _ = resumed_config(config, overrides, resume)
     if not resolved.run.copy_to or resolved.run.num_steps != stored_config(path).run.num_steps:
         return None
     check_copy_to(resolved, new_run=False)

@@ -32,7 +32,6 @@ from quorum.orchestration.config_loader import registries
 from quorum.orchestration.jobs.client import Job, Jobs
 from quorum.orchestration.jobs.following import OutageTolerantCaller
 from quorum.orchestration.jobs.submissions import submission_from_config
-from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.choice_files import logged_choices
 from quorum.orchestration.records.progress_file import read_progress
@@ -40,6 +39,7 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 from quorum.orchestration.setup.labels import check_label_table
+from quorum.orchestration.setup.resume import with_defaults_of_run
 
 from ..api import train
 from ..errors import ConfigError, DataError, Interrupted, QuorumError, ResourceError, StageError, StoppedByGuard

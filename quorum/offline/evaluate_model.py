@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.choices import describe_choices, with_choices
+from quorum.configs.choices import describe_choices
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
@@ -30,10 +30,9 @@ from quorum.orchestration.driver.settings import effective_config
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS
-from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.setup.preflight import preflight
+from quorum.orchestration.setup.checked_run import check_run
 
 from ..errors import DataError, StageError
 from ..types import Prompt, Role
@@ -91,14 +90,14 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         StageError: generation or voting failed.
     """
     with StopSignals() as signals, ExitStack() as cleanup:
-        given, config = config, with_auto_defaults(config, with_learner=False)
-        checked = preflight(config, new_run=True, with_learner=False)
-        config = with_choices(config, checked.choices)
+        given = config
+        run = check_run(given, purpose="evaluate")
+        config, checked = run.config, run.checked
         run_dir = RunDir.create(config)
         cleanup.enter_context(run_dir.recording_end())
         cleanup.enter_context(signals.translate_errors())
         display = cleanup.enter_context(Display(config, run_dir.path, live=live))
-        for note in (*describe_choices(checked.choices), *checked.notes):
+        for note in (*describe_choices(run.choices if config.run.auto else ()), *checked.notes):
             _LOG.info(note)
         display.phase("start", "samplers and voting workers")
         request = ActorsRequest(effective_config(config, run_dir.path), checked.plan, run_dir.info.namespace)

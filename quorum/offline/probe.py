@@ -18,11 +18,11 @@ from quorum.data.sources.rows import source_format
 from quorum.orchestration.cluster.diagnostics import detect_device
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
-from quorum.orchestration.planning.auto_defaults import with_defaults_of_run
 from quorum.orchestration.records.choice_files import logged_choices
 from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
+from quorum.orchestration.setup.resume import with_defaults_of_run
 
 from ..analysis.evaluation import (
     NO_SIGNAL,

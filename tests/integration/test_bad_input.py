@@ -187,7 +187,7 @@ def begun_run(tmp_path: Path, prompts: Path) -> Path:
     """Return the directory of a run on `prompts`, as a killed driver would leave it."""
     from quorum.orchestration.config_loader import load_run_config
     from quorum.orchestration.records.run_dir import RunDir
-    from quorum.orchestration.setup.preflight import preflight
+    from tests.support.resolving import preflight
 
     words = [word for word in train(tmp_path, prompts)[3:]]
     config = load_run_config("demo", words)
@@ -208,8 +208,8 @@ def test_resuming_with_other_prompts_is_refused(
 
 
 def test_resuming_with_another_number_of_ranks_says_what_that_changes(tmp_path: Path, prompts: Path) -> None:
-    from quorum.orchestration.setup.preflight import preflight
-    from quorum.orchestration.setup.resume import config_of_run, resume_notes
+    from quorum.orchestration.setup.resume import resume_notes
+    from tests.support.resolving import config_of_run, preflight
 
     begun = begun_run(tmp_path, prompts)
     learner = begun / "checkpoints" / "step-000002" / "learner"
@@ -220,7 +220,7 @@ def test_resuming_with_another_number_of_ranks_says_what_that_changes(tmp_path: 
     (learner.parent.parent / "latest").write_text("step-000002\n")
     changed, path = config_of_run(None, ["learner.num_ranks=3"], begun)
     assert path is not None
-    notes = resume_notes(path, changed, preflight(changed, new_run=False))
+    notes = resume_notes(path, changed, preflight(changed, new_run=False).prompts_hash)
     assert notes[0] == "Changing learner.num_ranks ends bitwise reproducibility with the original run."
     assert "from 2 ranks at ZeRO stage 2 to 3 ranks at stage" in notes[1]
 

@@ -14,7 +14,7 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
 from quorum.orchestration.cluster.fleet import Places, reserve_places, sampler_fleet
 from quorum.orchestration.cluster.resources import make_plan
-from quorum.orchestration.planning.auto_defaults import with_auto_defaults
+from quorum.orchestration.setup.resolve import resolve
 from quorum.rollout.sampler import gpus_of
 from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
 
@@ -38,7 +38,7 @@ def placed(nodes: RayNodes, **sections: dict[str, Any]) -> Iterator[tuple[Cluste
         "deadlines": {"start_seconds": 20},
         **sections,
     }
-    config = with_auto_defaults(RunConfig.model_validate(given))
+    config = resolve(RunConfig.model_validate(given)).config
     plan = make_plan(config, cluster={"CPU": 66.0, "GPU": 16.0}, with_voters=False)
     cluster = Cluster.start(config, plan, f"test-{time.time_ns()}")
     try:

@@ -21,7 +21,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.driver.sampling import evaluation_sampling, for_prompt, train_key, train_sampling
-from quorum.orchestration.setup.preflight import Preflight, preflight
+from quorum.orchestration.setup.preflight import Preflight
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.types import Completion, GroupRequest, RolloutGroup, SamplingSettings, ScoredGroup, group_seed
 from quorum.voting.api import VotedGroup, Voting
@@ -32,6 +32,7 @@ from tests.support.integration.learner_processes import Ranks, make_batch
 from tests.support.integration.tagging_models import COMPLETION, PROMPTS, save_tagging_model
 from tests.support.kinds import others
 from tests.support.pairwise import cover, pairs_in
+from tests.support.resolving import preflight
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("engine")]
 

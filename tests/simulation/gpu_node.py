@@ -412,7 +412,7 @@ class GpuNode:
             "torch.cuda.device_count": lambda: len(self.gpus),
             "torch.cuda.mem_get_info": lambda: (SimulatedRank.current.rank.gpu.free_bytes, self.gpus[0].total_bytes),
             "torch.cuda.empty_cache": SimulatedRank.empty_cache,
-            "quorum.orchestration.setup.preflight.cuda_devices": lambda: listed,
+            "quorum.orchestration.setup.machine.cuda_devices": lambda: listed,
             "quorum.orchestration.setup.preflight.blocking_problems": lambda *_: [],
             "quorum.orchestration.planning.capacity._sizes_on_disk": lambda *_: None,  # Skips the disk check.
             "quorum.orchestration.planning.capacity.read_shape": lambda model: self.shape,

@@ -21,9 +21,9 @@ def use_machine(monkeypatch, gpus=(), cores=2, has_bfloat16=False, host_bytes=24
     """Make every run detect this machine."""
     monkeypatch.setattr("torch.cuda.device_count", lambda: len(gpus))
     replaced = {
-        "setup.preflight.cuda_devices": lambda: gpus,
-        "planning.auto_defaults.usable_cores": lambda: cores,
-        "planning.auto_defaults.has_bfloat16_units": lambda: has_bfloat16,
+        "setup.machine.cuda_devices": lambda: gpus,
+        "setup.machine.usable_cores": lambda: cores,
+        "setup.machine.has_bfloat16_units": lambda: has_bfloat16,
         "planning.capacity.memory_bytes": lambda: (host_bytes, host_bytes),
         "planning.capacity.read_shape": cached_shape,
     }

@@ -12,7 +12,7 @@ from quorum.data.sources.identity import resolved
 from quorum.data.sources.rows import read_rows
 from quorum.learner.model.lora_lag import rounding_warning
 
-from ...planning.auto_defaults import LORA_RATE
+from ...planning.fit_suggestions import LORA_RATE
 from ..evaluation_passes import health_notes
 from .balance_checks import balance_notes
 from .prompt_notes import instruction_notes

@@ -11,16 +11,15 @@ from itertools import islice
 from statistics import fmean
 from typing import Any
 
-from quorum.configs.choices import Choice, with_choices
 from quorum.configs.schema import Plugin, RunConfig
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import QuorumError
 from quorum.registry import built_in_name
 
-from ...planning.auto_defaults import if_unset
 from ..evaluation_passes import evaluation_passes, evaluation_sources, greedy_sampling, needs_greedy_pass
 from ..inputs import load_run_prompts
+from .draft import Draft
 
 BUDGET = 1 / 4
 """The fraction of a run's work that its evaluations may take."""
@@ -36,46 +35,47 @@ DECODE_COST, TRAINING_COST = 3, 4
 """The costs of generating a token and of training on it, as multiples of the cost of reading a prompt token."""
 
 
-def evaluation_choices(config: RunConfig) -> list[Choice]:
+def choose_evaluation(draft: Draft) -> None:
     """Choose the unset settings of evaluation, the guard and the checkpoints. The batch must already be chosen."""
-    if config.run.mode != "train" or not config.evaluation.data:
-        return []
+    config = draft.config
+    if not draft.with_learner or config.run.mode != "train" or not config.evaluation.data:
+        return
     try:
         prompts = load_run_prompts(config, evaluation_sources(config), load_tokenizer(config.model))
     except QuorumError:  # The checks report unreadable data.
-        return []
+        return
     size = {"evaluation.completions_per_prompt": NUM_COMPLETIONS}
-    choices = if_unset(config, size, "small groups are enough to compare models")
+    draft.propose(size, "small groups are enough to compare models")
     # The rule `balanced` is meant to move away from the base model's answers, which the others read as a collapse.
     is_balanced = built_in_name("rule", config.voting.rule.name) == "balanced"
     detectors = tuple(Plugin(name=name) for name in (("diversity",) if is_balanced else DETECTORS))
     guard = {"guard.detectors": detectors, "guard.on_alarm": ("stop",)}
-    choices += if_unset(config, guard, "training should end at a sign of collapse")
-    choices += _schedule(with_choices(config, choices), prompts)
+    draft.propose(guard, "training should end at a sign of collapse")
+    _choose_schedule(draft, prompts)
     selection: dict[str, Any] = {"checkpoint.export": "best", "checkpoint.best_metric": "auto"}
-    if with_choices(config, choices).evaluation.every_steps:
+    if draft.config.evaluation.every_steps:
         selection["checkpoint.keep_best"] = 1
-    return choices + if_unset(config, selection, "the last model can be worse than an earlier one or the base model")
+    draft.propose(selection, "the last model can be worse than an earlier one or the base model")
 
 
-def _schedule(config: RunConfig, prompts: PromptSet) -> list[Choice]:
+def _choose_schedule(draft: Draft, prompts: PromptSet) -> None:
     """Choose how many prompts are evaluated and how often, within the budget if possible."""
+    config = draft.config
     sizes, num_steps = Counter(prompts.column("data_source")).values(), config.run.num_steps
     cost = _prompt_cost(config, fmean(map(len, islice(prompts.column("token_ids"), 1000))))
     affordable = BUDGET / (1 - BUDGET) * num_steps / cost
     most = max(MIN_PROMPTS, int(affordable / WANTED_EVALUATIONS / len(sizes)))
-    choices = []
     if most < max(sizes):
         reason = f"evaluating all {sum(sizes):,} held-out prompts often enough would take over a quarter of the run"
-        choices = if_unset(config, {"evaluation.max_prompts": most}, reason)
-    limit = with_choices(config, choices).evaluation.max_prompts
+        draft.propose({"evaluation.max_prompts": most}, reason)
+    limit = draft.config.evaluation.max_prompts
     num_prompts = sum(min(size, limit or size) for size in sizes)
     count = min(MAX_EVALUATIONS, max(MIN_EVALUATIONS, round(affordable / num_prompts)))
     every = math.ceil(num_steps / (count - 1))
     count = math.ceil(num_steps / every) + 1
     work = count * num_prompts * cost
     reason = f"{count} evaluations of {num_prompts:,} prompts take about {work / (work + num_steps):.0%} of the run"
-    return choices + if_unset(config, {"evaluation.every_steps": every}, reason)
+    draft.propose({"evaluation.every_steps": every}, reason)
 
 
 def _prompt_cost(config: RunConfig, prompt_tokens: float) -> float:

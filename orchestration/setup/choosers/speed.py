@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Iterator
+from functools import cache
 from itertools import islice, product
+from operator import attrgetter
+from typing import Any
 
-from quorum.configs.choices import Choice, choices_of, with_choices
+from quorum.configs.choices import choices_of
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
-from ...planning.auto_defaults import final_problems, num_gpus, teacher_gpus, unset_settings
-from ...planning.estimate import Planner, splits
-from ...planning.fit_suggestions import CHECKPOINTING, memory_shortfalls, tensor_parallel_sizes
-from .memory import pass_choices
+from ...planning.estimate import Planner
+from ...planning.layout import COUNT_SETTINGS, WIDTH, Layout, cheapest_split, layouts, num_gpus, splits, teacher_gpus
+from .draft import Draft
+from .memory import CHECKPOINTING, pass_choices
 
-WIDTH, STAGE = "rollout.tensor_parallel_size", "learner.zero_stage"
-_PLACES = (WIDTH, "rollout.num_samplers", "learner.num_ranks")
+STAGE = "learner.zero_stage"
 _RANK_SETTINGS = (STAGE, CHECKPOINTING.setting, "learner.max_tokens_per_micro_batch")
 FASTEST = "the planner predicts the shortest step for this layout"
 MIN_WIDTH_SPEEDUP = 1.15
@@ -27,94 +30,71 @@ Stages 0 and 1 convert float32 weights in every pass, and stage 3 runs Python ho
 """
 
 
-def with_fastest_layout(
-    config: RunConfig, choices: Sequence[Choice], planner: Planner, *, keep_placement: bool = False
-) -> list[Choice]:
-    """Return `choices` with the fastest split of the run's GPUs, tensor parallel size, ZeRO stage and micro-batches.
+def choose_fastest_layout(draft: Draft) -> None:
+    """Choose the fastest split of the run's GPUs, tensor parallel size, ZeRO stage and micro-batches."""
+    config, limit = draft.config, draft.limit
+    if limit is None or limit.hardware is None or limit.hardware.device is None:
+        return
+    if config.rollout.fleet or config.run.mode != "train" or not draft.with_learner or num_gpus(config) == 1:
+        return
+    planner = Planner(limit.shape, limit.hardware)
+    current = Layout.of(config)
+    rank_settings = list(_rank_settings(draft))
 
-    Args:
-        config: the configuration before any of `choices`. The settings that it has set are kept.
-        choices: the choices that make the run fit. The search keeps their batch, LoRA and offload.
-        keep_placement: True to also keep their split of the GPUs and their tensor parallel size.
-    """
-    fitted = with_choices(config, choices)
-    if planner.hardware.device is None or config.rollout.fleet or config.run.mode != "train" or num_gpus(fitted) == 1:
-        return list(choices)
-    kept = [choice for choice in choices if choice.setting not in _RANK_SETTINGS]
-    base = with_choices(config, kept)
+    def fits(candidate: RunConfig) -> bool:
+        variants = [candidate]
+        if (layout := Layout.of(candidate)).width > current.width == 1:  # The fallback after a failure must fit too.
+            variants.append(layout.without_tensor_parallelism().apply(candidate))
+        return all(limit.fits(one) and not one.problems(is_final=True) for one in variants)
 
-    def fits(candidate: list[Choice]) -> bool:
-        variants = [with_choices(base, candidate)]
-        if variants[0].rollout.tensor_parallel_size > base.rollout.tensor_parallel_size == 1:  # The fallback must fit.
-            variants.append(with_choices(variants[0], single_gpu_samplers(variants[0], "")))
-        return not any(
-            memory_shortfalls(one, planner.shape, planner.hardware) or final_problems(one) for one in variants
-        )
-
-    def busy_seconds(candidate: list[Choice]) -> float:
+    def busy_seconds(candidate: RunConfig) -> float:
         """Add up the phases, so that an asynchronous run gets a fast learner even if its samplers limit it."""
-        step = planner.step(after := with_choices(config, candidate))
-        margin = 1.0 if after.learner.zero_stage == 2 else MIN_STAGE_SPEEDUP
+        step = planner.step(candidate)
+        margin = 1.0 if candidate.learner.zero_stage == 2 else MIN_STAGE_SPEEDUP
         return margin * (step.rollout_seconds + step.learn_seconds + step.sync_seconds)
 
-    def step_seconds(candidate: list[Choice]) -> float:
-        after = with_choices(config, candidate)
-        margin = MIN_WIDTH_SPEEDUP if after.rollout.tensor_parallel_size > base.rollout.tensor_parallel_size else 1.0
-        return margin * planner.step(after).seconds
+    @cache
+    def fastest_with(layout: Layout) -> RunConfig | None:
+        placed = layout.apply(config)
+        candidates = list(filter(fits, [placed]))  # The earlier choices win a tie.
+        for sizes in rank_settings:
+            candidates += islice(filter(fits, (changed(placed, values) for values in sizes)), 1)
+        return min(candidates, key=busy_seconds, default=None)
 
-    places: list[list[Choice]] = [[]]
-    if unset_settings(config, [WIDTH]) and not keep_placement:
-        places += _other_places(base, planner)
-    best_of_places = []
-    for place in places:
-        candidates = list(filter(fits, [[*choices, *place]]))  # On a tie, the earlier choices keep their reasons.
-        for stage, sizes in product(_stages(base), _micro_batch_sizes(base)):
-            candidates += islice(filter(fits, ([*kept, *place, *stage, *size] for size in sizes)), 1)
-        if candidates:
-            best_of_places.append(min(candidates, key=busy_seconds))
-    return min(best_of_places, key=step_seconds, default=list(choices))
+    @cache
+    def step_seconds(layout: Layout) -> float:
+        margin = MIN_WIDTH_SPEEDUP if layout.width > current.width else 1.0
+        return margin * planner.step(best).seconds if (best := fastest_with(layout)) else math.inf
 
-
-def single_gpu_samplers(config: RunConfig, reason: str) -> list[Choice]:
-    """Return the choices that replace each tensor-parallel sampler by one sampler on each of its GPUs."""
-    count = config.rollout.num_samplers * config.rollout.tensor_parallel_size
-    return choices_of({WIDTH: 1, "rollout.num_samplers": count}, reason)
+    others = [cheapest_split(candidates, step_seconds) for candidates in _splits_by_width(draft, planner) if candidates]
+    if best := fastest_with(min([current, *others], key=step_seconds)):
+        values = Layout.of(best).settings | {name: attrgetter(name)(best) for name in _RANK_SETTINGS}
+        draft.add(choices_of(draft.unset(values), FASTEST))
 
 
-def _other_places(config: RunConfig, planner: Planner) -> Iterator[list[Choice]]:
-    """Yield the other ways to put samplers and ranks on the same number of GPUs, with the same colocation."""
-    rollout, cluster, hardware, gpus = config.rollout, config.cluster, planner.hardware, num_gpus(config)
+def _splits_by_width(draft: Draft, planner: Planner) -> Iterator[list[Layout]]:
+    """Yield the splits of the run's GPUs for each allowed tensor parallel size, with the same colocation."""
+    config, hardware = draft.config, planner.hardware
+    rollout, cluster, gpus = config.rollout, config.cluster, num_gpus(config)
+    if draft.keep_placement or not draft.are_unset(WIDTH, *COUNT_SETTINGS):
+        return
     has_labels = not cluster.colocate and (cluster.sampler_labels or cluster.learner_labels)
     if rollout.autoscale or has_labels or teacher_gpus(config):  # These settings were written for the usual samplers.
         return
-    widths = {rollout.tensor_parallel_size}
     # Each worker quantizes its shard separately, so another size would give other weights.
-    if not config.is_safe and not any(name.startswith("quantization") for name in rollout.engine.options):
-        widths.update(filter(hardware.has_nvlink_for, tensor_parallel_sizes(planner.shape)))
-    for width in sorted(widths):
-        for numbers in splits(changed(config, {WIDTH: width}), gpus, hardware.gpus_per_node):
-            values = dict(zip(_PLACES, (width, *numbers), strict=True))
-            place = [choice for choice in choices_of(values, FASTEST) if not choice.holds_in(config)]
-            if place and num_gpus(with_choices(config, place)) == gpus:
-                yield place
+    may_resize = not config.is_safe and not any(name.startswith("quantization") for name in rollout.engine.options)
+    for usual in layouts(config, planner.shape, gpus, cluster.colocate):
+        if usual.width == rollout.tensor_parallel_size or (may_resize and hardware.has_nvlink_for(usual.width)):
+            candidates = splits(usual.apply(config), gpus, hardware.gpus_per_node)
+            yield [layout for layout in candidates if num_gpus(layout.apply(config)) == gpus]
 
 
-def _stages(config: RunConfig) -> list[list[Choice]]:
-    """Return the ZeRO stages to try, lowest first. A user's DeepSpeed options may hold for only one stage."""
-    if not unset_settings(config, [STAGE]) or config.learner.deepspeed:
-        return [[]]
-    return [[Choice(STAGE, stage, FASTEST)] for stage in range(4)]
-
-
-def _micro_batch_sizes(config: RunConfig) -> list[list[list[Choice]]]:
-    """Return the allowed micro-batch sizes without and with gradient checkpointing, each from large to small."""
-    unset = unset_settings(config, _RANK_SETTINGS)
-    allowed = [
-        {choice.setting: choice.value for choice in choices}
-        for choices in pass_choices(config)
-        if all(choice.setting in unset for choice in choices)
-    ]
-    return [
-        [choices_of(values, FASTEST) for values in allowed if (CHECKPOINTING.setting in values) == recomputes]
-        for recomputes in (False, True)
-    ]
+def _rank_settings(draft: Draft) -> Iterator[list[dict[str, Any]]]:
+    """Yield a list for each ZeRO stage, without and with checkpointing. Each goes from large to small micro-batches."""
+    given = {name: attrgetter(name)(draft.given) for name in _RANK_SETTINGS}
+    sizes = [{one.setting: one.value for one in choices} for choices in pass_choices(changed(draft.config, given))]
+    sizes = [values for values in sizes if draft.are_unset(*values)]
+    # A user's DeepSpeed options may hold for only one stage.
+    stages = range(4) if draft.are_unset(STAGE) and not draft.config.learner.deepspeed else [given[STAGE]]
+    for stage, recomputes in product(stages, (False, True)):
+        yield [given | {STAGE: stage} | values for values in sizes if (CHECKPOINTING.setting in values) == recomputes]

@@ -65,7 +65,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     """Simulate a machine with 4 cores and an adjustable number of GPUs."""
     hardware = {"gpus": 0}
     monkeypatch.setattr("quorum.orchestration.cluster.resources._num_local_gpus", lambda: hardware["gpus"])
-    monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.usable_cores", lambda: 4)
+    monkeypatch.setattr("quorum.orchestration.setup.machine.usable_cores", lambda: 4)
     return hardware
 
 

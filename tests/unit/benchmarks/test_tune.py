@@ -19,9 +19,9 @@ from quorum.errors import StageError
 from quorum.learner.batching import plan_step
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.planning.auto_defaults import num_gpus
 from quorum.orchestration.planning.estimate import Planner
 from quorum.orchestration.planning.fit_suggestions import Hardware, memory_shortfalls
+from quorum.orchestration.planning.layout import num_gpus
 from quorum.orchestration.planning.shape import find_device
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.types import TrainingBatch

@@ -11,7 +11,7 @@ from quorum.cli.main import run
 from quorum.data.sources.rows import read_rows
 from quorum.inputs.options import with_options
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.setup.resume import config_of_run
+from tests.support.resolving import config_of_run
 
 MODEL = str(Path(load_config("demo").model.path).absolute())
 SUBMIT = ("submit", "stable", "--model", MODEL, "run.dir=/shared/a")

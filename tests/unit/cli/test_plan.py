@@ -13,8 +13,8 @@ from quorum.benchmarks.results import BenchResult, write_result
 from quorum.cli.main import app
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
-from quorum.orchestration.planning.auto_defaults import num_gpus
 from quorum.orchestration.planning.estimate import read_rates
+from quorum.orchestration.planning.layout import num_gpus
 from quorum.orchestration.planning.shape import PUBLISHED
 from tests.support.timed_run import timed_run
 

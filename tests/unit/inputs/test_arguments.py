@@ -19,11 +19,11 @@ from quorum.errors import ConfigError, DataError
 from quorum.inputs.arguments import resolve_arguments
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.setup.resume import config_of_run
 from quorum.rollout.tools.execution import execute
 from quorum.tools import calc
 from quorum.utils.fingerprint import fingerprint
 from quorum.voting.rewards.reward_functions import load_functions
+from tests.support.resolving import config_of_run
 
 ROWS = [{"prompt": "x \neq y\times \\neq \U0001f600", "answer": "1"}, {"prompt": "2+2", "answer": "4"}]
 

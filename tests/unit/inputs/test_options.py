@@ -22,7 +22,7 @@ from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checks.prompt_notes import check_formats
 from quorum.orchestration.setup.inputs import load_run_prompts
 from quorum.orchestration.setup.labels import make_label_provider
-from quorum.orchestration.setup.resume import config_of_run
+from tests.support.resolving import config_of_run
 
 
 @pytest.fixture(autouse=True)

@@ -24,10 +24,11 @@ from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.evaluation_passes import evaluation_sources
 from quorum.orchestration.setup.preflight import Preflight
-from quorum.orchestration.setup.resume import config_of_run, resume_notes
+from quorum.orchestration.setup.resume import resume_notes
 from quorum.utils.ray_job import JOB_CONFIG
 from quorum.utils.source_hashes import SourceReader
 from tests.support.kinds import others
+from tests.support.resolving import config_of_run
 
 CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)
 RUN = Path("runs/a")
@@ -75,7 +76,7 @@ class Project:
         if path is None:
             RunDir.create(config, CHECKED.prompts_hash, request.overrides).close()
         else:
-            self.notes = "\n".join(resume_notes(path, config, CHECKED))
+            self.notes = "\n".join(resume_notes(path, config, CHECKED.prompts_hash))
             RunDir.resume(path, config, request.overrides).close()
         return config
 

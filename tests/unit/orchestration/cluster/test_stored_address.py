@@ -11,9 +11,9 @@ from quorum.offline.replay import replay_config
 from quorum.orchestration.cluster import resources
 from quorum.orchestration.driver import export_model
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.setup.resume import config_of_run
 from quorum.utils.ray_job import JOB_CONFIG
 from tests.support.kinds import others
+from tests.support.resolving import config_of_run
 
 
 @pytest.fixture

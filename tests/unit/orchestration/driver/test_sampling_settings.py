@@ -10,7 +10,7 @@ from quorum.errors import ConfigError
 from quorum.orchestration.driver.sampling import evaluation_sampling, train_sampling
 from quorum.orchestration.setup.checks.engine_checks import check_sampling, early_stop_notes
 from quorum.orchestration.setup.checks.notes import setting_notes
-from quorum.orchestration.setup.preflight import preflight
+from tests.support.resolving import preflight
 
 LIMITS = ["rollout.top_p=0.9", "rollout.top_k=20", "rollout.min_p=0.05"]
 SPECULATION = "rollout.engine.options.speculative_config={method: ngram}"
@@ -76,8 +76,8 @@ def test_fake_engine_is_refused_only_with_a_real_learner() -> None:
     with pytest.raises(ConfigError, match=r"Set run\.mode=rollout_only"):
         preflight(load_config("counting", fake), new_run=False)
     preflight(load_config("counting", [*fake, "run.mode=rollout_only"]), new_run=False)
-    preflight(load_config("counting", fake), new_run=False, with_learner=False)
-    preflight(load_config("counting", fake), new_run=False, is_simulated=True)
+    preflight(load_config("counting", fake), new_run=False, purpose="evaluate")
+    preflight(load_config("counting", fake), new_run=False, purpose="simulate")
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,11 @@ from quorum.configs.load import load_config
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, DataError, LearnerOutOfMemory
 from quorum.orchestration.driver.settings import RunSettings, choices_in_force, effective_config
-from quorum.orchestration.planning.auto_defaults import with_auto_defaults
 from quorum.orchestration.records.choice_files import CHOICES, LEARNED_BUDGETS
 from quorum.orchestration.records.run_config import setting_changes, stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.machine import Machine
+from quorum.orchestration.setup.resolve import resolve
 from tests.support.builders import run_config
 
 ON_GPUS = SimpleNamespace(plan=SimpleNamespace(device="cuda"))
@@ -49,13 +50,12 @@ def test_a_choice_is_stored_with_its_reason_but_without_its_effects(run_dir):
     assert choices_in_force(before, run_dir.path) == [], "the user has undone the choice"
 
 
-@pytest.mark.parametrize(
-    "machine", [["cluster.device=cpu"], ["cluster.address=head:6379", "cluster.can_grow=true", "cluster.device=cuda"]]
-)
+@pytest.mark.parametrize("machine", [Machine("cpu", has_bfloat16=False), Machine("cuda", 8)])
 def test_every_hardware_default_is_listed_as_a_choice(machine):
-    given, choices = load_config("stable", ["model.path=m", "data.train=[{path: p.csv}]", *machine]), []
-    changes = {change.name: change.new for change in setting_changes(given, with_auto_defaults(given, choices=choices))}
-    assert changes and {choice.setting: choice.value for choice in choices} == changes
+    given = load_config("stable", ["model.path=m", "data.train=[{path: p.csv}]"])
+    run = resolve(given, machine=machine)
+    changes = {change.name: change.new for change in setting_changes(given, run.config)}
+    assert changes and {choice.setting: choice.value for choice in run.choices} == changes
 
 
 @pytest.mark.parametrize("name", [CHOICES, LEARNED_BUDGETS])

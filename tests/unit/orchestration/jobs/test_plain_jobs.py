@@ -13,11 +13,8 @@ from quorum.cli.train import _job_overrides
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.setup.resume import config_of_run
 from quorum.utils.ray_job import JOB_CONFIG, is_ray_job, without_job_config
-
-GROWING = ["cluster.device=cuda", "cluster.can_grow=true"]
-"""Overrides with which the layout is chosen without connecting to a cluster."""
+from tests.support.resolving import config_of_run
 
 
 @pytest.fixture
@@ -37,7 +34,7 @@ def test_job_variable_is_the_one_that_ray_sets() -> None:
 
 
 def test_job_uses_its_cluster_unless_the_address_is_set(upload: Path, tmp_path: Path) -> None:
-    words = [f"run.dir={tmp_path / 'run'}", *GROWING]
+    words = [f"run.dir={tmp_path / 'run'}"]
     assert config_of_run("demo", words, None)[0].cluster.address == "auto"
     assert config_of_run("demo", [*words, "cluster.address=head:6379"], None)[0].cluster.address == "head:6379"
     assert config_of_run("demo", [words[0], "cluster.address=local"], None)[0].cluster.address == "local"

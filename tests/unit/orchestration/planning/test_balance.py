@@ -14,26 +14,20 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError
 from quorum.orchestration.cluster.diagnostics import has_bfloat16_units
-from quorum.orchestration.planning.auto_defaults import (
-    num_gpus,
-    with_auto_defaults,
-    with_defaults_of_run,
-    with_gpu_layout,
-)
-from quorum.orchestration.planning.estimate import (
-    Planner,
-    Rates,
-    busy_rate,
-    expected_step,
-    splits,
-)
+from quorum.orchestration.planning.estimate import Planner, Rates, busy_rate, expected_step
 from quorum.orchestration.planning.fit_suggestions import HEADROOM, Hardware
+from quorum.orchestration.planning.layout import num_gpus, splits
 from quorum.orchestration.planning.memory import learner_memory
 from quorum.orchestration.planning.operations import learner_flops_per_token
 from quorum.orchestration.planning.scale_study import fit_of_file, study
 from quorum.orchestration.planning.shape import PUBLISHED, find_device, make_shape
+from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.plan_text import dtype_notes
+from quorum.orchestration.setup.preflight import preflight
+from quorum.orchestration.setup.resolve import resolve
+from quorum.orchestration.setup.resume import with_defaults_of_run
 from tests.support.builders import run_config
+from tests.support.resolving import with_gpu_layout
 
 RATES = Rates(sampler_tokens_per_second=1000.0, learner_tokens_per_second=500.0, mean_completion_tokens=100.0)
 
@@ -138,10 +132,6 @@ def test_emulated_bfloat16_in_samplers_gives_a_warning() -> None:
     assert dtype_notes(load_config("demo"), "cpu", has_units=False) == []
 
 
-NO_PROCESSORS = "quorum.orchestration.planning.auto_defaults.processors_of", lambda *_, **__: []
-"""The function that queries a cluster's nodes. Tests patch it so that they never contact a real cluster."""
-
-
 def types_of(config: RunConfig) -> tuple[str, str]:
     return config.rollout.dtype, config.learner.precision
 
@@ -156,9 +146,9 @@ def types_of(config: RunConfig) -> tuple[str, str]:
     ],
 )
 def test_unset_dtypes_default_to_the_fastest_for_the_cpu(monkeypatch, given, has_units, expected) -> None:
-    monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.has_bfloat16_units", lambda: has_units)
+    monkeypatch.setattr("quorum.orchestration.setup.machine.has_bfloat16_units", lambda: has_units)
     config = run_config(cluster={"device": "cpu"}, **given)
-    assert types_of(with_auto_defaults(config)) == expected
+    assert types_of(resolve(config).config) == expected
 
 
 def test_resumed_run_keeps_its_dtypes() -> None:
@@ -173,8 +163,7 @@ def sizes_of(config: RunConfig) -> tuple[int, int, int, float]:
     return *sizes, config.learner.learning_rate
 
 
-def test_cpu_steps_are_small_by_default(monkeypatch) -> None:
-    monkeypatch.setattr(*NO_PROCESSORS)
+def test_cpu_steps_are_small_by_default() -> None:
     small, large = (8, 8, 256, 5e-6), (16, 16, 1024, 1e-6)
     on_cpus = {"cluster": {"device": "cpu"}}
     for given, expected in (
@@ -185,9 +174,10 @@ def test_cpu_steps_are_small_by_default(monkeypatch) -> None:
         ({"cluster": {"device": "cuda"}}, large),
         ({"cluster": {"address": "head:6379", "device": "cpu"}}, small),
     ):
-        settled_config = with_auto_defaults(run_config(**given))
+        machine = Machine(given["cluster"]["device"])
+        settled_config = resolve(run_config(**given), machine=machine).config
         assert sizes_of(settled_config) == expected, given
-        assert with_auto_defaults(settled_config) == settled_config
+        assert resolve(settled_config, machine=machine).config == settled_config
     config = run_config()
     assert sizes_of(with_defaults_of_run(config, config)) == large, "a resumed run keeps its layout"
 
@@ -224,30 +214,19 @@ def test_unset_layout_is_chosen_for_the_available_gpus(gpus, given, expected) ->
     assert config_identity_hash(found) == config_identity_hash(load_config("srt", given)), "it is the same history"
 
 
-def test_the_layout_of_a_run_is_that_of_its_cluster_and_stays_on_a_resume(monkeypatch) -> None:
-    nodes = [{"CPU": 64.0, "GPU": 4.0}, {"CPU": 64.0, "GPU": 2.0}]
-    monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.nodes_at", lambda _: nodes)
-    begun = with_auto_defaults(load_config("srt", ["cluster.address=head:6379"]))
+def test_the_layout_of_a_run_is_that_of_its_cluster_and_stays_on_a_resume() -> None:
+    begun = resolve("srt", [], Machine("cuda", 6)).config
     assert (begun.rollout.num_samplers, begun.learner.num_ranks, begun.cluster.colocate) == (6, 6, True)
-    nodes.pop()
     resumed = with_defaults_of_run(load_config("srt"), begun)
     assert resumed.rollout.num_samplers == resumed.learner.num_ranks == 6 and resumed.cluster.colocate
-    assert (
-        with_auto_defaults(load_config("srt", ["cluster.address=head:6379", "cluster.can_grow=true"])).learner.num_ranks
-        == 8
-    )
+    assert resolve("srt", ["cluster.can_grow=true"], Machine("cuda", 4)).config.learner.num_ranks == 8
 
 
-def test_settings_that_the_layout_contradicts_are_refused_once_it_is_known(monkeypatch) -> None:
-    wanted = ["cluster.address=head:6379", "rollout.min_samplers=6"]
-    for gpus, is_enough in ((8, True), (4, False)):
-        nodes = [{"GPU": float(gpus)}]
-        monkeypatch.setattr("quorum.orchestration.planning.auto_defaults.nodes_at", lambda _, nodes=nodes: nodes)
-        if is_enough:
-            assert with_auto_defaults(load_config("srt", wanted)).rollout.num_samplers == 8
-        else:
-            with pytest.raises(ConfigError, match="rollout.min_samplers"):
-                with_auto_defaults(load_config("srt", wanted))
+def test_settings_that_the_layout_contradicts_are_refused_once_it_is_known() -> None:
+    wanted = ["rollout.min_samplers=6"]
+    assert resolve("srt", wanted, Machine("cuda", 8)).config.rollout.num_samplers == 8
+    with pytest.raises(ConfigError, match="rollout.min_samplers"):
+        preflight(resolve("srt", wanted, Machine("cuda", 4)))
 
 
 def test_teacher_gets_dedicated_gpus() -> None:

@@ -16,13 +16,14 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import DataError
 from quorum.learner.micro_batches import Row, computed_tokens, plan_rows
-from quorum.orchestration.planning.auto_defaults import num_gpus, with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner, fp8_note
 from quorum.orchestration.planning.fit_suggestions import Hardware, explain_memory_shortfall
 from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, sampler_memory
+from quorum.orchestration.planning.layout import num_gpus
 from quorum.orchestration.planning.memory import MicroBatchSize, activations, largest_micro_batch, learner_memory
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
 from tests.support.builders import run_config
+from tests.support.resolving import with_gpu_layout
 
 SIZES = model_sizes(256, 768, 4, 8, 4, 512)
 LOAD = MicroBatchSize(1000, 800)

@@ -8,12 +8,12 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.learner.micro_batches import Row, computed_tokens, plan_rows
-from quorum.orchestration.planning.auto_defaults import with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.operations import learner_flops_per_token, recomputed_layers
 from quorum.orchestration.planning.shape import PUBLISHED, find_device, known_device, make_shape, model_sizes
 from tests.support.kinds import others
+from tests.support.resolving import with_gpu_layout
 
 
 @pytest.fixture(scope="module")

@@ -7,12 +7,12 @@ import pytest
 from quorum.configs.load import preset_names
 from quorum.orchestration.cluster.resources import make_plan, teacher_of
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.planning.auto_defaults import with_gpu_layout
 from quorum.orchestration.planning.estimate import Planner, make_estimate
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.shape import find_device
 from tests.support.kinds import others
 from tests.support.published_models import shape_of
+from tests.support.resolving import with_gpu_layout
 
 PRESETS = [name for name in preset_names() if name.startswith("paper/")]
 SAMPLE = PRESETS[::10]

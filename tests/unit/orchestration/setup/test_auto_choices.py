@@ -15,19 +15,19 @@ from quorum.configs.load import load_config
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError
 from quorum.orchestration.cluster.diagnostics import Check, Gpu, cuda_devices
-from quorum.orchestration.planning.auto_defaults import with_gpu_layout
 from quorum.orchestration.planning.capacity import memory_limit
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup import preflight
-from quorum.orchestration.setup.auto_choices import planned_choices
 from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.machine import Machine
+from quorum.orchestration.setup.resolve import resolve
 from quorum.voting import vote
 from quorum.voting.balance import MIN_GROUPS
 from tests.support.integration.run_helpers import ROOT
 from tests.support.kinds import others
 from tests.support.own_gpu import own_gpu
-from tests.support.published_models import shape_of, sizes_of
+from tests.support.published_models import sizes_of
 
 SMALL = "Qwen/Qwen2.5-Math-1.5B"
 THINKING = "{{ messages[-1].content }}{% if enable_thinking is false %}<think></think>{% endif %}"
@@ -124,7 +124,10 @@ def published(folder: Path, model: str) -> list[str]:
 def use_gpu(monkeypatch, mib: int, host_gb: int, capability: float = 9.0) -> str:
     """Give this machine one GPU, and return the override that selects it."""
     monkeypatch.setattr("torch.cuda.device_count", lambda: 1)
-    monkeypatch.setattr(preflight, "cuda_devices", lambda: [Gpu("gpu", "", f"{mib} MiB", capability, host_gb * 1e9, 1)])
+    monkeypatch.setattr(
+        "quorum.orchestration.setup.machine.cuda_devices",
+        lambda: [Gpu("gpu", "", f"{mib} MiB", capability, host_gb * 1e9, 1)],
+    )
     monkeypatch.setattr(preflight, "blocking_problems", lambda *_: [])
     monkeypatch.setattr(preflight, "check_disk_space", lambda *_: [])
     return "cluster.device=cuda"
@@ -151,8 +154,7 @@ def test_balanced_vote_keeps_the_usual_batch_on_a_large_gpu(tmp_path, monkeypatc
 def test_small_gpu_gets_lora_as_a_choice_in_the_plan_and_as_advice(tmp_path, monkeypatch):
     words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 24564, 64)]
     room = Hardware(gpus=1, gpu_bytes=24564 << 20)
-    planned = planned_choices(with_gpu_layout(load_config("auto", words), 1), shape_of(SMALL), room)
-    assert planned == check_run("auto", [*words, "evaluation.data=[]"], None).checked.choices
+    assert resolve("auto", words, Machine.of(room)).choices == check_run("auto", words).choices
     with pytest.raises(ResourceError, match=r"rank=16 learner.learning_rate=5e-05.*offload") as refused:
         check_run("stable", words, None)
     check_run("stable", words + str(refused.value).partition("LoRA (")[2].partition(")")[0].split(), None)
@@ -226,7 +228,9 @@ def use_node(monkeypatch, gpus) -> str:
     """Give this machine these GPUs, and return the override that selects them."""
     word = use_gpu(monkeypatch, 0, 0)
     monkeypatch.setattr("torch.cuda.device_count", lambda: len(gpus))
-    monkeypatch.setattr(preflight, "cuda_devices", lambda: [replace(gpu, host_bytes=10**12) for gpu in gpus])
+    monkeypatch.setattr(
+        "quorum.orchestration.setup.machine.cuda_devices", lambda: [replace(gpu, host_bytes=10**12) for gpu in gpus]
+    )
     return word
 
 

@@ -7,16 +7,19 @@ import re
 import pytest
 
 from quorum.benchmarks.components.scale_layouts import compare_auto
-from quorum.configs.choices import with_choices
 from quorum.configs.identity import config_identity_hash
 from quorum.configs.load import load_config
 from quorum.configs.sections import changed
-from quorum.orchestration.planning.auto_defaults import num_gpus, with_gpu_layout
+from quorum.orchestration.planning.capacity import gpu_limit
 from quorum.orchestration.planning.estimate import Planner, faster_layout
-from quorum.orchestration.planning.fit_suggestions import Hardware, memory_shortfalls
+from quorum.orchestration.planning.fit_suggestions import Hardware
+from quorum.orchestration.planning.layout import num_gpus
 from quorum.orchestration.planning.shape import find_device
-from quorum.orchestration.setup.choosers.memory import memory_choices
-from quorum.orchestration.setup.choosers.speed import with_fastest_layout
+from quorum.orchestration.setup.choosers.draft import Draft
+from quorum.orchestration.setup.choosers.hardware import choose_gpu_layout
+from quorum.orchestration.setup.choosers.memory import choose_memory_settings
+from quorum.orchestration.setup.choosers.speed import choose_fastest_layout
+from quorum.orchestration.setup.machine import Machine
 from scripts.published_runs import RUNS, read_runs, score, table
 from tests.support.kinds import others
 from tests.support.published_models import shape_of
@@ -34,14 +37,14 @@ def planner_for(model=SEVEN_B, gpus=8, device="h100", mean=None, **hardware):
 
 def laid_out(config, planner):
     """Return the configuration with the chosen layout, which must fit and keep the training and the GPUs."""
-
-    def fits(one):
-        return not memory_shortfalls(one, planner.shape, planner.hardware)
-
-    config = with_gpu_layout(config, planner.hardware.gpus)
-    choices = memory_choices(config, planner.shape, "cuda", fits)
-    before, after = with_choices(config, choices), with_choices(config, with_fastest_layout(config, choices, planner))
-    assert fits(after) and num_gpus(after) == num_gpus(before)
+    draft = Draft(config, Machine.of(planner.hardware))
+    draft.limit = gpu_limit(planner.shape, planner.hardware, "train")
+    choose_gpu_layout(draft)
+    choose_memory_settings(draft)
+    before = draft.config
+    choose_fastest_layout(draft)
+    after = draft.config
+    assert draft.limit.fits(after) and num_gpus(after) == num_gpus(before)
     assert config_identity_hash(after) == config_identity_hash(before)
     return after
 

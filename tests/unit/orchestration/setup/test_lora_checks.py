@@ -13,8 +13,8 @@ from quorum.errors import ConfigError, DataError  # noqa: E402
 from quorum.learner.model.lora import add_adapters  # noqa: E402
 from quorum.orchestration.planning.shape import read_shape  # noqa: E402
 from quorum.orchestration.setup.checks.lora_checks import check_lora  # noqa: E402
-from quorum.orchestration.setup.preflight import preflight  # noqa: E402
 from tests.support.families import FAMILIES, make_family  # noqa: E402
+from tests.support.resolving import preflight  # noqa: E402
 
 LLAMA_NAMES = "[q_proj,k_proj,v_proj,o_proj,gate_proj,up_proj,down_proj]"
 

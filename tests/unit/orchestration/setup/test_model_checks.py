@@ -38,7 +38,7 @@ def config_for(folder: Path, **architecture: Any) -> RunConfig:
 def resume(config: RunConfig, setting: str, before: int, after: int) -> list[str]:
     checked = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]
     RunDir.create(changed(config, {setting: before}), checked.prompts_hash).close()
-    return resume_notes(config.run_path, changed(config, {setting: after}), checked)
+    return resume_notes(config.run_path, changed(config, {setting: after}), checked.prompts_hash)
 
 
 @pytest.mark.parametrize(

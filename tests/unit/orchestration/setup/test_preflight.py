@@ -20,12 +20,13 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checks.notes import answer_notes, setting_notes
 from quorum.orchestration.setup.plan_text import plan_lines
-from quorum.orchestration.setup.preflight import Preflight, preflight, prompt_notes
-from quorum.orchestration.setup.resume import config_of_run, resume_notes
+from quorum.orchestration.setup.preflight import Preflight, prompt_notes
+from quorum.orchestration.setup.resume import resume_notes
 from quorum.types import Prompt
 from tests.support.builders import run_config
 from tests.support.checkpoints import checkpoints, save
 from tests.support.own_gpu import own_gpu
+from tests.support.resolving import config_of_run, preflight
 from tests.support.sample_data import write_jsonl
 
 pytestmark = [pytest.mark.timeout(120)]
@@ -82,7 +83,7 @@ def test_only_evaluation_data_needs_ground_truth(tmp_path) -> None:
     assert "no ground-truth answers were found" in note and "columns.answer" in note and "label" in note
     path.write_text('{"prompt": "1+1", "Answer": "2"}\n')
     assert answer_notes([], sources) == []
-    prepared = DataSource(path=str(Path(__file__).parents[5] / "data/demo/counting/test.parquet"))
+    prepared = DataSource(path=str(Path(__file__).parents[4] / "data/demo/counting/test.parquet"))
     assert answer_notes([], [prepared]) == []  # Prepared data keeps its answers in a separate file.
 
 
@@ -206,7 +207,7 @@ def test_resume_after_the_last_step_only_exports_the_model(tmp_path: Path) -> No
     save(checkpoints(run.path), 4)
     run.set_state("failed")
     run.close()
-    assert resume_notes(run.path, config, checked) == [
+    assert resume_notes(run.path, config, checked.prompts_hash) == [
         "All 4 steps are complete. Only model/ and the report remain to be written."
     ]
 

@@ -12,8 +12,8 @@ from quorum.configs.schema import DataSource
 from quorum.errors import ResourceError
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.setup.checks.notes import answer_notes, setting_notes
-from quorum.orchestration.setup.preflight import preflight
 from quorum.rollout.engines import vision
+from tests.support.resolving import preflight
 from tests.support.sample_data import write_jsonl
 from tests.unit.orchestration.setup.test_preflight import ASKED, BOX, plan_and_notes
 

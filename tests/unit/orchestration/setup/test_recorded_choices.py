@@ -8,6 +8,8 @@ import os
 import pytest
 
 from quorum.configs.load import load_config, preset_names
+from quorum.errors import QuorumError
+from quorum.orchestration.setup.resolve import resolve
 from tests.support.integration.run_helpers import ROOT
 from tests.support.machines import gpus_of, inputs_for, use_machine
 from tests.support.published_models import MODELS
@@ -32,31 +34,13 @@ AUTO_VARIANTS = {
 
 def chosen(preset, words):
     """Return a run's choices as overrides, or "refused" if the machine cannot hold its actors."""
-    from contextlib import suppress
-
-    from quorum.configs.choices import latest_choices
-    from quorum.errors import QuorumError
-    from quorum.orchestration.setup import preflight as p
-    from quorum.orchestration.setup.resume import config_of_run
-
-    choices = []
     try:
-        config = p.with_safe_mode(config_of_run(preset, words, None, choices)[0])
-        teacher = p.choose_teacher(config)
-        plan, gpus = p._plan(config, config.run.mode, teacher.num_samplers if teacher else 0)
-        choices += p._choose(config, config.run.mode, True, False)
+        run = resolve(preset, words)
+        run.require_complete()
+        run.machine.plan(run.config, with_learner=True)
     except QuorumError:
         return "refused"
-    if not config.run.auto:
-        model, longest = p.check_model_dir(config.model), config.data.max_prompt_tokens
-        if plan.device == "cpu":
-            with suppress(QuorumError):
-                longest = p.load_training_prompts(config, p.load_tokenizer(config.model))[0].longest
-        config = p.changed(config, p.supported_dtypes(config, plan, gpus, model.model_type))
-        if limit := p.memory_limit(config, plan, model, longest, gpus):
-            choices += p.checkpointing_to_fit(config, limit.fits)
-    given = load_config(preset, words)
-    return " ".join(sorted(one.override for one in latest_choices(choices) if not one.holds_in(given))) or "nothing"
+    return " ".join(sorted(choice.override for choice in run.choices)) or "nothing"
 
 
 def cases(folder):

@@ -18,9 +18,10 @@ from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.preflight import Preflight
-from quorum.orchestration.setup.resume import config_of_run, resume_notes
+from quorum.orchestration.setup.resume import resume_notes
 from quorum.types import Outcome, Role
 from quorum.voting import Voting, as_groups, vote
+from tests.support.resolving import config_of_run
 
 CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]
 
@@ -50,7 +51,7 @@ def start(folder: Path, readers: int, *overrides: str) -> tuple[Path, Path]:
 
 
 def changes(run: Path, file: Path, *overrides: str) -> list[str]:
-    notes = resume_notes(run, config_of_run(file, overrides, run)[0], CHECKED)
+    notes = resume_notes(run, config_of_run(file, overrides, run)[0], CHECKED.prompts_hash)
     return [note.removeprefix("This resume changes ") for note in notes if note.startswith("This resume changes")]
 
 

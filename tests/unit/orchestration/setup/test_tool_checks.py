@@ -15,12 +15,11 @@ from quorum.orchestration.jobs.upload_checks import check_needed_files
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checks.tool_checks import check_tools, tool_notes
 from quorum.orchestration.setup.inputs import load_run_prompts
-from quorum.orchestration.setup.preflight import preflight
-from quorum.orchestration.setup.resume import config_of_run
 from quorum.rollout.tools.formats import make_format
 from quorum.rollout.tools.interface import ToolCall, Turn
 from quorum.types import CallStatus, ToolResult
 from quorum.voting.rewards.function_loader import with_absolute_function_paths
+from tests.support.resolving import config_of_run, preflight
 from tests.support.tool_formats import CALC, byte_tokenizer
 
 
@@ -61,7 +60,11 @@ def test_unsupported_settings_are_refused(word, problem):
 @pytest.mark.parametrize("with_learner", [True, False])
 def test_preflight_reports_a_missing_tool_once(with_learner):
     with pytest.raises(ConfigError) as caught:
-        preflight(load_config("demo", ["rollout.tools=[gone.py:f]"]), new_run=True, with_learner=with_learner)
+        preflight(
+            load_config("demo", ["rollout.tools=[gone.py:f]"]),
+            new_run=True,
+            purpose="train" if with_learner else "evaluate",
+        )
     assert str(caught.value).count("gone.py does not exist") == 1
 
 

@@ -14,10 +14,10 @@ from quorum.errors import ConfigError, DataError
 from quorum.orchestration.jobs.upload_checks import check_needed_files
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.setup.resume import config_of_run
 from quorum.voting.rewards.function_loader import with_absolute_function_paths
 from quorum.voting.rewards.reward_functions import load_functions
 from tests.support.builders import run_config
+from tests.support.resolving import config_of_run
 
 SCORE = "def score(solution_str):\n    return len(solution_str)\n"
 

@@ -26,12 +26,12 @@ from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord, closed_files
 from quorum.orchestration.records.log_client import RecoveredGroups
 from quorum.orchestration.setup.data_summary import data_lines
-from quorum.orchestration.setup.preflight import preflight
 from quorum.orchestration.setup.stored_groups import GroupSource, StoredGroupReader, find_groups
 from quorum.types import EndState, GroupKey, GroupRequest, Role, RolloutMetadata, prompt_id_of
 from tests.support.builders import make_completion, make_group, make_prompt
 from tests.support.group_records import generate
 from tests.support.integration.learner_processes import make_model
+from tests.support.resolving import preflight
 
 
 def admit(buffer: Buffer, count: int, step: int = 0) -> list[Group]:

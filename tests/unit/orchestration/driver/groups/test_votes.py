@@ -28,11 +28,11 @@ from quorum.orchestration.driver.groups.votes import (
 from quorum.orchestration.driver.settings import effective_config
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
 from quorum.orchestration.setup.inputs import load_base_agreements
-from quorum.orchestration.setup.preflight import preflight
 from quorum.types import EndState, GroupKey, Role, RolloutGroup, RolloutMetadata, UpdateStats, prompt_id_of
 from quorum.voting.api import Voting
 from quorum.voting.resolve import PromptPast
 from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
+from tests.support.resolving import preflight
 
 PLAIN, BOXED = "So he has 7 apples. \x1b[31m", "So it is \\boxed{7}."
 

@@ -25,6 +25,7 @@ from quorum.orchestration.monitoring.trackers.prometheus import label
 from quorum.orchestration.monitoring.trackers.registry import temporary_store_problems
 from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
 from quorum.orchestration.setup import preflight
+from quorum.orchestration.setup.checked_run import check_run
 from quorum.registry import Entry
 from tests.support.captured_log import CapturedLog
 from tests.unit.orchestration.monitoring.trackers.sink_runs import exported_names, log, writer_for
@@ -267,7 +268,7 @@ def test_sink_with_a_missing_package_is_rejected_before_the_run_starts(monkeypat
     monkeypatch.setattr(preflight, "find_spec", lambda name: None if name == "mlflow" else name)
     config = load_run_config("demo", ["run.dir=x", "report.sinks=[wandb, mlflow, prometheus]"])
     with pytest.raises(ConfigError, match="report.sinks"):
-        preflight.preflight(config, new_run=False)
+        check_run(config, purpose="preview")
 
 
 def test_sinks_are_checked_when_the_configuration_is_loaded() -> None:

@@ -1,0 +1,55 @@
+"""Chooses the batch, the learning rate and the equivalence of a run with `run.auto`."""
+
+from __future__ import annotations
+
+from quorum.configs.choices import Choice, with_choices
+from quorum.registry import built_in_name
+from quorum.utils.terminal import counted
+from quorum.voting.balance import MIN_GROUPS, is_balanced
+from quorum.voting.resolve import check as check_voting
+
+from ...planning.fit_suggestions import FULL_RATE, LORA_RATE
+from ...planning.gpu_budget import sampler_memory
+from ..checks.adaptive_checks import adaptive_problems
+from .draft import Draft
+from .hardware import SMALL_BATCH
+
+MAX_ROUNDS = 4
+"""A step gets a small batch if its completions could fill the samplers' KV caches more often than this."""
+_VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer", "last_number", "json_field", "chain")
+"""The extractors whose answers can be numbers or formulas."""
+
+
+def choose_small_batch(draft: Draft) -> None:
+    """Reduce the batch if the samplers' KV caches hold only a small part of it, or if the data has fewer prompts."""
+    config, limit = draft.config, draft.limit
+    if limit and limit.hardware:
+        rollout = config.rollout
+        at_once = (
+            rollout.num_started * sampler_memory(config, limit.shape, device_bytes=limit.num_bytes).concurrent_full
+        )
+        if 0 < MAX_ROUNDS * at_once < rollout.prompts_per_step * rollout.completions_per_prompt:
+            draft.propose(SMALL_BATCH, f"the samplers have room for only {at_once} full sequences at a time")
+    if 0 < (num_prompts := draft.survey.num_prompts) < draft.config.rollout.prompts_per_step:
+        size = max(num_prompts, MIN_GROUPS if is_balanced(config.voting) else 1)
+        draft.propose({"rollout.prompts_per_step": size}, f"the data has only {counted(num_prompts, 'prompt')}")
+
+
+def choose_learning_rate(draft: Draft) -> None:
+    if draft.config.learner.lora.rank:
+        draft.propose({"learner.learning_rate": LORA_RATE}, "LoRA needs a higher rate than full training")
+    else:
+        draft.propose({"learner.learning_rate": FULL_RATE}, "small updates keep full training stable")
+
+
+def choose_equivalence(draft: Draft) -> None:
+    """Choose to compare answers by value, unless they cannot be numbers or a setting needs them compared as text."""
+    config = draft.config
+    names = {source.extractor or config.voting.extractor.name for source in config.data.train}
+    has_values = any(built_in_name("extractor", name) in _VALUE_EXTRACTORS for name in names)
+    if not has_values or config.rollout.stop_decided or not draft.are_unset("voting.equivalence"):
+        return
+    choices = [Choice("voting.equivalence.name", "value", "equal numbers and formulas should vote together")]
+    after = with_choices(config, choices)
+    if not check_voting(after.voting) and not adaptive_problems(after):
+        draft.add(choices)

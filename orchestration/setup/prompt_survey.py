@@ -1,0 +1,55 @@
+"""Measures the properties of a run's prompts on which automatic choices depend."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
+from quorum.data.model_files import load_tokenizer
+from quorum.data.prompts.loading import PromptSet
+from quorum.errors import QuorumError
+from quorum.utils.reasoning import MARKERS, trailing_opening
+
+from .evaluation_passes import evaluation_sources
+from .inputs import load_run_prompts
+
+
+@dataclass(frozen=True, slots=True)
+class PromptSurvey:
+    """The result of `survey_prompts`. The defaults stand for unreadable data."""
+
+    num_prompts: int = 0
+    longest: int = 0
+    thinks: bool = False
+
+
+def expects_thinking(config: RunConfig, prompts: PromptSet, tokenizer: Any) -> bool:
+    """Return whether the first prompt or the chat template shows that the model reasons before it answers."""
+    if not prompts.prompts:
+        return False
+    text = prompts.prompts[0].text.rstrip()
+    if text.endswith(tuple(MARKERS.values())):  # A template turns thinking off with an empty reasoning block.
+        return False
+    template = str(tokenizer.chat_template) if config.data.chat_template == "auto" else ""
+    return bool(trailing_opening(text)) or any(marker in template for marker in MARKERS)
+
+
+def survey_prompts(config: RunConfig, limits: Sequence[int], *, with_training: bool) -> PromptSurvey:
+    """Measure the prompts at the first of the token `limits` that keeps all of them, or else at the last one."""
+    sources = [config.data.train] if with_training else []
+    sources += [tuple(evaluation_sources(config))] if config.evaluation.data else []
+    survey = PromptSurvey()
+    for limit in limits if sources else ():
+        with suppress(QuorumError):  # The checks report unreadable data.
+            tokenizer = load_tokenizer(config.model)
+            limited = changed(config, {"data.max_prompt_tokens": limit})
+            sets = [load_run_prompts(limited, one, tokenizer) for one in sources]
+            thinks = expects_thinking(config, sets[0], tokenizer)
+            survey = PromptSurvey(len(sets[0].prompts), max(one.longest for one in sets), thinks)
+            if not any(one.num_dropped_too_long for one in sets):
+                break
+    return survey

@@ -1,0 +1,115 @@
+"""Resolves a run from its configuration and its machine. Training, plans and benchmarks all get their settings here.
+
+The choices never depend on timing, so the same hardware, model and data always give the same settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from quorum.configs.choices import Choice, latest_choices, with_choices
+from quorum.configs.schema import RunConfig
+from quorum.errors import ConfigError, QuorumError, ResourceError
+from quorum.utils.ray_job import refuse_run_dir_in_upload
+from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
+
+from ..config_loader import load_run_config
+from .choosers.draft import Draft
+from .choosers.evaluation_schedule import choose_evaluation
+from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
+from .choosers.memory import choose_checkpointing, choose_cpu_cache, choose_memory_settings
+from .choosers.speed import choose_fastest_layout
+from .choosers.token_limits import choose_token_limits
+from .choosers.training import choose_equivalence, choose_learning_rate, choose_small_batch
+from .machine import Machine, detect_machine
+from .resume import job_choices, resumed_config
+
+ALL, AUTO, NOT_AUTO = {True, False}, {True}, {False}
+CHOOSERS = (
+    (choose_gpu_layout, ALL),
+    (choose_cpu_defaults, ALL),
+    (choose_checkpointing, NOT_AUTO),
+    (choose_gpu_dtypes, AUTO),
+    (choose_token_limits, AUTO),
+    (choose_cpu_cache, AUTO),
+    (choose_memory_settings, AUTO),
+    (choose_small_batch, AUTO),
+    (choose_learning_rate, AUTO),
+    (choose_equivalence, AUTO),
+    (choose_fastest_layout, AUTO),
+    (choose_evaluation, AUTO),
+)
+"""The choosers of a new run, each with the values of `run.auto` to which it applies. Each sees the earlier choices."""
+RESUME_CHOOSERS = ((choose_checkpointing, NOT_AUTO),)
+
+
+@dataclass(frozen=True, slots=True)
+class ResolvedRun:
+    """A run whose settings are final."""
+
+    config: RunConfig
+    """The configuration to store. It includes `choices`."""
+    machine: Machine | None
+    """The run's machine, or None if its detection failed."""
+    choices: Sequence[Choice] = ()
+    """The values that were chosen for this start. Earlier choices of a resumed run are not included."""
+    resumed: Path | None = None
+    """The directory of the resumed run, or None for a new run."""
+    error: QuorumError | ImportError | None = None
+    """The error that left the choices incomplete. The checks report it together with all other problems."""
+
+    def require_complete(self) -> None:
+        if self.error is not None:
+            raise self.error
+
+
+def resolve(
+    source: str | Path | RunConfig | None,
+    overrides: Sequence[str] = (),
+    machine: Machine | None = None,
+    *,
+    resume: str | Path | None = None,
+    with_learner: bool = True,
+    keep_placement: bool = False,
+) -> ResolvedRun:
+    """Load a configuration and choose its unset settings. Raise ConfigError if it cannot be loaded.
+
+    Args:
+        source: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
+        overrides: settings in the form `section.field=value`.
+        machine: the hardware to resolve the run for. With None, the hardware at `cluster.address` is detected.
+        resume: the name, directory or URL of the run to resume. That run keeps its stored choices.
+        with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
+        keep_placement: True to change the split of the GPUs and the tensor parallel size only if memory requires it.
+    """
+    if resume is not None:
+        given, path = resumed_config(source, overrides, resume)
+    elif source is None and not overrides:
+        raise ConfigError("Nothing to train. Give a preset or a YAML file, or continue a run with --resume RUN.")
+    else:
+        path = None
+        if isinstance(source, RunConfig) and not with_learner:  # An evaluation adapts its loaded configuration.
+            given = source
+        else:
+            given = load_run_config(source, overrides)
+        if machine is None or not machine.described:  # A plan creates no directory and calls no function.
+            refuse_run_dir_in_upload(given.run_path)
+            given = with_answer_parameters(with_absolute_function_paths(given))
+    choices = job_choices(given)
+    config = with_choices(given, choices)
+    try:
+        machine = machine or detect_machine(config)
+    except ResourceError as error:
+        return ResolvedRun(config, None, choices, path, error)
+    draft = Draft(config, machine, with_learner=with_learner, keep_placement=keep_placement)
+    failure = None
+    try:
+        for choose, scope in RESUME_CHOOSERS if path else CHOOSERS:
+            if config.run.auto in scope:
+                choose(draft)
+    except (QuorumError, ImportError) as error:
+        failure = error
+    choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
+    return ResolvedRun(with_choices(given, choices), machine, choices, path, failure)
