@@ -26,7 +26,7 @@ from .aliases import canonical_name, canonicalize_names
 from .auto_holdout import with_auto_holdout
 from .places import Places
 from .schema import Plugin, RunConfig
-from .sections import merged
+from .sections import flattened, merged
 from .validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
 
 # ---- Reading and writing YAML, with safe types only, no duplicate keys and YAML 1.2 scalars
@@ -237,6 +237,16 @@ def own_value(source: str | Path | RunConfig | None, name: str) -> Any:
     return value if isinstance(source, RunConfig) else None
 
 
+def inherited_from_auto(source: str | Path | RunConfig, overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the values of the preset `auto` by dotted name, without those that the user's files or overrides set."""
+    preset = PRESET_DIR / "auto.yaml"
+    own = {} if isinstance(source, RunConfig) else _read_chain(find_file(source), ignored=preset)[0]
+    for override in overrides:
+        apply_override(own, override)
+    own_names = {name for name, _ in flattened(own)}
+    return {name: value for name, value in flattened(read_tree(preset)[0]) if name not in own_names}
+
+
 def own_source_options(source: str | Path | RunConfig | None, name: str) -> dict[str, Any]:
     """Return the user's options for the first data set in `name` that also apply to a data set that replaces it."""
     match own_value(source, name):
@@ -422,11 +432,16 @@ def _read_source(source: str | Path | RunConfig) -> tuple[dict[str, Any], list[s
     return tree, problems
 
 
-def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any], list[str]]:
+def _read_chain(
+    path: Path, chain: tuple[Path, ...] = (), ignored: Path | None = None
+) -> tuple[dict[str, Any], list[str]]:
     """Read a configuration file, including the settings that it inherits through its `extends` key.
 
-    Return (settings as nested dicts, error messages). `chain` lists the files read so far, to detect cycles.
+    Return (settings as nested dicts, error messages). `chain` lists the files read so far, to detect cycles. The file
+    `ignored` counts as empty.
     """
+    if path == ignored:
+        return {}, []
     if path.resolve() in chain:
         names = " -> ".join(one.name for one in (*chain, path))
         raise ConfigError(
@@ -448,7 +463,9 @@ def _read_chain(path: Path, chain: tuple[Path, ...] = ()) -> tuple[dict[str, Any
             f"configuration {path}: extends {parent}: no such file relative to the configuration's directory. Correct "
             "the path in `extends`."
         )
-    base, problems = _read_chain(path.parent / parent if is_file else find_file(parent), (*chain, path.resolve()))
+    base, problems = _read_chain(
+        path.parent / parent if is_file else find_file(parent), (*chain, path.resolve()), ignored
+    )
     return _merge_trees(base, tree), problems
 
 

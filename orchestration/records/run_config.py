@@ -11,7 +11,7 @@ from quorum.configs.legacy import (
     SINGLE_FORMAT_VERSION,
     with_legacy_names,
 )
-from quorum.configs.load import load_config, read_places
+from quorum.configs.load import inherited_from_auto, load_config, read_places
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin, Section, changed
 from quorum.errors import (
@@ -53,7 +53,8 @@ def stored_config(
     else:
         config = load_config(source, overrides, registries, stored=(path, read_info(path).overrides))
         if readers < RECORDED_OVERRIDES_VERSION or config.run.auto:
-            config = _with_saved_settings(path, config, registries)
+            inherited = inherited_from_auto(source, [*read_info(path).overrides, *overrides])
+            config = _with_saved_settings(path, config, inherited, registries)
     config = read_places(path).with_prompt_ids(config)
     return with_legacy_names(config, readers, overrides if votes_again else ())
 
@@ -97,17 +98,24 @@ def setting_changes(old: Section, new: Section, prefix: str = "") -> Iterator[Se
             yield SettingChange(prefix + name, before, after, name in new.model_fields_set)
 
 
-def _with_saved_settings(path: Path, given: RunConfig, registries: Mapping[str, Registry] | None) -> RunConfig:
+def _with_saved_settings(
+    path: Path, given: RunConfig, inherited: Mapping[str, Any], registries: Mapping[str, Registry] | None
+) -> RunConfig:
     """Return the configuration for a resume: `given`, with every setting that it omits taken from the run in `path`.
 
     This is needed for runs from early releases. They did not record their command-line overrides, so those values exist
-    only in the saved configuration. The same holds for the values that `run.auto` has chosen.
+    only in the saved configuration. The same holds for the values that `run.auto` has chosen. The values that
+    `given` has `inherited` from the preset `auto` count as omitted, because each release may change that preset.
 
     Raises:
         ConfigError: the saved configuration names code that the user has not approved, or an unavailable plug-in.
     """
     saved = as_stored(path, stored_config(path))
-    kept = {change.name: change.old for change in setting_changes(saved, given) if not change.is_explicit}
+    kept = {
+        change.name: change.old
+        for change in setting_changes(saved, given)
+        if not change.is_explicit or (saved.run.auto and (change.name, change.new) in inherited.items())
+    }
     if is_ray_job():  # The job's cluster replaces the saved one.
         kept.pop("cluster.address", None)
     if kept:

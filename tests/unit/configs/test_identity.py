@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences
+from quorum.configs.identity import bit_differences, config_identity_hash, identity_differences, result_hash
 from quorum.configs.load import load_config
 from quorum.configs.schema import RunConfig
 
@@ -81,3 +81,9 @@ def test_the_identity_hash_is_the_same_in_every_process():
     seeds = [os.environ | {"PYTHONHASHSEED": seed} for seed in ("0", "1")]
     found = [subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True) for env in seeds]
     assert {one.stdout.strip() for one in found} == {config_identity_hash(load_config("demo"))}, found[0].stderr
+
+
+def test_hashes_equal_those_of_release_c6674db1():
+    """If a new setting makes this fail, add its default to `_ADDED_DEFAULTS` in configs/identity.py."""
+    assert config_identity_hash(config()) == "430848f568053854084173f97280d116"
+    assert result_hash(config()) == "d1d265ba28e08c6679bb61fe8312c547"

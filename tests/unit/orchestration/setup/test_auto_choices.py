@@ -275,3 +275,18 @@ def test_a_users_zero_stage_is_checked_against_the_default_precision(tmp_path, m
     words = [*words_for(tmp_path), use_gpu(monkeypatch, 81559, 128), "rollout.dtype=float16", "learner.zero_stage=1"]
     with pytest.raises(ConfigError, match="would leave random offsets"):
         check_run("auto", words, None)
+
+
+def test_resume_keeps_the_stored_values_after_the_preset_has_changed(tmp_path):
+    words, file = words_for(tmp_path), tmp_path / "my.yaml"
+    file.write_text("extends: auto")
+    first = check_run(file, words)
+    stored = changed(first.config, {"learner.max_update_kl": 0.5, "learner.skip.zero_gradient": False})
+    RunDir.create(stored, first.checked.prompts_hash, words).close()
+    for source in (file, "auto", load_config(file, words)):
+        assert resolve(source, resume=stored.run_path).config.model_dump() == stored.model_dump()
+    todays = first.config.learner.max_update_kl
+    file.write_text(f"extends: auto\nlearner: {{max_update_kl: {todays}}}")
+    for source, overrides in ((file, []), ("auto", [f"learner.max_update_kl={todays}"])):
+        with pytest.raises(ConfigError, match=r"different values for learner\.max_update_kl,"):
+            resolve(source, overrides, resume=stored.run_path)
