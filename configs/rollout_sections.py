@@ -109,8 +109,8 @@ class RolloutSection(Section):
     """Inference engine: `vllm`, or `fake` for tests. The options of `vllm` are passed on as vLLM engine arguments."""
     num_samplers: PositiveInt = 1
     """Number of samplers. Each is a Ray actor that runs one inference engine. `quorum scale` changes the number during
-    a run. If both this setting and `learner.num_ranks` are unset, a GPU run uses all GPUs, up to 8. If possible, each
-    GPU then hosts both a sampler and a learner rank. Otherwise, the samplers get a quarter of the GPUs.
+    a run. If both this setting and `learner.num_ranks` are unset, a GPU run uses `cluster.num_gpus` GPUs. If possible,
+    each GPU then hosts both a sampler and a learner rank. Otherwise, the samplers get a quarter of the GPUs.
     """
     min_samplers: PositiveInt = 1
     """Minimum number of live samplers. If fewer are alive and none is being restarted, the run saves a checkpoint and

@@ -385,6 +385,11 @@ class ClusterSection(Section):
     the default is `auto`."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """Device to train and generate on. `auto` uses CUDA if the cluster has GPUs."""
+    num_gpus: PositiveInt | None = None
+    """Number of GPUs that the run starts on. The option `--gpus` sets it. Quorum divides these GPUs between samplers
+    and learner ranks. If you set either of those numbers yourself, this is only an upper limit. With null, an automatic
+    layout takes all available GPUs, up to 8.
+    """
     cpus_per_sampler: PositiveInt = 1
     """Logical CPUs reserved for each tensor-parallel worker of a sampler. In a CPU run, this is also the worker's
     thread count. If unset, a synchronous run on one machine lets the samplers use all cores, because the learner is

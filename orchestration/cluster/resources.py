@@ -286,8 +286,9 @@ class ResourcePlan:
         if self.device != "cuda" or self.total_gpus >= self.available_gpus:
             return ""
         return (
-            f"The run uses {self.total_gpus} of the {self.available_gpus} available GPUs. "
-            "To use more, raise rollout.num_samplers or learner.num_ranks."
+            f"The run uses {self.total_gpus} of the {self.available_gpus} available GPUs, and leaves "
+            f"{self.available_gpus - self.total_gpus} unused. To use all, pass --gpus {self.available_gpus}, and leave "
+            "rollout.num_samplers and learner.num_ranks unset."
         )
 
     def _placement(self) -> str:

@@ -545,6 +545,10 @@ class Estimate:
     def host_bytes_per_node(self) -> float:
         return host_bytes_per_node(self.config, self.shape, self.hardware.gpu_bytes, self.hardware.gpus_per_node)
 
+    def prompts_per_hour(self, step: Step) -> float:
+        """Return the rate of training, without the start, evaluations and checkpoints."""
+        return 3600 * self.config.rollout.prompts_per_step / step.seconds
+
     def gpu_hours(self, step: Step) -> float:
         """Return the GPU-hours of one step, including idle GPUs."""
         return self.hardware.gpus * step.seconds / 3600

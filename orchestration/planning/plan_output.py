@@ -76,7 +76,7 @@ def _learner(plan: Estimate) -> Iterator[str]:
 
 def _sampler(plan: Estimate) -> Iterator[str]:
     sampler = plan.sampler
-    yield f"sampler worker (1 of {plan.config.rollout.tensor_parallel_size})"
+    yield f"sampler worker (1 of {plan.config.rollout.num_started * plan.config.rollout.tensor_parallel_size})"
     yield from (_size(part.name, part.num_bytes) for part in sampler.memory.parts)
     yield _size("engine memory limit", sampler.limit_bytes)
     yield f"  KV cache: {sampler.kv_bytes_per_token / 1e3:.1f} kB per token, {sampler.cached_tokens:,} tokens"
@@ -104,6 +104,7 @@ def _steps(plan: Estimate) -> Iterator[str]:
     parts = "".join(part.rjust(10) for part in ("rollout", "learn", "sync", "step"))
     yield f"  {'':<11}{'samplers':>11}{'ranks':>7}{'GPUs':>6}{parts}  GPU-h"
     yield _step_line(plan, "configured", plan.configured)
+    yield f"  {plan.prompts_per_hour(plan.configured):,.0f} prompts per hour (simulated)"
     if likely := plan.seconds_range(plan.configured):
         yield f"  expect {_number(likely[0])} to {_number(likely[1])} s per step, judging by other trainers' runs"
         if plan.shape.num_in_experts:
@@ -154,6 +155,7 @@ def as_json(plan: Estimate) -> dict[str, Any]:
             "parts": [{"name": p.name, "bytes": round(p.num_bytes)} for p in sampler.memory.parts],
             **{name: getattr(sampler, name) for name in counts},
         },
+        "simulated": True,
         "rates": plan.rates.model_dump(),
         "configured": _step_json(plan, plan.configured),
         "recommended": None if plan.recommended is None else _step_json(plan, plan.recommended),
@@ -168,5 +170,6 @@ def as_json(plan: Estimate) -> dict[str, Any]:
 def _step_json(plan: Estimate, step: Step) -> dict[str, Any]:
     hours = plan.gpu_hours(step)
     values = {**asdict(step), "seconds": step.seconds, "limited_by": step.limited_by, "gpu_hours": hours}
+    values["prompts_per_hour"] = plan.prompts_per_hour(step)
     values["seconds_range"] = plan.seconds_range(step)
     return values | ({"cost": hours * plan.hardware.price} if plan.hardware.price else {})

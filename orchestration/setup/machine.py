@@ -10,11 +10,13 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import given_settings
 from quorum.errors import ResourceError
 from quorum.types import Device
+from quorum.utils.terminal import counted
 
 from ..cluster.diagnostics import Gpu, cluster_gpus, cuda_devices, has_bfloat16_units, usable_cores
 from ..cluster.resources import ResourcePlan, make_plan, resolve_device
 from ..cluster.running_cluster import nodes_at, processors_of, total_resources
 from ..planning.fit_suggestions import Hardware
+from ..planning.layout import num_gpus
 from .inputs import choose_teacher
 
 
@@ -52,6 +54,27 @@ class Machine:
         if self.nodes is not None and not config.cluster.can_grow:
             plan.check_nodes(self.nodes)
         return plan
+
+    def check_num_gpus(self, config: RunConfig) -> None:
+        """Raise ResourceError if the machine has fewer GPUs than `cluster.num_gpus`, or if the layout needs more."""
+        if (wanted := config.cluster.num_gpus) is None:
+            return
+        given = f"--gpus (cluster.num_gpus) is {wanted}"
+        where = "this machine" if self.nodes is None else "the cluster"
+        if self.device == "cpu":
+            reason = "cluster.device is cpu" if config.cluster.device == "cpu" else f"{where} has no usable GPU"
+            raise ResourceError(f"{given}, but {reason}. To run on CPUs, remove --gpus or set cluster.num_gpus=null.")
+        if wanted > self.num_gpus and not config.cluster.can_grow:
+            wait = (
+                "" if self.nodes is None else ", or wait for new nodes with cluster.can_grow=true cluster.device=cuda"
+            )
+            raise ResourceError(f"{given}, but {where} has {counted(self.num_gpus, 'GPU')}. Lower --gpus{wait}.")
+        if (needed := num_gpus(config)) > wanted:
+            raise ResourceError(
+                f"{given}, but the run's samplers and learner ranks need {needed} GPUs. Pass --gpus {needed}, or remove "
+                "the settings that need more, such as rollout.num_samplers, learner.num_ranks or "
+                "rollout.max_off_policy_steps."
+            )
 
 
 def detect_machine(config: RunConfig) -> Machine:

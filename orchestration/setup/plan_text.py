@@ -29,10 +29,8 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     steps, num_prompts = config.run.num_steps, len(checked.train.prompts)
     times = steps * prompts / max(1, num_prompts)
     often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
-    seen = f"each prompt is seen {often} times" if times >= 1 else f"{times:.0%} of the prompts are seen once"
-    if any(source.share is not None for source in config.data.train):
-        seen = f"a prompt is seen {often} times on average"
-    yield f"total            {counted(steps, 'step')}; {seen}"
+    passes = "1 pass" if often == "1" else f"{often} passes"
+    yield f"total            {counted(steps, 'step')}, or {passes} over the data"
 
 
 def note_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:

@@ -195,6 +195,8 @@ def _check_settings_and_machine(
         problems.attempt(check, config)
     problems.attempt(make_detectors, config.guard.detectors)
     plan = problems.attempt(run.machine.plan, config, with_learner=purpose != "evaluate") if run.machine else None
+    if run.machine and run.resumed is None and purpose != "evaluate":  # A stored run may move to other hardware.
+        problems.attempt(run.machine.check_num_gpus, config)
     problems.machine += _find_machine_problems(config, plan, mode)
     problems.attempt(run.require_complete)
     problems.attempt(_check_engine, config, plan)

@@ -22,9 +22,9 @@ from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gp
 from .choosers.memory import choose_checkpointing, choose_cpu_cache, choose_memory_settings
 from .choosers.speed import choose_fastest_layout
 from .choosers.token_limits import choose_token_limits
-from .choosers.training import choose_equivalence, choose_learning_rate, choose_small_batch
+from .choosers.training import choose_equivalence, choose_large_batch, choose_learning_rate, choose_small_batch
 from .machine import Machine, detect_machine
-from .resume import job_choices, resumed_config
+from .resume import job_choices, resized_layout, resumed_config
 
 ALL, AUTO, NOT_AUTO = {True, False}, {True}, {False}
 CHOOSERS = (
@@ -33,6 +33,7 @@ CHOOSERS = (
     (choose_checkpointing, NOT_AUTO),
     (choose_gpu_dtypes, AUTO),
     (choose_token_limits, AUTO),
+    (choose_large_batch, AUTO),
     (choose_cpu_cache, AUTO),
     (choose_memory_settings, AUTO),
     (choose_small_batch, AUTO),
@@ -97,7 +98,7 @@ def resolve(
         if machine is None or not machine.described:  # A plan creates no directory and calls no function.
             refuse_run_dir_in_upload(given.run_path)
             given = with_answer_parameters(with_absolute_function_paths(given))
-    choices = job_choices(given)
+    choices = resized_layout(given, path) if path else job_choices(given)
     config = with_choices(given, choices)
     try:
         machine = machine or detect_machine(config)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pydantic_core import to_json
 
-from quorum.configs.choices import Choice, with_choices
+from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, SINGLE_FORMAT_VERSION
 from quorum.configs.load import read_places, read_tree
@@ -25,7 +25,9 @@ from quorum.utils.terminal import counted, shell_quote
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
 from ..config_loader import registries
+from ..planning.layout import LAYOUT_SETTINGS, Layout, num_gpus, usual_layout
 from ..records.checkpoint import latest_checkpoint
+from ..records.choice_files import logged_choices
 from ..records.code_record import code_changes
 from ..records.remote_copy import fetch_run, is_url
 from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
@@ -83,6 +85,19 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Ch
     if problems := config.problems():
         raise ConfigError(problems)
     return config
+
+
+def resized_layout(config: RunConfig, path: Path) -> list[Choice]:
+    """Divide the GPUs anew if a resume changes `cluster.num_gpus`, unless the user has chosen the layout."""
+    old, gpus = stored_config(path), config.cluster.num_gpus
+    is_automatic = any(choice.setting in LAYOUT_SETTINGS for choice in logged_choices(path, old))
+    if gpus is None or gpus in (old.cluster.num_gpus, num_gpus(old)) or not is_automatic:
+        return []
+    if Layout.of(config) != Layout.of(old):  # This resume has overrides for the layout.
+        return []
+    layout = usual_layout(config, gpus, config.cluster.colocate)
+    choices = choices_of(layout.settings, f"the run resumes on {counted(gpus, 'GPU')}")
+    return [choice for choice in choices if not choice.holds_in(config)]
 
 
 def job_choices(config: RunConfig) -> list[Choice]:

@@ -15,7 +15,7 @@ import typer
 from ..errors import ConfigError
 from ..utils.progress import Heartbeat
 from ..utils.terminal import print_escaped, print_status
-from .common import Data
+from .common import Data, Gpus
 from .submit import Env, RuntimeEnvOption, parse_job_options, show
 
 if TYPE_CHECKING:
@@ -50,20 +50,14 @@ That function writes its files below `root` and returns the measurements by name
 SIMULATED = ("pipeline --schedule", "scale", "scale --layouts", "vote")
 """The modes that measure neither vLLM nor DeepSpeed, so they run with any version of these libraries."""
 DEFAULT_MINUTES, MAX_MINUTES = 60.0, 10_000
+INPUTS = dict.fromkeys(("model", "data", "gpus"))
+"""The options of `quorum bench run` that become overrides."""
 OPTIONS: Mapping[str, Mapping[str, object]] = {
     "pipeline --workload": {"workload": "natural"},
     "pipeline --against trl": {"workload": "spread"},
     "rollout": {"samplers": [1, 2, 4], "model": "3m-spread"},
-    RUN: {"config": None, "overrides": [], "samplers": [], "steps": None, "warm_up": 1, "model": None, "data": None},
-    TUNE: {
-        "config": None,
-        "overrides": [],
-        "steps": None,
-        "warm_up": 1,
-        "budget": DEFAULT_MINUTES,
-        "model": None,
-        "data": None,
-    },
+    RUN: {"config": None, "overrides": [], "samplers": [], "steps": None, "warm_up": 1, **INPUTS},
+    TUNE: {"config": None, "overrides": [], "steps": None, "warm_up": 1, "budget": DEFAULT_MINUTES, **INPUTS},
     GSM8K: {"workload": "gsm8k", "data": None},
 }
 """The options that define each benchmark mode's workload, with their defaults.
@@ -180,6 +174,7 @@ def bench(
     workload: Workload = None,
     model: BenchModel = None,
     data: Data = None,
+    gpus: Gpus = None,
     keep: Annotated[Path | None, typer.Option(help="Keep generated models, prompts and runs in this folder.")] = None,
 ) -> None:
     """Measure the throughput of your configuration or of one component, and print it as a table and as JSON.
@@ -207,6 +202,7 @@ def bench(
         "overrides": overrides or None,
         "samplers": _parse_counts(samplers),
         "data": data or None,
+        "gpus": gpus,
         "budget": _checked_budget(budget),
     }
     options = _resolve_options(mode, given | {"steps": steps, "warm_up": warm_up, "workload": workload, "model": model})
@@ -266,7 +262,7 @@ def _resolve_run(
 ) -> tuple[dict[str, Any], int]:
     """Validate the options of `quorum bench run`, and return (options with defaults filled in, the run's seed).
 
-    `repeats` is the default for --steps. A `seed` other than None overrides `run.seed`. The options --model and --data
+    `repeats` is the default for --steps. A `seed` other than None overrides `run.seed`. The options in `INPUTS`
     become overrides too.
     """
     from quorum.orchestration.config_loader import load_run_config
@@ -280,12 +276,14 @@ def _resolve_run(
         )
     overrides = [*options["overrides"], *([] if seed is None else [f"run.seed={seed}"])]
     complete = dict(options)
-    model, data = complete.pop("model"), complete.pop("data")
+    model, data, gpus = map(complete.pop, INPUTS)
     locate: Callable[[str], str] = str
     if job.address is not None:
         locate = partial(path_in_job, *parse_job_options(job.working_dir or ".", job.runtime_env, job.env))
     # A directory named after the time would make the overrides differ from those of every baseline.
-    overrides = with_options(options["config"], overrides, model=model, data=data, locate=locate, run_name="bench")
+    overrides = with_options(
+        options["config"], overrides, model=model, data=data, gpus=gpus, locate=locate, run_name="bench"
+    )
     complete |= {"overrides": overrides, "steps": options["steps"] or repeats}
     return complete, load_run_config(options["config"], overrides).run.seed
 

@@ -25,6 +25,12 @@ Address = Annotated[
 Model = Annotated[
     str | None, typer.Option("--model", metavar="NAME", help="Hub name or directory of the model to train.")
 ]
+Gpus = Annotated[
+    int | None,
+    typer.Option(
+        "--gpus", min=1, help="Number of GPUs to use (cluster.num_gpus). Defaults to all available ones, up to 8."
+    ),
+]
 Data = Annotated[
     list[str] | None,
     typer.Option(

@@ -55,7 +55,9 @@ def plan(
     overrides: Annotated[list[str] | None, typer.Argument(help="Settings as section.field=value.")] = None,
     model: Model = None,
     data: Data = None,
-    gpus: Annotated[int | None, typer.Option("--gpus", min=1, help="Total number of GPUs. Defaults to 8.")] = None,
+    gpus: Annotated[
+        int | None, typer.Option("--gpus", min=1, help="Number of GPUs (cluster.num_gpus). Defaults to 8.")
+    ] = None,
     gpu_memory: GpuMemory = None,
     gpus_per_node: Annotated[
         int | None, typer.Option("--gpus-per-node", min=1, help="Number of GPUs on each node. Defaults to 8.")
@@ -109,7 +111,7 @@ def plan(
 
     from ..inputs.options import with_options
 
-    overrides = with_options(config, overrides or [], model=model, data=data)
+    overrides = with_options(config, overrides or [], model=model, data=data, gpus=gpus)
     loaded = load_run_config(config, overrides)
     if loaded.cluster.device == "cpu":
         _refuse_gpu_options(given)
@@ -117,7 +119,7 @@ def plan(
         return
     device = find_device(device_name or "h100")
     hardware = Hardware(
-        gpus=gpus or 8,
+        gpus=loaded.cluster.num_gpus or 8,
         gpu_bytes=1e9 * (gpu_memory or device.memory_gb),
         gpus_per_node=gpus_per_node or 8,
         device=device,

@@ -15,7 +15,7 @@ import typer
 
 from ..errors import ConfigError, ResourceError
 from ..utils.terminal import format_table, print_escaped, shell_quote
-from .common import Address, Data, Model
+from .common import Address, Data, Gpus, Model
 
 if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs, Submission
@@ -78,6 +78,7 @@ def submit(
     runtime_env: RuntimeEnvOption = None,
     model: Model = None,
     data: Data = None,
+    gpus: Gpus = None,
 ) -> None:
     """Submit a run to a Ray cluster, print its log and exit with its exit code. Ctrl-C does not stop the run.
 
@@ -99,7 +100,9 @@ def submit(
     upload, environment = parse_job_options(working_dir, runtime_env, env)
     wanted = submission_from_config(
         config,
-        with_options(config, overrides or [], model=model, data=data, locate=partial(path_in_job, upload, environment)),
+        with_options(
+            config, overrides or [], model=model, data=data, gpus=gpus, locate=partial(path_in_job, upload, environment)
+        ),
         name=name,
         retries=retries,
         working_dir=upload,

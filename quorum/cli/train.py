@@ -13,7 +13,7 @@ from ..utils.ray_job import is_ray_job, refuse_run_dir_in_upload
 from ..utils.result_line import print_result_line
 from ..utils.signals import exit_on_signal
 from ..utils.terminal import print_escaped, print_status
-from .common import Data, Model
+from .common import Data, Gpus, Model
 
 if TYPE_CHECKING:
     from ..api import RunResult
@@ -52,6 +52,7 @@ def train(
     ] = False,
     model: Model = None,
     data: Data = None,
+    gpus: Gpus = None,
 ) -> None:
     """Train a model on unlabeled prompts by rewarding the completions that agree with the majority answer.
 
@@ -65,11 +66,11 @@ def train(
         # CONFIG is optional, so the first positional argument may already be an override.
         words, config = [config, *words], None
     typed = words
-    if model is not None or data:
+    if model is not None or data or gpus:
         with exit_on_signal():
             from ..inputs.options import with_options
 
-            words = with_options(config, words, model=model, data=data, is_resumed=resume is not None)
+            words = with_options(config, words, model=model, data=data, gpus=gpus, is_resumed=resume is not None)
     if resume is not None:
         with exit_on_signal():
             words = [*_job_overrides(resume, has_config=config is not None), *words]

@@ -1,4 +1,4 @@
-"""Converts the options `--model` and `--data` of `train`, `submit`, `plan` and `bench run` to overrides."""
+"""Converts the options `--model`, `--data` and `--gpus` of `train`, `submit`, `plan` and `bench run` to overrides."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ def with_options(
     *,
     model: str | None,
     data: str | Sequence[str] | None,
+    gpus: int | None = None,
     is_resumed: bool = False,
     locate: Callable[[str], str] = str,
     run_name: str | None = None,
@@ -34,6 +35,8 @@ def with_options(
     files = [data] if isinstance(data, str) else list(data or ())
     paths = {"model.path": model} | {f"data.train.{index}.path": file for index, file in enumerate(files)}
     words = [*overrides, *(as_override((key, locate(path))) for key, path in paths.items() if path is not None)]
+    if gpus is not None:
+        words.append(f"cluster.num_gpus={gpus}")
     if is_resumed or (model is None and not files):
         return words
     if own_value(config, "run.dir") is None and given_value(None, overrides, "run.dir") is None:

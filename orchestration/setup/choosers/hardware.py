@@ -29,8 +29,9 @@ def choose_gpu_layout(draft: Draft) -> None:
     config = draft.config if draft.with_learner else changed(draft.config, {"run.mode": "rollout_only"})
     if draft.machine.device != "cuda" or not draft.are_unset(*COUNT_SETTINGS):
         return
-    can_grow = config.cluster.can_grow and not draft.machine.described
-    gpus = MAX_AUTO_GPUS if can_grow else min(draft.machine.num_gpus, MAX_AUTO_GPUS)
+    gpus = config.cluster.num_gpus or MAX_AUTO_GPUS
+    if not config.cluster.can_grow:  # The checks refuse a `cluster.num_gpus` that the machine lacks.
+        gpus = min(gpus, draft.machine.num_gpus)
     colocate = None if draft.are_unset("cluster.colocate") else config.cluster.colocate
     draft.add(choices_of(usual_layout(config, gpus, colocate).settings, f"the run can use {counted(gpus, 'GPU')}"))
 

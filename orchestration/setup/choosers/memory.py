@@ -8,15 +8,19 @@ from itertools import product
 
 from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 
+from ...planning.capacity import MemoryLimit
 from ...planning.fit_suggestions import LORA_RANK, with_long_prompts
 from ...planning.gpu_budget import kv_bytes_per_token
-from ...planning.layout import COUNT_SETTINGS, WIDTH, layouts, num_gpus
+from ...planning.layout import COUNT_SETTINGS, WIDTH, layouts, num_gpus, usual_layout
 from ...planning.memory import FLOAT, GIB, HALF
 from ...planning.shape import ModelShape
 from .draft import Draft
 
 CHECKPOINTING = Choice("learner.gradient_checkpointing", True, "the run does not fit in memory without it")
+GPU_COUNTS = (2, 4, 8, 16, 32, 64, 128, 256)
+"""The numbers of GPUs that are suggested for full training."""
 MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""
 
@@ -33,32 +37,47 @@ def choose_checkpointing(draft: Draft) -> None:
 
 def choose_memory_settings(draft: Draft) -> None:
     """Choose the mildest changes with which the run fits. If nothing helps, the checks refuse the run."""
-    config, limit = draft.config, draft.limit
+    limit = draft.limit
     if limit is None:
         return
-    lora = [Choice("learner.lora.rank", LORA_RANK, "training all weights does not fit in memory")]
-    sharded = [Choice("learner.zero_stage", 3, "a learner rank has no room for all weights")]
     offloads: list[list[Choice]] = [[]]
-    places: list[list[Choice]] = [[]]
-    if limit.hardware:
+    if limit.hardware and draft.are_unset("learner.offload"):
         offloads += [[Choice("learner.offload", what, "the GPUs are too small")] for what in ("optimizer", "all")]
-        if draft.are_unset(WIDTH, *COUNT_SETTINGS):
-            places += _wider_samplers(config, limit.shape)
-    # The last factor changes first, so offload is the last resort.
-    for offload, method, place, stage, passes in product(
-        offloads, ([], lora), places, ([], sharded), pass_choices(config)
-    ):
-        choices = [*method, *offload, *stage, *passes]
-        after = with_choices(config, [*place, *choices])
-        if draft.are_unset(*(choice.setting for choice in choices)) and not after.problems() and limit.fits(after):
-            draft.add([*place, *choices])
+    methods: list[dict[str, int]] = [{}, draft.unset({"learner.lora.rank": LORA_RANK})]
+    for offload, lora in product(offloads, methods):  # Offload is the last resort.
+        choices = _first_fit(draft, changed(with_choices(draft.config, offload), lora), limit)
+        if choices is not None:
+            draft.add([*(choices_of(lora, _reason_for_lora(draft, limit)) if lora else ()), *offload, *choices])
             return
 
 
-def _wider_samplers(config: RunConfig, shape: ModelShape) -> Iterator[list[Choice]]:
-    """Yield layouts of the same GPUs with tensor-parallel samplers."""
+def _first_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Choice] | None:
+    """Return the mildest samplers, ZeRO stage and micro-batches with which `config` fits, or None if there are none."""
+    sharded = [Choice("learner.zero_stage", 3, "a learner rank has no room for all weights")]
+    places: list[list[Choice]] = [[]]
+    if limit.hardware and draft.are_unset(WIDTH, *COUNT_SETTINGS):
+        places += _wider_samplers(config, limit.shape, limit.hardware.gpus_per_node)
+    for place, stage, passes in product(places, ([], sharded), pass_choices(config)):
+        choices = [*stage, *passes]
+        after = with_choices(config, [*place, *choices])
+        if draft.are_unset(*(choice.setting for choice in choices)) and not after.problems() and limit.fits(after):
+            return [*place, *choices]
+    return None
+
+
+def _reason_for_lora(draft: Draft, limit: MemoryLimit) -> str:
+    config, reason = draft.config, "training all weights does not fit in memory"
+    for gpus in GPU_COUNTS if limit.hardware and draft.are_unset(*COUNT_SETTINGS) else ():
+        larger = usual_layout(config, gpus, config.cluster.colocate).apply(config)
+        if gpus > num_gpus(config) and _first_fit(draft, larger, limit) is not None:
+            return f"{reason} (it would with --gpus {gpus})"
+    return reason
+
+
+def _wider_samplers(config: RunConfig, shape: ModelShape, gpus_per_node: int) -> Iterator[list[Choice]]:
+    """Yield layouts with tensor-parallel samplers. A size that does not divide the run's GPUs leaves some unused."""
     for layout in layouts(config, shape, num_gpus(config), config.cluster.colocate):
-        if layout.width > 1 and num_gpus(layout.apply(config)) == num_gpus(config):
+        if 1 < layout.width <= gpus_per_node and num_gpus(layout.apply(config)) <= num_gpus(config):
             yield choices_of(layout.settings, "a sampler does not fit on one GPU")
 
 
