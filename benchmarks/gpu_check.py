@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import ConfigError, DataError, QuorumError, ResourceError, StageError
-from quorum.orchestration.cluster.diagnostics import cuda_devices, refuse_unsupported_versions
+from quorum.orchestration.cluster.diagnostics import refuse_unsupported_versions
+from quorum.orchestration.cluster.gpus import cuda_devices
 from quorum.utils.result_line import describe_machine, versions
 from quorum.utils.storage import write_atomic
 

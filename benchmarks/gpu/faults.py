@@ -15,7 +15,7 @@ from quorum.api import train
 from quorum.configs.load import load_config
 from quorum.errors import Interrupted, ResourceError
 from quorum.orchestration.cluster.actors import ActorsRequest, RunActors, open_run_actors
-from quorum.orchestration.cluster.diagnostics import Gpu, cuda_devices
+from quorum.orchestration.cluster.gpus import Gpu, cuda_devices
 from quorum.orchestration.planning.fit_suggestions import Hardware, memory_shortfalls
 from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.checkpoint import checkpoint_steps

@@ -16,7 +16,7 @@ from quorum.types import Role
 from quorum.utils.machine import memory_bytes
 from quorum.utils.storage import nearest_folder
 
-from ..cluster.diagnostics import BFLOAT16_CAPABILITY, Gpu
+from ..cluster.gpus import BFLOAT16_CAPABILITY, Gpu
 from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
 from ..records.group_table import GroupFile, closed_files
 from .estimate import Planner, faster_layout, fp8_note
@@ -25,6 +25,7 @@ from .fit_suggestions import (
     HOST_HEADROOM,
     LORA_RANK,
     LORA_RATE,
+    TCP_NETWORK,
     Hardware,
     explain_memory_shortfall,
     format_overrides,
@@ -217,7 +218,7 @@ def memory_limit(
     if not config.rollout.uses_vllm or is_negligible(model.num_parameters):
         return None
     if plan.device == "cuda":
-        if config.cluster.can_grow or (known := _largest(config, plan, gpus)) is None:
+        if (known := _largest(config, plan, gpus)) is None:
             return None
         return gpu_limit(*known, _with_mode_of(config, plan).run.mode)
     if config.cluster.address != "local":
@@ -242,11 +243,13 @@ def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> t
 
     Both lists are empty if the size of the GPUs or of the model is unknown.
     """
-    known = None if config.cluster.can_grow else _largest(config, plan, gpus)
+    known = _largest(config, plan, gpus)
     if known is None:
         return [], []
     config, (shape, room) = _with_mode_of(config, plan), known
     too_large = explain_memory_shortfall(config, shape, room)
+    if too_large and plan.can_grow and (plan.selectors or len(gpus) < plan.total_gpus):
+        return [], [f"The run fits only if new nodes have GPUs larger than {room.gpu_bytes / GB:.1f} GB. {too_large}"]
     if too_large and memory_shortfalls(with_long_prompts(config), shape, room):
         raise ResourceError(f"The run does not fit on GPUs of {room.gpu_bytes / GB:.1f} GB. {too_large}")
     lines = [f"GPUs of {room.gpu_bytes / GB:.1f} GB"]
@@ -258,6 +261,9 @@ def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> t
         return lines, [f"If its prompts are short, the run may have to restart with smaller micro-batches. {too_large}"]
     if room.device is None or config.run.mode != "train":
         return lines, []
+    if room.network and plan.total_gpus > room.gpus_per_node:
+        lines.append(f"the nodes have no RDMA devices, so the plan assumes {8 * room.network / GB:.0f} Gbit/s per node")
+    room = replace(room, gpus=plan.total_gpus)  # Another note reports unused GPUs.
     notes = faster_layout(config, shape, room), fp8_note(config, Planner(shape, room))
     return lines, [note for note in notes if note]
 
@@ -278,7 +284,9 @@ def _largest(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tupl
     Return None if there are too few GPUs, or if the size of the GPUs or of the model is unknown.
     """
     by_size = sorted(gpus, key=_size, reverse=True)
-    if not 0 < plan.total_gpus <= len(gpus) or (smallest := _size(by_size[plan.total_gpus - 1])) == math.inf:
+    if plan.can_grow:  # The nodes that an autoscaler adds are assumed to be like the largest existing one.
+        by_size = by_size[:1] * (plan.total_gpus - len(gpus)) + by_size
+    if not 0 < plan.total_gpus <= len(by_size) or (smallest := _size(by_size[plan.total_gpus - 1])) == math.inf:
         return None
     try:
         shape = read_shape(config.model)
@@ -294,6 +302,7 @@ def _largest(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tupl
         gpus_per_node=max(gpu.gpus_on_host or MAX_AUTO_GPUS for gpu in usable),
         device=device,
         host_bytes=max(gpu.host_bytes or math.inf for gpu in usable),
+        network=TCP_NETWORK if any(gpu.has_rdma is False for gpu in usable) else None,
         # Ray can put a sampler on any node, so its size must suit all of them.
         nvlink_gpus=math.gcd(*((gpu.gpus_on_host or 1) if gpu.has_nvlink else 1 for gpu in gpus)),
     )

@@ -28,6 +28,8 @@ from .shape import Device, ModelShape
 GB = 1e9
 NETWORK = 50e9
 """The assumed bandwidth between nodes in bytes per second and GPU (400 Gbit/s)."""
+TCP_NETWORK = 25e9 / 8
+"""The assumed bandwidth of a whole node without RDMA, in bytes per second (25 Gbit/s)."""
 HOST_HEADROOM = 0.95
 """The fraction of a machine's memory that a run may fill. Ray kills processes above it."""
 FULL_RATE, LORA_RATE, LORA_RANK = 2e-6, 5e-5, 16

@@ -12,7 +12,8 @@ from quorum.errors import ResourceError
 from quorum.types import Device
 from quorum.utils.terminal import counted
 
-from ..cluster.diagnostics import Gpu, cluster_gpus, cuda_devices, has_bfloat16_units, usable_cores
+from ..cluster.diagnostics import has_bfloat16_units, usable_cores
+from ..cluster.gpus import Gpu, cluster_gpus, visible_gpus
 from ..cluster.resources import ResourcePlan, make_plan, resolve_device
 from ..cluster.running_cluster import nodes_at, processors_of, total_resources
 from ..planning.fit_suggestions import Hardware
@@ -83,7 +84,7 @@ def detect_machine(config: RunConfig) -> Machine:
     nodes = nodes_at(address)
     device, local_gpus = resolve_device(config, total_resources(nodes))
     if nodes is None:
-        gpus = cuda_devices()[:local_gpus] if local_gpus else ()
+        gpus = visible_gpus()[:local_gpus] if local_gpus else ()
         return Machine(device, local_gpus, gpus, cores=usable_cores(), has_bfloat16=has_bfloat16_units())
     if device == "cuda":
         gpus = tuple(cluster_gpus(address, nodes))

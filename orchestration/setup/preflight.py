@@ -24,7 +24,8 @@ from quorum.voting.resolve import check as check_voting
 from quorum.voting.rewards.reward_functions import load_functions
 from quorum.voting.rewards.subset import stop_problems
 
-from ..cluster.diagnostics import Gpu, blocking_problems, detect_device
+from ..cluster.diagnostics import blocking_problems, detect_device
+from ..cluster.gpus import Gpu
 from ..cluster.nodes import unneeded_packages
 from ..cluster.resources import ResourcePlan, Teacher
 from ..guard.guard import make_detectors

@@ -19,7 +19,7 @@ from ..config_loader import load_run_config
 from .choosers.draft import Draft
 from .choosers.evaluation_schedule import choose_evaluation
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
-from .choosers.memory import choose_checkpointing, choose_cpu_cache, choose_memory_settings
+from .choosers.memory import choose_checkpointing, choose_cpu_cache, choose_for_unknown_gpus, choose_memory_settings
 from .choosers.speed import choose_fastest_layout
 from .choosers.token_limits import choose_token_limits
 from .choosers.training import choose_equivalence, choose_large_batch, choose_learning_rate, choose_small_batch
@@ -30,6 +30,7 @@ ALL, AUTO, NOT_AUTO = {True, False}, {True}, {False}
 CHOOSERS = (
     (choose_gpu_layout, ALL),
     (choose_cpu_defaults, ALL),
+    (choose_for_unknown_gpus, ALL),
     (choose_checkpointing, NOT_AUTO),
     (choose_gpu_dtypes, AUTO),
     (choose_token_limits, AUTO),

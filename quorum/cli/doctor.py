@@ -65,7 +65,8 @@ def doctor(
 
 def first_run_command() -> str:
     """Return the demo command for this machine. It uses float32 if a GPU does not support bfloat16."""
-    from quorum.orchestration.cluster.diagnostics import FLOAT32_SETTINGS, cuda_devices, detect_device
+    from quorum.orchestration.cluster.diagnostics import FLOAT32_SETTINGS, detect_device
+    from quorum.orchestration.cluster.gpus import cuda_devices
 
     command = FIRST_RUN[detect_device()]
     if any(gpu.lacks_bfloat16 for gpu in cuda_devices()):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quorum.orchestration.cluster.diagnostics import cuda_devices
+from quorum.orchestration.cluster.gpus import cuda_devices
 from quorum.orchestration.monitoring.metrics import read_metrics
 from tests.support.integration.run_helpers import Finished, quorum
 

@@ -31,8 +31,8 @@ from quorum.learner.sync.transfer import TransferResult
 from quorum.learner.zero import ZeroEngine
 from quorum.orchestration.cluster import actors
 from quorum.orchestration.cluster.cluster import Cluster
-from quorum.orchestration.cluster.diagnostics import Gpu
 from quorum.orchestration.cluster.fleet import Place, Places
+from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.planning import memory as planner
 from quorum.orchestration.planning.gpu_budget import HEADROOM, RUNTIME_BYTES, sampler_memory
 from quorum.registry import Entry, Options
@@ -412,7 +412,7 @@ class GpuNode:
             "torch.cuda.device_count": lambda: len(self.gpus),
             "torch.cuda.mem_get_info": lambda: (SimulatedRank.current.rank.gpu.free_bytes, self.gpus[0].total_bytes),
             "torch.cuda.empty_cache": SimulatedRank.empty_cache,
-            "quorum.orchestration.setup.machine.cuda_devices": lambda: listed,
+            "quorum.orchestration.setup.machine.visible_gpus": lambda: listed,
             "quorum.orchestration.setup.preflight.blocking_problems": lambda *_: [],
             "quorum.orchestration.planning.capacity._sizes_on_disk": lambda *_: None,  # Skips the disk check.
             "quorum.orchestration.planning.capacity.read_shape": lambda model: self.shape,

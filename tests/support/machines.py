@@ -4,7 +4,7 @@ import json
 import shutil
 from functools import cache
 
-from quorum.orchestration.cluster.diagnostics import Gpu
+from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.planning.shape import read_shape
 from tests.support.integration.run_helpers import ROOT
 from tests.support.published_models import sizes_of
@@ -21,7 +21,7 @@ def use_machine(monkeypatch, gpus=(), cores=2, has_bfloat16=False, host_bytes=24
     """Make every run detect this machine."""
     monkeypatch.setattr("torch.cuda.device_count", lambda: len(gpus))
     replaced = {
-        "setup.machine.cuda_devices": lambda: gpus,
+        "setup.machine.visible_gpus": lambda: gpus,
         "setup.machine.usable_cores": lambda: cores,
         "setup.machine.has_bfloat16_units": lambda: has_bfloat16,
         "planning.capacity.memory_bytes": lambda: (host_bytes, host_bytes),

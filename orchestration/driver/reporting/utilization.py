@@ -15,8 +15,8 @@ from quorum.rollout.handle import SamplerHandle
 from quorum.types import ScoreReceipt
 
 from ...cluster.actors import RunActors
-from ...cluster.diagnostics import ACCELERATOR
 from ...cluster.forecast import StepLoad
+from ...cluster.gpus import ACCELERATOR
 from ...cluster.resources import ResourcePlan
 from ...planning.shape import count_parameters, known_device
 

@@ -25,6 +25,12 @@ MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""
 
 
+def choose_for_unknown_gpus(draft: Draft) -> None:
+    """Save memory if an autoscaling cluster has no GPU yet, so that the run cannot be fitted to one."""
+    if draft.machine.device == "cuda" and not draft.machine.num_gpus and draft.with_learner:
+        draft.propose({CHECKPOINTING.setting: True}, "the cluster has no GPU node yet whose memory could be checked")
+
+
 def choose_checkpointing(draft: Draft) -> None:
     """Choose gradient checkpointing if the run fits only with it."""
     if not draft.are_unset(CHECKPOINTING.setting) or draft.limit is None:

@@ -30,7 +30,7 @@ from quorum.errors import DataError
 from quorum.learner.batching import RankBatchPlan
 from quorum.learner.micro_batches import computed_tokens
 from quorum.learner.rank import RankSettings
-from quorum.orchestration.cluster.diagnostics import Gpu
+from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.planning.gpu_budget import sampler_memory
 from quorum.orchestration.planning.shape import PUBLISHED, make_shape, model_sizes
 from tests.support.worker_processes import left_after

@@ -18,6 +18,7 @@ from quorum.offline.determinism import COMPLETIONS_PER_PROMPT, MAX_PROMPT_TOKENS
 from quorum.orchestration.cluster import diagnostics
 from quorum.orchestration.cluster.actors import reserve_learner_only
 from quorum.orchestration.cluster.diagnostics import Check
+from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.cluster.running_cluster import nodes_at
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.fake import FakeEngine
@@ -103,7 +104,7 @@ def test_replay_and_export_refuse_an_old_deepspeed(tmp_path: Path, monkeypatch: 
 
 def test_cpu_stack_with_a_standard_torch_is_refused_only_for_a_gpu_run(monkeypatch: pytest.MonkeyPatch) -> None:
     installed_are(monkeypatch, pins("cpu") | {"torch": pins("cuda")["torch"]})
-    monkeypatch.setattr(diagnostics, "cuda_devices", lambda: [diagnostics.Gpu()])
+    monkeypatch.setattr(diagnostics, "cuda_devices", lambda: [Gpu()])
     assert diagnostics.blocking_problems("cpu") == []
     check = diagnostics.check_vllm("cuda")
     assert (check.status, check.fix) == ("missing", "quorum install cuda")

@@ -13,7 +13,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
 from quorum.errors import ResourceError
-from quorum.orchestration.cluster.diagnostics import Gpu, cluster_gpus, cuda_devices
+from quorum.orchestration.cluster.gpus import Gpu, cluster_gpus, cuda_devices
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.planning.capacity import (
     check_disk_space,
@@ -146,7 +146,7 @@ def test_cluster_gpus_are_sized_by_their_ray_type_if_the_nodes_do_not_answer(tmp
     def gpus_of(nodes):
         return cluster_gpus("head:6379", nodes)
 
-    monkeypatch.setattr("quorum.orchestration.cluster.diagnostics.ask_cluster", no_answer)
+    monkeypatch.setattr("quorum.orchestration.cluster.gpus.ask_cluster", no_answer)
     pytest.importorskip("transformers")
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
     sections = {"model": {"path": str(tmp_path)}, "cluster": {"address": "head:6379", "colocate": True}}

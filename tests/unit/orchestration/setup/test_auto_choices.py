@@ -14,7 +14,8 @@ from quorum.benchmarks.run import plan_layouts
 from quorum.configs.load import load_config
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError
-from quorum.orchestration.cluster.diagnostics import Check, Gpu, cuda_devices
+from quorum.orchestration.cluster.diagnostics import Check
+from quorum.orchestration.cluster.gpus import Gpu, cuda_devices
 from quorum.orchestration.planning.capacity import memory_limit
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.records.run_dir import RunDir
@@ -125,7 +126,7 @@ def use_gpu(monkeypatch, mib: int, host_gb: int, capability: float = 9.0) -> str
     """Give this machine one GPU, and return the override that selects it."""
     monkeypatch.setattr("torch.cuda.device_count", lambda: 1)
     monkeypatch.setattr(
-        "quorum.orchestration.setup.machine.cuda_devices",
+        "quorum.orchestration.setup.machine.visible_gpus",
         lambda: [Gpu("gpu", "", f"{mib} MiB", capability, host_gb * 1e9, 1)],
     )
     monkeypatch.setattr(preflight, "blocking_problems", lambda *_: [])
@@ -213,7 +214,7 @@ def test_a_driver_without_gpus_takes_the_layout_from_the_nodes(tmp_path, monkeyp
             own_gpu(tmp_path / "bin", on_node, count=size, linked=linked)
             rows += [astuple(replace(gpu, host_bytes=10**12)) for gpu in cuda_devices()]
     monkeypatch.setattr("quorum.orchestration.cluster.running_cluster.ask_cluster", lambda *_: nodes)
-    monkeypatch.setattr("quorum.orchestration.cluster.diagnostics.ask_cluster", lambda *_: rows)
+    monkeypatch.setattr("quorum.orchestration.cluster.gpus.ask_cluster", lambda *_: rows)
     monkeypatch.setattr(preflight, "check_disk_space", lambda *_: [])
     words = [*published(tmp_path, "Qwen/Qwen2.5-Math-7B"), "cluster.device=auto", "cluster.address=auto"]
     words.append("rollout.max_completion_tokens=3072")
@@ -229,7 +230,7 @@ def use_node(monkeypatch, gpus) -> str:
     word = use_gpu(monkeypatch, 0, 0)
     monkeypatch.setattr("torch.cuda.device_count", lambda: len(gpus))
     monkeypatch.setattr(
-        "quorum.orchestration.setup.machine.cuda_devices", lambda: [replace(gpu, host_bytes=10**12) for gpu in gpus]
+        "quorum.orchestration.setup.machine.visible_gpus", lambda: [replace(gpu, host_bytes=10**12) for gpu in gpus]
     )
     return word
 

@@ -1,0 +1,161 @@
+"""Finds the GPUs of a machine or cluster. It needs only the NVIDIA driver, and no CUDA build of a Python package."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import subprocess
+import sys
+import uuid
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple, dataclass, replace
+from pathlib import Path
+
+from quorum.errors import ResourceError
+from quorum.utils.machine import copy_environment, memory_bytes
+
+from .running_cluster import ask_cluster
+
+MIB = 1 << 20
+RDMA_DEVICES = Path("/dev/infiniband")
+"""This folder exists if a machine or container has InfiniBand, RoCE or EFA."""
+QUERY_SECONDS = 20
+BFLOAT16_CAPABILITY = 8.0
+"""The lowest compute capability for bfloat16 in vLLM and for FlashAttention in the learner (Ampere)."""
+ACCELERATOR = "accelerator_type:"
+"""The prefix of the Ray resource that names a node's GPU type."""
+
+
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    """One GPU as nvidia-smi or Ray describes it. Unknown fields are empty."""
+
+    name: str = ""
+    driver: str = ""
+    memory: str = ""
+    """Total memory with its unit, such as "81559 MiB"."""
+    capability: float | None = None
+    """CUDA compute capability."""
+    host_bytes: int | None = None
+    """Total memory of the machine that holds this GPU."""
+    gpus_on_host: int | None = None
+    has_nvlink: bool | None = None
+    """Whether NVLink connects every pair of GPUs on this GPU's machine, or None if that is unknown."""
+    has_rdma: bool | None = None
+    """Whether this GPU's machine has RDMA devices, without which NCCL reaches other nodes over TCP."""
+
+    @property
+    def lacks_bfloat16(self) -> bool:
+        return self.capability is not None and self.capability < BFLOAT16_CAPABILITY
+
+    @property
+    def num_bytes(self) -> float | None:
+        """The GPU's memory in bytes, or None if it was not reported."""
+        size, _, unit = self.memory.partition(" ")
+        return float(size) * MIB if unit == "MiB" and size.isdigit() else None
+
+
+def cuda_devices() -> tuple[Gpu, ...]:
+    """Return every GPU of this machine, or none if nvidia-smi does not answer."""
+    rows = _query_nvidia_smi("name", "driver_version", "memory.total")
+    # Old drivers reject a query that contains compute_cap, so it is asked for separately.
+    known = [float(value) for (value,) in _query_nvidia_smi("compute_cap") if re.fullmatch(r"\d+\.\d", value)]
+    capabilities = known if len(known) == len(rows) else [max(known, default=None)] * len(rows)
+    has_nvlink = _has_nvlink(len(rows)) if len(rows) > 1 else None
+    return tuple(
+        Gpu(name, driver, memory, capability, memory_bytes()[0], len(rows), has_nvlink, RDMA_DEVICES.exists())
+        for (name, driver, memory), capability in zip(rows, capabilities, strict=True)
+    )
+
+
+def visible_gpus() -> tuple[Gpu, ...]:
+    """Return the GPUs and MIG slices that this process can use, in CUDA's order.
+
+    nvidia-smi ignores CUDA_VISIBLE_DEVICES, and does not report a slice's memory. CUDA is therefore asked, in a
+    subprocess, because a process cannot fork safely after it has initialized CUDA.
+    """
+    listed = cuda_devices()
+    by_uuid = dict(zip((row[0] for row in _query_nvidia_smi("uuid")), listed, strict=False))
+    command = [sys.executable, "-P", "-c", f"import {__name__} as gpus; gpus.print_cuda_devices()"]
+    seen = re.findall(r"^(GPU-\S+) (\d+ MiB)$", _output_of(command), re.MULTILINE) if listed else []
+    if seen:
+        found = [replace(by_uuid.get(name, listed[0]), memory=memory) for name, memory in seen]
+    else:
+        by_name = {str(index): gpu for index, gpu in enumerate(listed)} | by_uuid
+        names = [name.strip() for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")]
+        found = [by_name[name] for name in names if name in by_name] or list(listed)
+    return tuple(replace(gpu, gpus_on_host=len(found)) for gpu in found)
+
+
+def print_cuda_devices() -> None:
+    """Print the UUID and the memory of each device that the CUDA driver offers."""
+    cuda = ctypes.CDLL("libcuda.so.1")
+    count = ctypes.c_int()
+    if cuda.cuInit(0) or cuda.cuDeviceGetCount(ctypes.byref(count)):
+        return
+    for index in range(count.value):
+        device, size, name = ctypes.c_int(), ctypes.c_size_t(), ctypes.create_string_buffer(16)
+        cuda.cuDeviceGet(ctypes.byref(device), index)
+        cuda.cuDeviceGetUuid(name, device)  # For a MIG slice, this version of the function names the whole GPU.
+        cuda.cuDeviceTotalMem_v2(ctypes.byref(size), device)
+        sys.stdout.write(f"GPU-{uuid.UUID(bytes=name.raw)} {size.value // MIB} MiB\n")
+
+
+def cluster_gpus(address: str, nodes: Sequence[Mapping[str, float]]) -> list[Gpu]:
+    """Return the GPUs of the running cluster at `address`. `nodes` holds the Ray resources of each node.
+
+    Ray reports only a GPU's type, which does not give its memory: an "A100" has 40 or 80 GB. Each GPU node is therefore
+    queried directly. If a query fails, all GPUs are returned without their memory size. No error is raised, because the
+    nodes are checked again when the run starts.
+    """
+    named = []
+    for node in nodes:
+        kind = next((name.removeprefix(ACCELERATOR) for name in node if name.startswith(ACCELERATOR)), "")
+        named += [Gpu(kind, gpus_on_host=int(node.get("GPU", 0)))] * int(node.get("GPU", 0))
+    if not named:
+        return []
+    try:
+        rows = ask_cluster(address, f"__import__('importlib').import_module('{__name__}').query_gpu_nodes()")
+    except ResourceError:
+        return named
+    return [Gpu(*row) for row in rows] if len(rows) == len(named) else named
+
+
+def query_gpu_nodes() -> list[tuple[object, ...]]:
+    """Return one tuple of `Gpu` field values for each GPU in the cluster. The caller must be connected to Ray.
+
+    Each tuple holds the constructor arguments of a `Gpu`, such as its name, driver version and memory size.
+    """
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    nodes = [node for node in ray.nodes() if node["Alive"] and node["Resources"].get("GPU")]
+    task = ray.remote(num_cpus=0)(visible_gpus)
+    places = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in nodes]
+    found = ray.get([task.options(scheduling_strategy=place).remote() for place in places], timeout=30)
+    offered = (gpus[: int(node["Resources"]["GPU"])] for node, gpus in zip(nodes, found, strict=True))
+    return [astuple(replace(gpu, gpus_on_host=len(gpus))) for gpus in offered for gpu in gpus]
+
+
+def _query_nvidia_smi(*fields: str) -> list[list[str]]:
+    """Query these fields and return one row per GPU. Return no rows if nvidia-smi is missing or fails."""
+    lines = _output_of(["nvidia-smi", f"--query-gpu={','.join(fields)}", "--format=csv,noheader"]).splitlines()
+    rows = [[value.strip() for value in line.split(",")] for line in lines]
+    return [row for row in rows if len(row) == len(fields)]
+
+
+def _has_nvlink(num_gpus: int) -> bool | None:
+    """Return whether each pair of GPUs has a cell like "NV18" in the topology matrix, or None without a matrix."""
+    matrix = _output_of(["nvidia-smi", "topo", "-m"])
+    return len(re.findall(r"\bNV\d+\b", matrix)) == num_gpus * (num_gpus - 1) if "GPU0" in matrix else None
+
+
+def _output_of(command: list[str]) -> str:
+    """Return the output of a command, which is empty if the program is missing or fails."""
+    try:
+        return subprocess.run(
+            command, capture_output=True, text=True, env=copy_environment(), timeout=QUERY_SECONDS, check=True
+        ).stdout
+    except (subprocess.SubprocessError, OSError):
+        return ""
