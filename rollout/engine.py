@@ -79,6 +79,8 @@ class SamplerSettings:
     """Largest fraction of each GPU's memory that the engine may use. None keeps the engine's default."""
     kv_cache_bytes: int | None = None
     """The size of the KV cache on each GPU. None gives the cache all memory that remains within `gpu_share`."""
+    max_sequences: int | None = None
+    """The most sequences that an engine on GPUs runs at once. None keeps the default."""
     initial_version: int = 0
     """The policy version that the sampler holds after loading `model`.
 

@@ -309,6 +309,7 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
         cpu_binding=_cpu_binding(config, slot, size.tensor_parallel_size) if is_bound else None,
         kv_cache_gib=config.cluster.kv_cache_gib,
         gpu_share=size.gpu_share,
+        max_sequences=size.max_sequences,
         kv_cache_bytes=size.kv_cache_bytes,
         sleeps=size.sleeps,
         weight_backend=resolve_backend(config, size.device),

@@ -64,6 +64,8 @@ class SamplerPlan:
     """Whether a colocated engine frees its GPU memory while the learner works."""
     wake_bytes: float = 0.0
     """The bytes that a colocated engine allocates on each GPU when it wakes, or 0 if they are unknown."""
+    max_sequences: int | None = None
+    """The most sequences that an engine on GPUs runs at once. None keeps the default."""
 
     @property
     def bundle(self) -> dict[str, float]:

@@ -339,7 +339,12 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
         cache = budget.kv_cache_bytes if is_size_certain else None
         wakes = budget.wake_bytes if colocate and is_size_certain else 0.0
         return replace(
-            sampler, gpu_share=budget.gpu_share, kv_cache_bytes=cache, sleeps=budget.sleeps, wake_bytes=wakes
+            sampler,
+            gpu_share=budget.gpu_share,
+            kv_cache_bytes=cache,
+            sleeps=budget.sleeps,
+            wake_bytes=wakes,
+            max_sequences=budget.max_sequences,
         )
 
     teacher = started_teacher(config)

@@ -170,10 +170,11 @@ def estimate_rates(
     reading = (prompt + mean / 2) * kv_bytes_per_token(shape, workers, width) / bandwidth
     computing = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_EFFICIENCY)
     sending = all_reduces * 2 * (1 - 1 / workers) * width * shape.hidden / device.link
+    gathering = (1 - 1 / workers) * FLOAT * shape.vocabulary / device.link  # Each worker receives all logits.
     latency = shape.layers * fitted.layer_seconds + all_reduces * ALL_REDUCE_SECONDS
     cost = DecodeCost(
         pass_seconds=width * shape.num_parameters / workers / speedup / bandwidth + latency,
-        token_seconds=max(reading + computing + sending, HOST_TOKEN_SECONDS),
+        token_seconds=max(reading + computing + sending + gathering, HOST_TOKEN_SECONDS),
         prefill_seconds=prompt * (computing + sending),
         max_running=max(1, sampler.concurrent_mean),
     )

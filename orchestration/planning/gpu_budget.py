@@ -35,6 +35,8 @@ RANK_BYTES, ENGINE_BYTES, REST_BYTES = 0.8e9, 1.8e9, 1.2e9
 RANK_BYTES is for one learner rank and ENGINE_BYTES for one inference engine. REST_BYTES covers Ray, the driver, the
 voting workers and the log writer together.
 """
+SHORT_SEQUENCE_TOKENS = 256
+"""An engine accepts no more sequences than its KV cache holds at this length."""
 BLOCK_TOKENS = 16
 """Tokens in one block of vLLM's KV cache on a GPU.
 
@@ -57,6 +59,8 @@ class SamplerMemory:
     """Whether the learner rank on the same GPU must move its optimizer state to the CPU during generation."""
     sleeps: bool
     """Whether the engine must free its memory while a learner rank on the same GPU trains."""
+    max_sequences: int
+    """The most sequences that the engine runs at once, passed as vLLM's `max_num_seqs`."""
     kv_bytes_per_token: float
     cached_tokens: int
     concurrent_full: int
@@ -102,11 +106,15 @@ def sampler_memory(
     rollout, options = config.rollout, {**DEVICE_DEFAULTS["cuda"], **config.rollout.engine.options}
     width, max_sequences = FLOAT if rollout.dtype == "float32" else HALF, int(options["max_num_seqs"])
     per_token = kv_bytes_per_token(shape, rollout.tensor_parallel_size, width)
-    fixed = _fixed_parts(config, shape, width, int(options["max_num_batched_tokens"]), max_sequences)
-    fixed_bytes = sum(part.num_bytes for part in fixed)
+    # vLLM keeps recurrent states in the cache, and enlarges the attention layers' blocks to the size of one state.
+    state_bytes = FLOAT * shape.recurrent_state * shape.layers / rollout.tensor_parallel_size
+    logit_bytes = 2 * FLOAT * shape.vocabulary  # Each tensor-parallel worker gathers all logits of a sequence.
+    fixed = _fixed_parts(config, shape, width, int(options["max_num_batched_tokens"]))
+    model_bytes = sum(part.num_bytes for part in fixed)
+    fixed_bytes = model_bytes + max_sequences * logit_bytes
     in_step, at_most = _concurrent_sequences(config, max_sequences)
     training, longest = config.max_training_len + BLOCK_TOKENS, config.max_model_len + BLOCK_TOKENS
-    step_cache = per_token * (max(in_step * training, longest) + BLOCK_TOKENS)
+    step_cache = per_token * (max(in_step * training, longest) + BLOCK_TOKENS) + in_step * state_bytes
     useful_cache = per_token * (at_most * longest + BLOCK_TOKENS)
     own_share, own_cache = options.get("gpu_memory_utilization"), options.get("kv_cache_memory_bytes")
     is_safe = "memory" in config.safe_parts and not own_share and not own_cache
@@ -120,21 +128,30 @@ def sampler_memory(
     beside_training = _share_beside_training(config, shape, device_bytes) if is_safe and is_colocated(config) else 0.0
     sleeps = offloads or wanted > beside_training * device_bytes
     share = share if sleeps else min(share, beside_training)
+    if "max_num_seqs" not in rollout.engine.options:
+        short = state_bytes + per_token * min(SHORT_SEQUENCE_TOKENS, longest)
+        held = own_cache / short if own_cache else (share * device_bytes - model_bytes) / (short + logit_bytes)
+        max_sequences = max(1, min(max_sequences, int(held)))
+        fixed_bytes = model_bytes + max_sequences * logit_bytes
     room = max(0.0, share * device_bytes - fixed_bytes)
-    has_recurrent_layers = shape.kv_layers < shape.layers  # vLLM keeps their state in the cache too, in larger blocks.
+    has_recurrent_layers = shape.kv_layers < shape.layers
     cache = own_cache or (room if own_share or is_safe or has_recurrent_layers else min(room, useful_cache))
-    tokens = int(cache / per_token)
+
+    def concurrent(tokens: float) -> int:
+        return min(max_sequences, int(cache / (state_bytes + tokens * per_token)))
+
     return SamplerMemory(
-        memory=Memory.of([*fixed, Part("KV cache", cache)]),
+        memory=Memory.of([*fixed, Part("logits", max_sequences * logit_bytes), Part("KV cache", cache)]),
         limit_bytes=fixed_bytes + cache,
         gpu_share=share,
         kv_cache_bytes=int(cache) if own_cache or cache < room else None,
         offloads_learner=offloads,
         sleeps=sleeps,
         kv_bytes_per_token=per_token,
-        cached_tokens=tokens,
-        concurrent_full=min(max_sequences, tokens // config.max_model_len),
-        concurrent_mean=min(max_sequences, int(tokens / (config.data.max_prompt_tokens / 2 + mean_completion_tokens))),
+        max_sequences=max_sequences,
+        cached_tokens=int(cache / per_token),
+        concurrent_full=concurrent(config.max_model_len),
+        concurrent_mean=concurrent(config.data.max_prompt_tokens / 2 + mean_completion_tokens),
     )
 
 
@@ -155,16 +172,15 @@ def _share_beside_training(config: RunConfig, shape: ModelShape, gpu_bytes: floa
     return math.floor(100 * (HEADROOM - (rank + transfer_bytes(config, shape).receiver) / gpu_bytes)) / 100
 
 
-def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens: int, sequences: int) -> list[Part]:
-    """Return a sampler's GPU allocations other than the KV cache: weights, activations, logits and runtime overhead.
+def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens: int) -> list[Part]:
+    """Return a sampler's GPU allocations that do not grow with its number of sequences.
 
-    `width` is the bytes per element. `batch_tokens` and `sequences` are vLLM's limits for one forward pass.
+    `width` is the bytes per element. `batch_tokens` is vLLM's limit for one forward pass.
     """
     workers = config.rollout.tensor_parallel_size
     return [
         Part("weights", width * shape.num_parameters / workers),
         Part("activations of one pass", batch_tokens * width * (2 * shape.intermediate / workers + 4 * shape.hidden)),
-        Part("logits", 2 * FLOAT * sequences * shape.vocabulary / workers),
         Part("runtime", RUNTIME_BYTES),
     ]
 

@@ -135,7 +135,7 @@ def _step_line(plan: Estimate, name: str, step: Step) -> str:
 def as_json(plan: Estimate) -> dict[str, Any]:
     """Return the plan as JSON-compatible values, with sizes in bytes and times in seconds."""
     sampler, learner = plan.sampler, plan.learner
-    counts = ("kv_bytes_per_token", "cached_tokens", "concurrent_full", "concurrent_mean")
+    counts = ("kv_bytes_per_token", "cached_tokens", "concurrent_full", "concurrent_mean", "max_sequences")
     return {
         "model": plan.shape.name,
         "num_parameters": plan.shape.num_parameters,

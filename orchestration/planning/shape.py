@@ -42,6 +42,8 @@ class ModelShape:
     """The number of layers with a KV cache. Sliding-window layers are counted as if they cached every token."""
     used_experts: float = 1.0
     """In a mixture-of-experts model, the fraction of the experts that each token is routed to. Otherwise 1."""
+    recurrent_state: int = 0
+    """The number of elements that one recurrent layer, such as linear attention, keeps for each sequence."""
 
     @cached_property
     def num_parameters(self) -> int:
@@ -191,6 +193,16 @@ def _used_experts(text: Any) -> float:
     return min(1.0, used / num_experts) if num_experts and used else 1.0
 
 
+def _recurrent_state(text: Any) -> int:
+    """Return the size of one layer's state matrices in a Gated DeltaNet or Mamba-2 model, and otherwise 0."""
+    dimensions = (
+        ("linear_num_value_heads", "linear_key_head_dim", "linear_value_head_dim"),
+        ("mamba_n_heads", "mamba_d_head", "mamba_d_state"),
+        ("mamba_num_heads", "mamba_head_dim", "ssm_state_size"),
+    )
+    return max(math.prod(getattr(text, name, None) or 0 for name in names) for names in dimensions)
+
+
 def build_on_meta_device(config: Any, name: str, *, trust_remote_code: bool = False) -> Any:
     """Build a causal language model whose parameters have shapes but no data. `name` is used in errors.
 
@@ -235,6 +247,7 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         vocabulary=text.vocab_size,
         parameters=tuple((name, tuple(parameter.shape)) for name, parameter in model.named_parameters()),
         linears=linear_layers(model),
+        recurrent_state=_recurrent_state(text) if set(kinds) - {*KV_CACHE_LAYER_TYPES, "attention"} else 0,
         used_experts=_used_experts(text),
         kv_layers=sum(kind in KV_CACHE_LAYER_TYPES for kind in kinds) if kinds else text.num_hidden_layers,
     )

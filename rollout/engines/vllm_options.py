@@ -171,7 +171,11 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
 
 def _gpu_memory_arguments(settings: SamplerSettings) -> dict[str, Any]:
     # A limit that is not set keeps vLLM's default.
-    limits = {"gpu_memory_utilization": settings.gpu_share, "kv_cache_memory_bytes": settings.kv_cache_bytes}
+    limits = {
+        "gpu_memory_utilization": settings.gpu_share,
+        "kv_cache_memory_bytes": settings.kv_cache_bytes,
+        "max_num_seqs": settings.max_sequences,
+    }
     colocated = {"gpu_memory_utilization": UNPLANNED_COLOCATED_SHARE, "enable_sleep_mode": settings.sleeps}
     return (colocated if settings.shares_device else {}) | {name: value for name, value in limits.items() if value}
 
