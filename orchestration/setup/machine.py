@@ -72,8 +72,8 @@ class Machine:
             raise ResourceError(f"{given}, but {where} has {counted(self.num_gpus, 'GPU')}. Lower --gpus{wait}.")
         if (needed := num_gpus(config)) > wanted:
             raise ResourceError(
-                f"{given}, but the run's samplers and learner ranks need {needed} GPUs. Pass --gpus {needed}, or remove "
-                "the settings that need more, such as rollout.num_samplers, learner.num_ranks or "
+                f"{given}, but the run's samplers and learner ranks need {needed} GPUs. Pass --gpus {needed}, or "
+                "remove the settings that need more, such as rollout.num_samplers, learner.num_ranks or "
                 "rollout.max_off_policy_steps."
             )
 

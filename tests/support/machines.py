@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import astuple
 from functools import cache
 
 from quorum.orchestration.cluster.gpus import Gpu
@@ -12,9 +13,9 @@ from tests.support.published_models import sizes_of
 cached_shape = cache(read_shape)
 
 
-def gpus_of(name, mib, count, capability=9.0, has_nvlink=True):
+def gpus_of(name, mib, count, capability=9.0, has_nvlink=True, has_rdma=True):
     """Return the GPUs of nodes that have up to eight each, and 2 TB of host memory."""
-    return [Gpu(name, "", f"{mib} MiB", capability, 2 * 10**12, min(count, 8), has_nvlink)] * count
+    return [Gpu(name, "", f"{mib} MiB", capability, 2 * 10**12, min(count, 8), has_nvlink, has_rdma)] * count
 
 
 def use_machine(monkeypatch, gpus=(), cores=2, has_bfloat16=False, host_bytes=24e9):
@@ -25,10 +26,20 @@ def use_machine(monkeypatch, gpus=(), cores=2, has_bfloat16=False, host_bytes=24
         "setup.machine.usable_cores": lambda: cores,
         "setup.machine.has_bfloat16_units": lambda: has_bfloat16,
         "planning.capacity.memory_bytes": lambda: (host_bytes, host_bytes),
+        "setup.preflight.blocking_problems": lambda *_: [],
+        "setup.preflight.check_disk_space": lambda *_: [],
         "planning.capacity.read_shape": cached_shape,
     }
     for name, value in replaced.items():
         monkeypatch.setattr(f"quorum.orchestration.{name}", value)
+
+
+def use_cluster(monkeypatch, gpus):
+    """Make every run with `cluster.address=auto` detect a head node and the nodes of these GPUs."""
+    per_node = gpus[0].gpus_on_host if gpus else 1
+    nodes = [{"CPU": 8.0}] + [{"CPU": 96.0, "GPU": float(per_node)}] * (len(gpus) // per_node)
+    monkeypatch.setattr("quorum.orchestration.cluster.running_cluster.ask_cluster", lambda *_: nodes)
+    monkeypatch.setattr("quorum.orchestration.cluster.gpus.ask_cluster", lambda *_: list(map(astuple, gpus)))
 
 
 def inputs_for(folder, model):
