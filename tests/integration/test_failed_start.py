@@ -1,10 +1,8 @@
 """Tests that a component's startup failure ends the run with its cause and the location of the logs."""
 
 import asyncio
-import json
 import os
 import re
-import shutil
 from pathlib import Path
 
 import pytest
@@ -16,7 +14,6 @@ from quorum.rollout.engines.vllm_options import VllmOptions
 from tests.support.integration.run_helpers import ROOT, SIMULATED, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
-ODD_HEADS = {"hidden_size": 96, "num_attention_heads": 4, "num_key_value_heads": 4, "head_dim": 24}
 IN_ACTORS_ALONE = """
 import sys
 if sys.argv[0].endswith("default_worker.py"):
@@ -25,15 +22,10 @@ if sys.argv[0].endswith("default_worker.py"):
 
 
 @pytest.mark.xdist_group("engine")
-def test_unsupported_model_reports_the_engine_error(tmp_path):
-    from transformers import LlamaConfig, LlamaForCausalLM
-
-    shape = json.loads((ROOT / "data/demo/base/config.json").read_text())
-    model = shutil.copytree(ROOT / "data/demo/base", tmp_path / "model")
-    config = LlamaConfig(vocab_size=shape["vocab_size"], intermediate_size=64, num_hidden_layers=1, **ODD_HEADS)
-    LlamaForCausalLM(config).save_pretrained(model)
-    settings = SamplerSettings(sampler_id="s", model=str(model), max_model_len=64, kv_cache_gib=0.25)
-    with pytest.raises(ResourceError, match="head_dim=24"):
+def test_failure_in_the_engine_process_reports_its_cause():
+    model, options = str(ROOT / "data/demo/base"), {"kv_cache_dtype": "fp8"}
+    settings = SamplerSettings(sampler_id="s", model=model, max_model_len=64, kv_cache_gib=0.25, engine_options=options)
+    with pytest.raises(ResourceError, match="kv_cache_dtype=fp8 cannot be used on a CPU"):
         asyncio.run(VllmEngine(settings, VllmOptions()).start())
 
 
