@@ -50,6 +50,7 @@ WITHOUT_SIDE_EFFECTS = (
     "run.copy_to=",
     "rollout.autoscale=null",
     "rollout.min_samplers=1",
+    "learner.schedule=constant",  # A benchmark can take more steps than the schedule covers.
 )
 """Overrides that turn off work between steps, writes to outside services, and automatic scaling."""
 WORKLOAD = ("rollout.prompts_per_step", "rollout.completions_per_prompt", "learner.lora.rank")
@@ -154,9 +155,12 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
             )
         return [Layout(resolve(source, [*overrides, *WITHOUT_SIDE_EFFECTS]).config, ())]
     is_colocated = base.cluster.colocate and run.machine is not None and run.machine.device == "cuda"
+    ranks = base.learner.num_ranks
+    if samplers and base.cluster.num_gpus and any(choice.setting == "learner.num_ranks" for choice in run.choices):
+        ranks = max(1, min(ranks, base.cluster.num_gpus - max(samplers) * base.rollout.tensor_parallel_size))
     layouts = []
     for count in sorted(set(samplers or [base.rollout.num_samplers]), reverse=True):
-        num_ranks = count * base.rollout.tensor_parallel_size if is_colocated else base.learner.num_ranks
+        num_ranks = count * base.rollout.tensor_parallel_size if is_colocated else ranks
         words = tuple(format_overrides(base, {"rollout.num_samplers": count, "learner.num_ranks": num_ranks}).split())
         layouts.append(Layout(resolve(source, [*overrides, *WITHOUT_SIDE_EFFECTS, *words]).config, words))
     return layouts

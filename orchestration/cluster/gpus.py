@@ -44,6 +44,8 @@ class Gpu:
     """Whether NVLink connects every pair of GPUs on this GPU's machine, or None if that is unknown."""
     has_rdma: bool | None = None
     """Whether this GPU's machine has RDMA devices, without which NCCL reaches other nodes over TCP."""
+    labels: Mapping[str, str] | None = None
+    """The Ray labels of this GPU's node."""
 
     @property
     def lacks_bfloat16(self) -> bool:
@@ -134,8 +136,11 @@ def query_gpu_nodes() -> list[tuple[object, ...]]:
     task = ray.remote(num_cpus=0)(visible_gpus)
     places = [NodeAffinitySchedulingStrategy(node["NodeID"], soft=False) for node in nodes]
     found = ray.get([task.options(scheduling_strategy=place).remote() for place in places], timeout=30)
-    offered = (gpus[: int(node["Resources"]["GPU"])] for node, gpus in zip(nodes, found, strict=True))
-    return [astuple(replace(gpu, gpus_on_host=len(gpus))) for gpus in offered for gpu in gpus]
+    rows = []
+    for node, gpus in zip(nodes, found, strict=True):
+        offered = gpus[: int(node["Resources"]["GPU"])]
+        rows += [astuple(replace(gpu, gpus_on_host=len(offered), labels=node["Labels"])) for gpu in offered]
+    return rows
 
 
 def _query_nvidia_smi(*fields: str) -> list[list[str]]:

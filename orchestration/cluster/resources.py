@@ -289,8 +289,8 @@ class ResourcePlan:
             return ""
         return (
             f"The run uses {self.total_gpus} of the {self.available_gpus} available GPUs, and leaves "
-            f"{self.available_gpus - self.total_gpus} unused. To use all, pass --gpus {self.available_gpus}, and leave "
-            "rollout.num_samplers and learner.num_ranks unset."
+            f"{self.available_gpus - self.total_gpus} unused. To use all, pass --gpus {self.available_gpus}. If your "
+            "configuration sets rollout.num_samplers or learner.num_ranks, raise those instead."
         )
 
     def _placement(self) -> str:

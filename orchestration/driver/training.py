@@ -89,7 +89,7 @@ def run_training(
         run_dir = (
             RunDir.create(resolved, checked.prompts_hash, overrides)
             if run.resumed is None
-            else RunDir.resume(run.resumed, resolved, overrides)
+            else RunDir.resume(run.resumed, resolved, [*overrides, *(choice.override for choice in run.choices)])
         )
         with (
             Display(resolved, run_dir.path, live=live) as display,

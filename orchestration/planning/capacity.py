@@ -232,7 +232,7 @@ def memory_limit(
 
 
 def gpu_limit(shape: ModelShape, room: Hardware, mode: str) -> MemoryLimit:
-    """Return the memory limit of a run that starts the actors of the `run.mode` `mode` on the GPUs of `room`."""
+    """Return the GPU memory limit of a run. `mode` replaces `run.mode` in the estimate."""
     return MemoryLimit(
         shape, room.gpu_bytes, lambda one: not memory_shortfalls(changed(one, {"run.mode": mode}), shape, room), room
     )
@@ -247,6 +247,7 @@ def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> t
     if known is None:
         return [], []
     config, (shape, room) = _with_mode_of(config, plan), known
+    room = replace(room, gpus=config.cluster.num_gpus or room.gpus)
     too_large = explain_memory_shortfall(config, shape, room)
     if too_large and plan.can_grow and (plan.selectors or len(gpus) < plan.total_gpus):
         return [], [f"The run fits only if new nodes have GPUs larger than {room.gpu_bytes / GB:.1f} GB. {too_large}"]
@@ -344,7 +345,7 @@ def with_gpu_budget(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) 
             kv_cache_bytes=cache,
             sleeps=budget.sleeps,
             wake_bytes=wakes,
-            max_sequences=budget.max_sequences,
+            max_sequences=budget.max_sequences if budget.fits else None,
         )
 
     teacher = started_teacher(config)

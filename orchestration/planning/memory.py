@@ -345,7 +345,7 @@ def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
     width = FLOAT if config.rollout.dtype == "float32" else HALF
     bucket = min(min(config.sync.bucket_mib, DEVICES["cuda"].bucket_mib) * 2**20, width * shape.num_parameters)
     largest = width * shape.largest_published
-    of_layer = max(math.prod(size) for _, size in shape.parameters if size != (shape.vocabulary, shape.hidden))
+    of_layer = shape.largest_in_layers
     gathered, merging = width * of_layer, 2 * FLOAT * of_layer if config.learner.lora.rank else 0
     is_quantized = any(config.rollout.engine.options.get(name) for name in ("quantization", "quantization_config"))
     loading = 2 * largest if is_quantized else largest
@@ -371,7 +371,9 @@ def _buckets(policy: Sharded, shape: ModelShape, on_gpu: bool) -> Iterator[Part]
     if section.stage == 0:
         return
     count = 2 if on_gpu and section.stage < 3 else 1
-    largest = 0 if section.stage == 3 or policy.frozen else max(math.prod(size) for _, size in shape.parameters)
+    largest = (
+        0 if section.stage == 3 or policy.frozen else max(shape.largest_in_layers, shape.vocabulary * shape.hidden)
+    )
     width = FLOAT if section.stage == 3 else policy.weight  # ZeRO-3 reduces in float32.
     elements = bucket_elements(policy.trained, largest, section)
     phase: Phase = "always" if section.stage == 3 else "step" if policy.is_reduced_late else "update"

@@ -76,6 +76,11 @@ class ModelShape:
         """The number of elements in the largest tensor that is sent to the samplers."""
         return max(math.prod(shape) // _num_saved_tensors(name, shape) for name, shape in self.parameters)
 
+    @cached_property
+    def largest_in_layers(self) -> int:
+        """The number of elements in the largest parameter other than the embedding and the output layer."""
+        return max(math.prod(size) for _, size in self.parameters if size != (self.vocabulary, self.hidden))
+
     @property
     def query_size(self) -> int:
         """The number of elements in one token's queries."""

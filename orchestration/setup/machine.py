@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from quorum.configs.node_labels import matches
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import given_settings
 from quorum.errors import ResourceError
@@ -88,6 +89,8 @@ def detect_machine(config: RunConfig) -> Machine:
         return Machine(device, local_gpus, gpus, cores=usable_cores(), has_bfloat16=has_bfloat16_units())
     if device == "cuda":
         gpus = tuple(cluster_gpus(address, nodes))
+        if config.cluster.can_grow:  # Other nodes say nothing about those that the autoscaler will add for the learner.
+            gpus = tuple(gpu for gpu in gpus if matches(config.cluster.learner_labels, gpu.labels or {}))
         return Machine(device, len(gpus), gpus, nodes)
     if not {"rollout.dtype", "learner.precision"} <= given_settings(config):
         with suppress(ResourceError):  # The nodes are checked again when the run starts.

@@ -37,6 +37,7 @@ from ..planning.capacity import (
     supported_dtypes,
     with_gpu_budget,
 )
+from ..records.run_config import stored_config
 from ..records.run_dir import already_exists_error, cannot_create_error
 from .checks.adaptive_checks import adaptive_problems
 from .checks.balance_checks import check_balance
@@ -196,7 +197,9 @@ def _check_settings_and_machine(
         problems.attempt(check, config)
     problems.attempt(make_detectors, config.guard.detectors)
     plan = problems.attempt(run.machine.plan, config, with_learner=purpose != "evaluate") if run.machine else None
-    if run.machine and run.resumed is None and purpose != "evaluate":  # A stored run may move to other hardware.
+    stored_gpus = stored_config(run.resumed).cluster.num_gpus if run.resumed and config.cluster.num_gpus else None
+    # A stored number is not checked, so that the run can be resumed or evaluated on other hardware.
+    if run.machine and config.cluster.num_gpus != stored_gpus and purpose != "evaluate":
         problems.attempt(run.machine.check_num_gpus, config)
     problems.machine += _find_machine_problems(config, plan, mode)
     problems.attempt(run.require_complete)

@@ -91,6 +91,7 @@ def resized_layout(config: RunConfig, path: Path) -> list[Choice]:
     """Divide the GPUs anew if a resume changes `cluster.num_gpus`, unless the user has chosen the layout."""
     old, gpus = stored_config(path), config.cluster.num_gpus
     is_automatic = any(choice.setting in LAYOUT_SETTINGS for choice in logged_choices(path, old))
+    is_automatic |= old.rollout.num_started == old.learner.num_ranks == 1  # Default values are not logged as choices.
     if gpus is None or gpus in (old.cluster.num_gpus, num_gpus(old)) or not is_automatic:
         return []
     if Layout.of(config) != Layout.of(old):  # This resume has overrides for the layout.

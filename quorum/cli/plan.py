@@ -15,6 +15,7 @@ from ..utils.terminal import print_escaped, print_status
 from .common import Data, Model
 
 if TYPE_CHECKING:
+    from quorum.configs.choices import Choice
     from quorum.configs.schema import RunConfig
     from quorum.orchestration.planning.estimate import Estimate, Rates
     from quorum.orchestration.planning.fit_suggestions import Hardware
@@ -105,8 +106,6 @@ def plan(
         raise ConfigError("There is nothing to plan. Name a preset or a YAML file, or pass --check or --scale-study.")
     from quorum.orchestration.config_loader import load_run_config
     from quorum.orchestration.planning.fit_suggestions import Hardware
-    from quorum.orchestration.planning.plan_output import as_json as json_of
-    from quorum.orchestration.planning.plan_output import render
     from quorum.orchestration.planning.shape import find_device
 
     from ..inputs.options import with_options
@@ -127,12 +126,26 @@ def plan(
         host_bytes=1e9 * (host_memory or math.inf),
         network=network and network * 1e9 / 8,
     )
-    made = _estimate(loaded, hardware, rates, mean_tokens)
-    print_escaped(json.dumps(json_of(made), indent=2) if as_json else render(made))
+    _print_estimate(*_estimate(loaded, hardware, rates, mean_tokens), as_json=as_json)
 
 
-def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None) -> Estimate:
-    from quorum.configs.choices import Choice, describe_choices
+def _print_estimate(estimate: Estimate, choices: Sequence[Choice], *, as_json: bool) -> None:
+    from quorum.configs.choices import describe_choices
+    from quorum.orchestration.planning import plan_output
+
+    if as_json:
+        overrides = [choice.override for choice in choices]
+        print_escaped(json.dumps(plan_output.as_json(estimate) | {"choices": overrides}, indent=2))
+        return
+    for line in describe_choices(choices):
+        print_status(line)
+    print_escaped(plan_output.render(estimate))
+
+
+def _estimate(
+    config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None
+) -> tuple[Estimate, list[Choice]]:
+    from quorum.configs.choices import Choice
     from quorum.configs.safe_mode import with_safe_mode
     from quorum.configs.sections import given_settings
     from quorum.orchestration.planning.estimate import Planner, make_estimate
@@ -155,14 +168,14 @@ def _estimate(config: RunConfig, hardware: Hardware, rates: str | None, mean_tok
     run = resolve(config, [choice.override for choice in choices], Machine.of(hardware), keep_placement=bool(rates))
     run.require_complete()
     config = with_safe_mode(run.config)
+    if config.run.auto and (conflicts := config.problems(is_final=True)):
+        raise ConfigError(conflicts)
     if measured_width not in (None, config.rollout.tensor_parallel_size):
         print_status(
             f"warning: The rates were measured with {WIDTH}={measured_width}, but this plan uses "
             f"{config.rollout.tensor_parallel_size}, so its rollout times are unreliable. Use the same size for both."
         )
-    for line in describe_choices([*choices, *run.choices]):
-        print_status(line)
-    return make_estimate(config, planner)
+    return make_estimate(config, planner), [*choices, *run.choices]
 
 
 def _load_rates(source: str) -> Rates:

@@ -5,12 +5,14 @@ import shutil
 from dataclasses import astuple
 from functools import cache
 
+from quorum.data.model_files import load_tokenizer
 from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.planning.shape import read_shape
 from tests.support.integration.run_helpers import ROOT
 from tests.support.published_models import sizes_of
 
 cached_shape = cache(read_shape)
+cached_tokenizer = cache(load_tokenizer)
 
 
 def gpus_of(name, mib, count, capability=9.0, has_nvlink=True, has_rdma=True):
@@ -28,6 +30,7 @@ def use_machine(monkeypatch, gpus=(), cores=2, has_bfloat16=False, host_bytes=24
         "planning.capacity.memory_bytes": lambda: (host_bytes, host_bytes),
         "setup.preflight.blocking_problems": lambda *_: [],
         "setup.preflight.check_disk_space": lambda *_: [],
+        "setup.prompt_survey.load_tokenizer": cached_tokenizer,
         "planning.capacity.read_shape": cached_shape,
     }
     for name, value in replaced.items():

@@ -126,6 +126,8 @@ def batch_metrics(config: RunConfig, timings: Mapping[SamplerHandle, Sequence[Re
         if not finished and not sampler.is_idle:
             continue
         defaults = DEVICE_DEFAULTS[sampler.settings.device] if rollout.uses_vllm else {}
+        if sampler.settings.max_sequences:
+            defaults = {"max_num_seqs": sampler.settings.max_sequences}
         options = {**defaults, **sampler.settings.engine_options}
         capacity = min(dispatched, options.get("max_num_seqs") or options.get("max_running") or dispatched)
         longest = max(finished, default=RequestTiming(1, 0, 0.0))

@@ -12,7 +12,7 @@ from quorum.configs.sections import changed
 
 from ...planning.capacity import MemoryLimit
 from ...planning.fit_suggestions import LORA_RANK, with_long_prompts
-from ...planning.gpu_budget import kv_bytes_per_token
+from ...planning.gpu_budget import kv_bytes_per_token, sampler_memory
 from ...planning.layout import COUNT_SETTINGS, WIDTH, layouts, num_gpus, usual_layout
 from ...planning.memory import FLOAT, GIB, HALF
 from ...planning.shape import ModelShape
@@ -21,12 +21,14 @@ from .draft import Draft
 CHECKPOINTING = Choice("learner.gradient_checkpointing", True, "the run does not fit in memory without it")
 GPU_COUNTS = (2, 4, 8, 16, 32, 64, 128, 256)
 """The numbers of GPUs that are suggested for full training."""
+MAX_ROUNDS = 4
+"""The KV caches are too small for a step if its completions could fill them more often than this."""
 MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""
 
 
 def choose_for_unknown_gpus(draft: Draft) -> None:
-    """Save memory if an autoscaling cluster has no GPU yet, so that the run cannot be fitted to one."""
+    """Turn on gradient checkpointing if the cluster has no GPU yet, because the GPU memory is then unknown."""
     if draft.machine.device == "cuda" and not draft.machine.num_gpus and draft.with_learner:
         draft.propose({CHECKPOINTING.setting: True}, "the cluster has no GPU node yet whose memory could be checked")
 
@@ -58,17 +60,32 @@ def choose_memory_settings(draft: Draft) -> None:
 
 
 def _first_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Choice] | None:
-    """Return the mildest samplers, ZeRO stage and micro-batches with which `config` fits, or None if there are none."""
+    """Return the mildest samplers, ZeRO stage and micro-batches with which `config` fits, or None if there are none.
+
+    Settings that leave the KV caches too small for a step come last.
+    """
     sharded = [Choice("learner.zero_stage", 3, "a learner rank has no room for all weights")]
     places: list[list[Choice]] = [[]]
     if limit.hardware and draft.are_unset(WIDTH, *COUNT_SETTINGS):
         places += _wider_samplers(config, limit.shape, limit.hardware.gpus_per_node)
+    fitting = []
     for place, stage, passes in product(places, ([], sharded), pass_choices(config)):
         choices = [*stage, *passes]
         after = with_choices(config, [*place, *choices])
         if draft.are_unset(*(choice.setting for choice in choices)) and not after.problems() and limit.fits(after):
-            return [*place, *choices]
-    return None
+            fitting.append([*place, *choices])
+            if not overfills_caches(after, limit):
+                return fitting[-1]
+    return fitting[0] if fitting else None
+
+
+def overfills_caches(config: RunConfig, limit: MemoryLimit) -> bool:
+    """Return whether samplers on GPUs can generate only a small part of a step at a time."""
+    if limit.hardware is None or config.run.mode == "train_only":
+        return False
+    rollout = config.rollout
+    at_once = rollout.num_started * sampler_memory(config, limit.shape, device_bytes=limit.num_bytes).concurrent_full
+    return 0 < MAX_ROUNDS * at_once < rollout.prompts_per_step * rollout.completions_per_prompt
 
 
 def _reason_for_lora(draft: Draft, limit: MemoryLimit) -> str:
@@ -84,7 +101,7 @@ def _wider_samplers(config: RunConfig, shape: ModelShape, gpus_per_node: int) ->
     """Yield layouts with tensor-parallel samplers. A size that does not divide the run's GPUs leaves some unused."""
     for layout in layouts(config, shape, num_gpus(config), config.cluster.colocate):
         if 1 < layout.width <= gpus_per_node and num_gpus(layout.apply(config)) <= num_gpus(config):
-            yield choices_of(layout.settings, "a sampler does not fit on one GPU")
+            yield choices_of(layout.settings, "a sampler has too little memory on one GPU")
 
 
 def pass_choices(config: RunConfig) -> Iterator[list[Choice]]:

@@ -9,16 +9,14 @@ from quorum.voting.balance import MIN_GROUPS, is_balanced
 from quorum.voting.resolve import check as check_voting
 
 from ...planning.fit_suggestions import FULL_RATE, LORA_RATE
-from ...planning.gpu_budget import sampler_memory
 from ...planning.layout import MAX_AUTO_GPUS, num_gpus
 from ..checks.adaptive_checks import adaptive_problems
 from .draft import Draft
 from .hardware import SMALL_BATCH
+from .memory import overfills_caches
 
 PROMPTS = "rollout.prompts_per_step"
 PROMPTS_PER_GPU = 2
-MAX_ROUNDS = 4
-"""A step gets a small batch if its completions could fill the samplers' KV caches more often than this."""
 _VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer", "last_number", "json_field", "chain")
 """The extractors whose answers can be numbers or formulas."""
 
@@ -26,7 +24,8 @@ _VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer"
 def choose_large_batch(draft: Draft) -> None:
     """Grow the batch with the GPUs, because the default batch cannot keep more than eight of them busy."""
     gpus = num_gpus(draft.config)
-    if draft.machine.device == "cuda" and draft.with_learner and gpus > MAX_AUTO_GPUS:
+    generates_steps = draft.with_learner and draft.config.run.mode != "train_only"
+    if draft.machine.device == "cuda" and generates_steps and gpus > MAX_AUTO_GPUS:
         reason = f"each of the {gpus} GPUs needs {PROMPTS_PER_GPU} prompts to stay busy"
         draft.propose({PROMPTS: PROMPTS_PER_GPU * gpus}, reason)
 
@@ -34,14 +33,9 @@ def choose_large_batch(draft: Draft) -> None:
 def choose_small_batch(draft: Draft) -> None:
     """Reduce the batch if the samplers' KV caches hold only a small part of it, or if the data has fewer prompts."""
     config, limit = draft.config, draft.limit
-    if limit and limit.hardware:
-        rollout = config.rollout
-        at_once = (
-            rollout.num_started * sampler_memory(config, limit.shape, device_bytes=limit.num_bytes).concurrent_full
-        )
-        if 0 < MAX_ROUNDS * at_once < rollout.prompts_per_step * rollout.completions_per_prompt:
-            kept = {PROMPTS: rollout.prompts_per_step} if num_gpus(config) > MAX_AUTO_GPUS else {}
-            draft.propose(SMALL_BATCH | kept, f"the samplers have room for only {at_once} full sequences at a time")
+    if limit and overfills_caches(config, limit):
+        kept = {PROMPTS: config.rollout.prompts_per_step} if num_gpus(config) > MAX_AUTO_GPUS else {}
+        draft.propose(SMALL_BATCH | kept, "the samplers' KV caches hold only a small part of the usual batch")
     if 0 < (num_prompts := draft.survey.num_prompts) < draft.config.rollout.prompts_per_step:
         size = max(num_prompts, MIN_GROUPS if is_balanced(config.voting) else 1)
         draft.propose({PROMPTS: size}, f"the data has only {counted(num_prompts, 'prompt')}")

@@ -255,3 +255,9 @@ def test_one_measurement_shows_that_the_longest_completion_limits_rollout(device
 def test_samplers_that_would_get_no_group_are_not_advised() -> None:
     [advice] = summary([point(4, rollout=10)], "rollout.prompts_per_step=4")["advice"]
     assert "cannot help" in advice and "rollout.dispatch.split_groups=spread" in advice
+
+
+def test_ranks_leave_room_for_the_most_samplers_within_the_given_gpus(machine):
+    machine["gpus"] = 16
+    layouts = plan_layouts("smollm", [*ASYNC, "cluster.num_gpus=8"], [2, 4])
+    assert [layout.config.learner.num_ranks for layout in layouts] == [4, 4]

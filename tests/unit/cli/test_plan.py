@@ -169,7 +169,7 @@ def auto(tmp_path: Path) -> list[str]:
 @pytest.mark.all
 def test_printed_layouts_use_all_gpus_on_top_of_auto(auto: list[str]) -> None:
     printed = plan(*auto)
-    assert "Set:" in printed and "  with " in printed and "has set rollout.tensor_parallel_size=4" in printed
+    assert "Set:" in printed and "  with " in printed and re.search("has set .*tensor_parallel_size=4", printed)
     for words in re.findall(r"^ +(?:with|Set:) (.*)", printed, re.MULTILINE):
         assert num_gpus(load_config("auto", [*auto[1:], *words.split()])) == 8, words
 
@@ -178,8 +178,8 @@ def test_printed_layouts_use_all_gpus_on_top_of_auto(auto: list[str]) -> None:
 def test_auto_is_planned_at_the_measured_tensor_parallel_size(auto: list[str], tmp_path: Path) -> None:
     run = timed_run(tmp_path / "run", rollout={"prompts_per_step": 8, "num_samplers": 4, "tensor_parallel_size": 2})
     printed = plan(*auto, "--rates", str(run.path))
-    assert "sampler worker (1 of 2)" in printed and "warning" not in printed
+    assert "has set rollout.tensor_parallel_size=2" in printed and "warning" not in printed
     printed = plan(*auto, "rollout.num_samplers=2", "learner.num_ranks=6", "--rates", str(run.path))
     assert "measured with rollout.tensor_parallel_size=2, but this plan uses 1" in printed
     (path := tmp_path / "rates.json").write_text(json.dumps(RATES))
-    assert "sampler worker (1 of 1)" in plan(*auto, "--rates", str(path))
+    assert "tensor_parallel_size" not in str(json.loads(plan(*auto, "--rates", str(path), "--json"))["choices"])

@@ -106,7 +106,7 @@ def with_remedy(config: RunConfig, words: str) -> RunConfig:
 
 
 def test_sampler_that_does_not_fit_gets_a_larger_tensor_parallel_size_suggested(large: ModelShape) -> None:
-    config, room = changed(make_config(), {"run.mode": "rollout_only"}), Hardware(gpus=8, gpu_bytes=20e9)
+    config, room = changed(make_config(), {"run.mode": "rollout_only"}), Hardware(gpus=8, gpu_bytes=19e9)
     words = explain_memory_shortfall(config, large, room)
     assert words is not None and "per GPU for its KV cache" in words and "rollout.tensor_parallel_size=2" in words
     assert explain_memory_shortfall(with_remedy(config, words), large, room) is None

@@ -212,7 +212,7 @@ def test_a_driver_without_gpus_takes_the_layout_from_the_nodes(tmp_path, monkeyp
     for size in sizes:
         with monkeypatch.context() as on_node:
             own_gpu(tmp_path / "bin", on_node, count=size, linked=linked)
-            rows += [astuple(replace(gpu, host_bytes=10**12)) for gpu in cuda_devices()]
+            rows += [astuple(replace(gpu, host_bytes=10**12, has_rdma=True)) for gpu in cuda_devices()]
     monkeypatch.setattr("quorum.orchestration.cluster.running_cluster.ask_cluster", lambda *_: nodes)
     monkeypatch.setattr("quorum.orchestration.cluster.gpus.ask_cluster", lambda *_: rows)
     monkeypatch.setattr(preflight, "check_disk_space", lambda *_: [])

@@ -61,7 +61,7 @@ def laid_out(config, planner):
             ({}, "rollout.min_samplers=4", (4, 2, 2)),
             ({"model": SMALL}, "rollout.prompts_per_step=128", (8, 1, 2)),
             ({"model": SMALL, "device": "h100-pcie"}, "learner.max_tokens_per_micro_batch=4096", (8, 1, 0)),
-            ({"model": "Qwen/Qwen2.5-14B"}, "", (1, 8, 3)),
+            ({"model": "Qwen/Qwen2.5-14B"}, "", (1, 8, 2)),
         ),
     ],
 )

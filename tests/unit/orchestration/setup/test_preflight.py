@@ -168,7 +168,7 @@ def dry_run(tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch):
     def run(num_gpus: int, *words: str) -> tuple[int, str]:
         own_gpu(tmp_path / "bin", monkeypatch, count=num_gpus)
         monkeypatch.setattr(torch.cuda, "device_count", lambda: num_gpus)
-        monkeypatch.setattr("quorum.orchestration.cluster.diagnostics.memory_bytes", lambda: (10**12, 10**12))
+        monkeypatch.setattr("quorum.orchestration.cluster.gpus.memory_bytes", lambda: (10**12, 10**12))
         paths = [
             f"model.path={model}",
             f"run.dir={tmp_path / 'run'}",
