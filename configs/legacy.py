@@ -11,7 +11,7 @@ from typing import Any
 from .schema import DataSource, Plugin, RunConfig
 from .sections import changed
 
-EXTRACTION_VERSION = 7
+EXTRACTION_VERSION = 8
 """Current version of the logic that extracts answers and renders prompts.
 
 Each run stores this number in run.json, so that it behaves the same after Quorum is upgraded.
@@ -26,7 +26,11 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
   also reads `<solution>` tags, class numbers and BFCL's ground truth, and tells invalid queries from missing ones.
 - Version 7 adds a question's choices, passage and input to its prompt, and holds out one copy of a repeated question.
   It also recognizes the same reasoning markers everywhere, and gives reward functions TRL's messages.
+- Version 8 reads whole amounts and answers around a `<reasoning>` block, and takes no number from a claim about it. It
+  also keeps `voting.columns` out of prompts, and omits generated problems whose answer is wrong.
 """
+WHOLE_AMOUNT_VERSION = 8
+"""Runs with an older `EXTRACTION_VERSION` keep their prompts, and their way to read, compare and grade answers."""
 WHOLE_QUESTION_VERSION = 7
 """Runs with an older `EXTRACTION_VERSION` omit choices and passages from prompts, and hold out every copy of a prompt.
 
@@ -74,8 +78,9 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
         config = changed(config, {"voting": config.voting.before_version_7()})
     if readers == VISIBLE_STOP_VERSION and config.rollout.stop:
         config = changed(config, {"voting": config.voting.hiding_stop(None)})
-    if readers < WHOLE_QUESTION_VERSION:
-        config = _with_legacy_sources(config, is_legacy=True)
+    if readers < WHOLE_AMOUNT_VERSION:
+        config = changed(config, {"voting": config.voting.before_version_8()})
+    config = _with_legacy_sources(config, readers)
     named = [text.partition("=")[0].strip() for text in overrides]
     kept = {field for field in ("voting.extractor", "voting.equivalence") if any(n.startswith(field) for n in named)}
     return _renamed(config, readers, lambda name, known: f"{name}_1" if name in known else name, kept)
@@ -86,7 +91,7 @@ def without_legacy_names(config: RunConfig, readers: int) -> RunConfig:
 
     A run stores its configuration without these suffixes. `readers` is the run's `EXTRACTION_VERSION`.
     """
-    config = _with_legacy_sources(config, is_legacy=False)
+    config = _with_legacy_sources(config, EXTRACTION_VERSION)
     return _renamed(config, readers, lambda name, known: one if (one := name.removesuffix("_1")) in known else name)
 
 
@@ -100,11 +105,12 @@ def without_solution_tags(plugin: Plugin) -> Plugin:
     return plugin
 
 
-def _with_legacy_sources(config: RunConfig, *, is_legacy: bool) -> RunConfig:
-    for name, sources in (("data.train", config.data.train), ("evaluation.data", config.evaluation.data)):
-        if sources:
-            config = changed(config, {name: tuple(one.with_legacy_reading(is_legacy) for one in sources)})
-    return config
+def _with_legacy_sources(config: RunConfig, readers: int) -> RunConfig:
+    def convert(source: DataSource) -> DataSource:
+        source = source.with_legacy_reading(readers < WHOLE_QUESTION_VERSION)
+        return source.before_version_8(readers < WHOLE_AMOUNT_VERSION).hiding(config.voting.columns)
+
+    return config.with_sources(convert)
 
 
 def _renamed(

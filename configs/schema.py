@@ -7,7 +7,7 @@ starts.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
@@ -26,7 +26,18 @@ from .learner_sections import LearnerSection
 from .node_labels import LabelSelector
 from .rollout_sections import RolloutSection
 from .run_sections import RunSection, SafePart
-from .sections import EvalTemperature, MinP, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, TopK, UserPath
+from .sections import (
+    EvalTemperature,
+    MinP,
+    NonNegativeInt,
+    Plugin,
+    PositiveFloat,
+    PositiveInt,
+    Section,
+    TopK,
+    UserPath,
+    changed,
+)
 from .voting_sections import VotingSection
 
 
@@ -116,6 +127,8 @@ class DataSource(Section):
     reveal the answer. A turn that is only an opening tag, such as `<think>`, is always continued.
     """
     _is_legacy: bool = PrivateAttr(default=False)
+    _predates_version_8: bool = PrivateAttr(default=False)
+    _hidden_columns: tuple[str, ...] = PrivateAttr(default=())
     _id_path: str | None = PrivateAttr(default=None)
 
     @property
@@ -141,6 +154,28 @@ class DataSource(Section):
         """Return a copy of this source with the given value of `is_legacy`."""
         copy = self.model_copy()
         copy._is_legacy = is_legacy
+        return copy
+
+    @property
+    def predates_version_8(self) -> bool:
+        """Whether a stored run keeps the prompts that it had before `configs.legacy.WHOLE_AMOUNT_VERSION`."""
+        return self._predates_version_8 or self._is_legacy
+
+    def before_version_8(self, is_earlier: bool = True) -> DataSource:
+        """Return a copy of this source with the given value of `predates_version_8`."""
+        copy = self.model_copy()
+        copy._predates_version_8 = is_earlier
+        return copy
+
+    @property
+    def hidden_columns(self) -> tuple[str, ...]:
+        """The run's `voting.columns`, which only `prompt_template` can add to a prompt."""
+        return () if not self._hidden_columns or self.predates_version_8 else self._hidden_columns
+
+    def hiding(self, columns: tuple[str, ...]) -> DataSource:
+        """Return a copy of this source with the given value of `hidden_columns`."""
+        copy = self.model_copy()
+        copy._hidden_columns = columns
         return copy
 
 
@@ -498,6 +533,17 @@ class RunConfig(Section):
     def _pass_rollout_settings(cls, voting: VotingSection, info: ValidationInfo) -> VotingSection:
         rollout = info.data.get("rollout")
         return voting if rollout is None else voting.hiding_stop(rollout.stop).with_tools(bool(rollout.tools))
+
+    @model_validator(mode="after")
+    def _pass_voting_columns(self) -> RunConfig:
+        # A validator cannot return a copy, so the sections are replaced in this new object.
+        vars(self).update(self.with_sources(lambda source: source.hiding(self.voting.columns)))
+        return self
+
+    def with_sources(self, convert: Callable[[DataSource], DataSource]) -> RunConfig:
+        """Return this configuration with `convert` applied to each training and evaluation source."""
+        lists = {"data.train": self.data.train, "evaluation.data": self.evaluation.data}
+        return changed(self, {name: tuple(map(convert, sources)) for name, sources in lists.items() if sources})
 
     @property
     def max_model_len(self) -> int:

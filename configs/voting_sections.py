@@ -278,7 +278,8 @@ class VotingSection(Section):
     """
     columns: tuple[str, ...] = ()
     """Extra data columns to pass to reward functions and other voting code with each prompt. A dotted name selects a
-    nested field. Naming a column that can hold the ground-truth answer is an error.
+    nested field. Naming a column that can hold the ground-truth answer is an error. These columns are added to the
+    question only if the data source's `prompt_template` names them.
     """
     elect: ElectionSection = ElectionSection()
     """Tie-breaking and thresholds for selecting the pseudo-label."""
@@ -296,6 +297,7 @@ class VotingSection(Section):
     """Alarm thresholds for failed answer extraction."""
     _predates_version_6: bool = PrivateAttr(default=False)
     _predates_version_7: bool = PrivateAttr(default=False)
+    _predates_version_8: bool = PrivateAttr(default=False)
     _stop: tuple[str, ...] | None = PrivateAttr(default=())
     _has_tools: bool = PrivateAttr(default=False)
 
@@ -347,6 +349,22 @@ class VotingSection(Section):
         copy = self.model_copy()
         copy._predates_version_7 = True
         return copy
+
+    @property
+    def predates_version_8(self) -> bool:
+        """Whether a stored run keeps its old reading of amounts, claims and `<reasoning>` blocks."""
+        return self._predates_version_8 or self._predates_version_7
+
+    def before_version_8(self) -> VotingSection:
+        """Return a copy of these settings for which `predates_version_8` is True."""
+        copy = self.model_copy()
+        copy._predates_version_8 = True
+        return copy
+
+    def for_comparing(self, equivalence: Plugin) -> VotingSection:
+        """Return settings that only compare answers with `equivalence`, by the rules of this run's release."""
+        made = VotingSection(extractor=self.extractor, equivalence=equivalence, service=self.service)
+        return made.before_version_8() if self.predates_version_8 else made
 
     @property
     def has_tools(self) -> bool:
