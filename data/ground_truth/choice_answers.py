@@ -48,7 +48,7 @@ def read_choices(given: DataSource) -> Iterator[tuple[str, Choices, tuple[str, .
     source = detect_prompt_column(given, columns_of(given))
     for row in read_rows(source, whole_question_columns(source)):
         try:
-            _, choices, labels, _ = read_whole_question(row, source)
+            _, choices, labels, *_ = read_whole_question(row, source)
         except DataError:  # A table of completions or answers needs no prompts.
             choices = find_choices(part_cells(row, source))
             labels = choices.letters if choices and not choices.is_shuffled else ()

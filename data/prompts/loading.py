@@ -35,9 +35,16 @@ from ..sources.columns import (
 from ..sources.conversation import ParsedPrompt
 from ..sources.identity import resolved, row_ids, source_identities
 from ..sources.questions import read_whole_question, whole_question_columns
+from ..sources.reasoning_gym_source import wrong_answer_notes
 from ..sources.rows import columns_of, read_rows, with_prompt_column
 from ..sources.tools import Tools, read_tools
-from ..sources.unused_columns import is_missing_from, other_column_notes, question_columns, unused_column_note
+from ..sources.unused_columns import (
+    is_missing_from,
+    other_column_notes,
+    question_columns,
+    unused_column_note,
+    withheld_column_note,
+)
 from ..sources.voting_columns import columns_to_read, encode_columns
 from .order import Part, PromptOrder
 from .render import Remark, Renderer
@@ -166,6 +173,7 @@ def load_prompts(
         StorageError: The cache file cannot be written to `folder`.
     """
     identities, sources = source_identities(sources), [resolved(source) for source in sources]
+    sources = [source.hiding(tuple(columns) or source.hidden_columns) for source in sources]
     path = table = None
     if folder is not None:
         asked = extractor if section.prompt_suffix or any(source.prompt_suffix for source in sources) else None
@@ -220,6 +228,9 @@ class _Loader:
         # Counts, for each (data path, column), the prompts in which the column's content does not appear.
         self._unseen: Counter[tuple[str, str]] = Counter()
         self._notes: list[str] = []
+        # The further columns that the current source's prompts include, and those that `voting.columns` keeps out.
+        self._shown: set[str] = set()
+        self._withheld: set[str] = set()
 
     def batches(self, identities: Sequence[str], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Read, render and tokenize the prompts of all data sets, and yield them as Arrow batches.
@@ -234,6 +245,7 @@ class _Loader:
             rows = read_rows(source, whole_question_columns(source, [*columns_to_read(source, columns), *unused]))
             start = stop = self._parts[-1].stop if self._parts else 0
             self._has_tools, last = False, None
+            self._shown, self._withheld = set(), set()
             while some := list(islice(rows, ROWS_PER_BATCH)):
                 if may_repeat:
                     self._check_unique(some, source, identity)
@@ -244,6 +256,9 @@ class _Loader:
             if last is not None and source.columns.tools is not None and not self._has_tools:
                 require(last, source.columns.tools, "tools")  # Single rows may lack the column, but not all of them.
             self._parts.append(Part(start, stop, source.share))
+            if last is not None and self._withheld:
+                self._notes.append(withheld_column_note(last, source, self._withheld, self._shown))
+            self._notes += wrong_answer_notes(source)
             self._notes += other_column_notes(source, [*unused, *columns], is_text=self._section.renders_as_first)
 
     def _prompts(
@@ -270,6 +285,9 @@ class _Loader:
             question = read_whole_question(row, source, setting, is_text=self._section.renders_as_first)
             asked = self._with_tools(question.asked, row, source)
             included[row.key] = CHOICE_COLUMNS.intersection(question.columns)  # Their labels may have been rewritten.
+            included[row.key] |= set(map(fold, question.withheld))  # These columns get a note of their own.
+            self._shown.update(question.columns)
+            self._withheld.update(question.withheld)
             rendered.append(renderer.render(asked, row.where, reader))
             hashes.append(_hash_question(asked))
         prompts = zip(rendered, renderer.tokenize(rendered), hashes, strict=True)

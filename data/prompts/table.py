@@ -144,6 +144,8 @@ def _source_key(source: DataSource) -> dict[str, Any]:
     fields = source.model_dump(mode="json", exclude={"path", "references"})
     if source.prompt_template is None:
         del fields["prompt_template"]
+    if not source.predates_version_8:
+        fields["hidden_columns"] = source.hidden_columns
     return fields if source.is_legacy else fields | {"whole_questions": True}
 
 

@@ -62,6 +62,7 @@ For example, a data set may keep the answer choices or a reading passage in anot
 DATA_SOURCE_COLUMN = "data_source"
 """Default name of the column that says which data set a row belongs to. verl uses the same name."""
 MAX_LISTED_COLUMNS = 12
+_MAX_NAME_CHARACTERS = 40
 
 
 class Row(NamedTuple):
@@ -222,8 +223,15 @@ def describe(columns: Sequence[str], name: str) -> str:
     """Return an error hint that lists the available columns and suggests the one closest to `name`."""
     near = nearest(name, columns, 0.5)
     return f"the available columns are {join_names(columns, MAX_LISTED_COLUMNS) or 'none'}" + (
-        f"; did you mean {near!r}?" if near else ""
+        f"; did you mean {near!r}?" if near else missing_header_hint(columns)
     )
+
+
+def missing_header_hint(columns: Sequence[str]) -> str:
+    """Return a sentence to append to a list of columns if one of them looks like a question, and otherwise ""."""
+    if not any(len(name) > _MAX_NAME_CHARACTERS or name.endswith(tuple("?？؟.。=")) for name in columns):
+        return ""
+    return ". The header seems to be missing, so add a first line with column names such as `prompt` and `answer`"
 
 
 def row_key(row: Row, source: DataSource) -> str:

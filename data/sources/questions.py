@@ -37,6 +37,8 @@ class Question(NamedTuple):
     """The label under which the model sees each choice. Empty if it sees no labels."""
     columns: tuple[str, ...] = ()
     """The normalized names of the further columns that the question includes."""
+    withheld: tuple[str, ...] = ()
+    """The names in `voting.columns` whose content the question would otherwise include."""
 
 
 def whole_question_columns(source: DataSource, others: Iterable[str] = ()) -> frozenset[str]:
@@ -61,6 +63,42 @@ def read_whole_question(row: Row, source: DataSource, setting: str = "prompt", *
     """
     if source.prompt_template is not None:
         return _from_template(row, source, setting, is_text=is_text)
+    whole = _from_layout(row, source, setting, is_text=is_text)
+    shown, withheld = whole, []
+    for name in source.hidden_columns:
+        is_asked = any(one and f"{fold(one)}.".startswith(f"{fold(name)}.") for _, one in source.columns)
+        if not is_asked and not PART_COLUMNS.isdisjoint(fold(name).split(".")):
+            row = row._replace(values=_without_field(row.values, fold(name)))
+            if (rest := _from_layout(row, source, setting, is_text=is_text)).asked != shown.asked:
+                shown, withheld = rest, [*withheld, name]
+    if whole.choices and not shown.choices:  # The ground truth may still be an index into the choices.
+        shown = shown._replace(choices=whole.choices, labels=labels_in(_user_text(shown.asked), whole.choices))
+    return shown._replace(withheld=tuple(withheld)) if withheld else whole
+
+
+def layout_template(row: Row, source: DataSource, names: Iterable[str]) -> str:
+    """Return a `prompt_template` that adds the columns `names` to the prompt column, in their usual order."""
+    prompt, parts = source.columns.prompt, {part for name in names for part in fold(name).split(".")}
+    before = [name for name in ("system", "instruction", *PASSAGE_COLUMNS) if name in parts]
+    after = [name for name in _INPUT_COLUMNS if name in parts and (name != "text" or fold(prompt) == "instruction")]
+    order = [prompt, *before, *after] if fold(prompt) == "instruction" else [*before, prompt, *after]
+    nested = {name: f"{prompt.rpartition('.')[0] or prompt}.{name}" for name in order}
+    paths = {name: path for name, path in nested.items() if lookup(row.values, path) is not MISSING}
+    paths["instances"] = "instances.0.input"
+    text = "\n\n".join(f"{{{paths.get(name, name)}}}" for name in order)
+    return text if CHOICE_COLUMNS.isdisjoint(parts) else text + "\n{choices}"
+
+
+def _without_field(cell: Any, path: str) -> Any:
+    """Return a row or record without the field that has the normalized, dotted name `path`."""
+    if not isinstance(record := decode_cell(cell), Mapping):
+        return cell
+    first, _, rest = path.partition(".")
+    kept = {key: one for key, one in record.items() if fold(key) != path}
+    return {key: _without_field(one, rest) if fold(key) == first else one for key, one in kept.items()}
+
+
+def _from_layout(row: Row, source: DataSource, setting: str, *, is_text: bool) -> Question:
     asked = _read_prompt_column(row, source, setting, is_text=is_text)
     if source.is_legacy or not (cells := part_cells(row, source)):
         return Question(asked)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import DataSource
@@ -11,6 +14,10 @@ from quorum.reasoning_gym_tasks import has_pycosat, load_tasks
 PREFIX = "reasoning_gym:"
 NEEDS_PYCOSAT = ("zebra_puzzles",)
 """Tasks that cannot be generated without the compiled package pycosat."""
+FAMILY_TASK = "family_relationships"
+NUM_WRONG = "num_wrong_answers"
+"""The key under which the manifest of a prepared set of `FAMILY_TASK` counts the omitted problems."""
+_COUPLE = re.compile(r" ?([^.]+) is married to ([^.]+)\.(?: They have (?:a child|children) called ([^.]+)\.)?")
 
 
 def generate_rows(source: DataSource) -> list[dict[str, Any]]:
@@ -59,3 +66,42 @@ def generate_rows(source: DataSource) -> list[dict[str, Any]]:
         return [dataset[index] for index in range(source.size)]
     except (AssertionError, TypeError, ValueError, KeyError, IndexError, AttributeError, ZeroDivisionError) as exc:
         raise DataError(f"{source.path}: reasoning-gym rejected the task options: {one_line(exc)}") from exc
+
+
+def has_wrong_answer(entry: Mapping[str, Any], task: str, options: Mapping[str, Any]) -> bool:
+    """Return whether a generated problem's answer contradicts its story.
+
+    reasoning-gym 0.1.25 calls a child-in-law a parent-in-law, and gives a niece or nephew the other person's gender.
+    """
+    if task != FAMILY_TASK:
+        return False
+    person, other = entry["metadata"]["person1"], entry["metadata"]["person2"]
+    if entry["answer"] in ("niece", "nephew"):
+        return bool((person in load_tasks()[task][1](**options).female_names) != (entry["answer"] == "niece"))
+    if entry["answer"] not in ("mother-in-law", "father-in-law"):
+        return False
+    couples = _COUPLE.findall(entry["question"])
+    children = {name for *pair, names in couples if person in pair for name in re.split(", | and ", names)}
+    return not any(other in pair and children.intersection(pair) for *pair, _ in couples)
+
+
+def wrong_answer_notes(source: DataSource) -> list[str]:
+    """Return a note if a source omits problems with wrong answers, or was prepared by a release that kept them."""
+    if source.predates_version_8:
+        return []
+    if source.path.removeprefix(PREFIX) == FAMILY_TASK:
+        count = sum(has_wrong_answer(entry, FAMILY_TASK, source.task_options) for entry in generate_rows(source))
+        return [f"{source.path}: {omitted_note(count)}"] if count else []
+    manifest = Path(source.path.removesuffix(".parquet") + ".manifest.json")
+    text = manifest.read_text("utf-8") if manifest.name.startswith("rg_family") and manifest.is_file() else ""
+    if FAMILY_TASK not in text or NUM_WRONG in text:
+        return []
+    return [
+        f"{source.path}: an earlier release prepared this set, so its answers about in-laws are wrong. To leave those "
+        "problems out, repeat `quorum data prepare` with another --out. Stored runs still need the old files."
+    ]
+
+
+def omitted_note(count: int) -> str:
+    """Explain why a generated set has `count` fewer problems than were requested."""
+    return f"{count:,} problems are left out, because reasoning-gym gives wrong answers for them."

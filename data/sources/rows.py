@@ -49,7 +49,7 @@ from .holdout import rows_in_part
 from .json_escapes import escape_latex
 from .prompt_template import check_template, template_fields
 from .questions import PART_COLUMNS, part_cells, whole_question_columns
-from .reasoning_gym_source import PREFIX, generate_rows
+from .reasoning_gym_source import PREFIX, generate_rows, has_wrong_answer
 
 # ---- Detecting compression and file type from the content
 
@@ -159,7 +159,8 @@ def csv_rows(text: TextIO, path: Path, wanted: frozenset[str]) -> Iterator[tuple
     while num_content_lines < _SAMPLE_LINES and (line := next(text, None)) is not None:
         sample.append(line)
         num_content_lines += _NOTE.match(line) is None
-    if (layout := _layout(sample, _KNOWN | set(map(fold, wanted)))) is None:
+    is_tsv = not {".tsv", ".tab"}.isdisjoint(map(str.lower, path.suffixes))
+    if (layout := _layout(sample, _KNOWN | set(map(fold, wanted)), is_tsv=is_tsv)) is None:
         return
     separator, num_above = layout
     records = _records(chain(sample[num_above:], text), separator, num_above, path)
@@ -181,16 +182,17 @@ def csv_rows(text: TextIO, path: Path, wanted: frozenset[str]) -> Iterator[tuple
         yield number, row
 
 
-def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | None:
+def _layout(sample: Sequence[str], known: frozenset[str], *, is_tsv: bool) -> tuple[str, int] | None:
     """Detect the separator and the header line of a CSV file from its first lines, given in `sample`.
 
     Return (separator, number of lines above the header), or None if they cannot be determined. A title, comments or
     Excel's `sep=` line may come before the header. The header is the first line that contains one of the `known` column
-    names. If there is no such line, the line with the most non-empty cells is used.
+    names. If there is no such line, the line with the most non-empty cells is used, with the separator that
+    splits the most lines. A TSV file gets another separator than the tab only if its header shows that it is misnamed.
     """
     declared = next((line.strip()[4:5] for line in sample[:1] if line.lower().startswith("sep=")), "")
     first = next((place for place, line in enumerate(sample) if not _NOTE.match(line)), len(sample))
-    found: list[tuple[bool, int, str, int]] = []
+    found: list[tuple[bool, bool, int, int, str, int]] = []
     for separator in (declared or _SEPARATORS) + _NO_SEPARATOR:
         read = _records(sample[first:], separator, first)
         records = [(number - 1, [cell.strip(_BLANK) for cell in cells]) for number, cells in read]
@@ -200,11 +202,16 @@ def _layout(sample: Sequence[str], known: frozenset[str]) -> tuple[str, int] | N
         full = (one for one in records if sum(map(bool, one[1])) == widest >= fewest)
         num_above, cells = next(chain(named, full), (0, []))
         if len(cells) >= fewest:
-            found.append((not known.isdisjoint(map(fold, cells)), len(cells), separator, num_above))
+            is_known = not known.isdisjoint(map(fold, cells))
+            is_header = is_known or len(records[0][1]) >= fewest
+            is_expected = is_tsv and separator == "\t"
+            num_split = 0 if is_known else sum(len(one) > 1 for _, one in records)
+            if is_header or is_expected or not is_tsv:
+                found.append((is_expected and is_header, is_known, num_split, len(cells), separator, num_above))
     # A rare name such as "Input" may also be a heading above the header, so it is tried last.
-    if not any(is_known for is_known, *_ in found) and not known.issuperset(RARE_PROMPT_COLUMNS):
-        return _layout(sample, known.union(RARE_PROMPT_COLUMNS))
-    return max(found, key=lambda one: one[:2])[2:] if found else None
+    if not any(is_known for _, is_known, *_ in found) and not known.issuperset(RARE_PROMPT_COLUMNS):
+        return _layout(sample, known.union(RARE_PROMPT_COLUMNS), is_tsv=is_tsv)
+    return max(found, key=lambda one: one[:4])[4:] if found else None
 
 
 def _records(
@@ -436,7 +443,8 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 
 def columns_of(source: DataSource) -> tuple[str, ...]:
     """Return a source's column names. Raises DataError if the source is missing, unreadable or empty."""
-    return next(read_rows(changed(source, {"size": 1, "part": "all"}), frozenset())).columns
+    first = changed(source, {"size": 1, "part": "all"}).before_version_8()  # The only row must not be left out.
+    return next(read_rows(first, frozenset())).columns
 
 
 def first_rows_of(source: DataSource) -> DataSource:
@@ -706,8 +714,10 @@ def _generated_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterat
             f"{source.path}: the `columns` setting does not apply to a reasoning-gym task, whose column names are "
             "fixed; remove `columns`"
         )
-    options = json.dumps(source.task_options, sort_keys=True)
+    task, options = source.path.removeprefix(PREFIX), json.dumps(source.task_options, sort_keys=True)
     for index, entry in enumerate(generate_rows(source)):
+        if not source.predates_version_8 and has_wrong_answer(entry, task, source.task_options):
+            continue
         values = {"prompt": entry["question"], "answer": entry["answer"]}
         kept = {name: value for name, value in values.items() if wanted is None or name in wanted}
         yield Row(f"{source.path} entry {index}", f"{index}/{source.seed}/{options}", kept, tuple(values))

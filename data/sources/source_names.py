@@ -26,8 +26,9 @@ def with_distinct_names(sources: Sequence[DataSource]) -> list[DataSource]:
         choices = _longer_names([sources[index] for index in indices])
         distinct = next((one for one in choices if len(set(one) - taken) == len(indices)), None)
         for index, name in zip(indices, distinct or [f"{shared}#{index}" for index in indices], strict=True):
-            source = NamedSource(**dict(sources[index]), distinct_name=name).with_id_path(sources[index].id_path)
-            names[index], renamed[index] = name, source.with_legacy_reading(sources[index].is_legacy)
+            source = NamedSource(**dict(sources[index]), distinct_name=name)
+            source.__pydantic_private__ = sources[index].model_copy().__pydantic_private__
+            names[index], renamed[index] = name, source
     return renamed
 
 

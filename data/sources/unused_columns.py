@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import json
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -11,7 +12,7 @@ from quorum.configs.schema import DataSource
 from .answer_columns import reveals_answer
 from .cells import decode_cell
 from .columns import DATA_SOURCE_COLUMN, PICTURE_COLUMNS, SEPARATE_QUESTION_COLUMNS, Row, fold, lookup
-from .questions import read_whole_question, whole_question_columns
+from .questions import layout_template, read_whole_question, whole_question_columns
 from .rows import first_rows_of, read_rows, source_format
 
 _TOOL_COLUMNS = ("tools", "functions")
@@ -58,6 +59,17 @@ def unused_column_note(path: str, column: str, count: int) -> str:
     if fold(column) in _TOOL_COLUMNS:
         fix = f"To pass the tools to the chat template, set columns.tools={column} for this data source."
     return f"{path}: in {count:,} prompts, the model does not see the content of the column {column!r}. {fix}"
+
+
+def withheld_column_note(row: Row, source: DataSource, withheld: Collection[str], shown: Collection[str]) -> str:
+    """Return a note that the prompts omit the columns `withheld`, with a template that adds them to those `shown`."""
+    alpaca = ["input"] if fold(source.columns.prompt) == "instruction" and "input" in row.values else []
+    template = json.dumps(layout_template(row, source, [*withheld, *shown, *alpaca]), ensure_ascii=False)
+    return (
+        f"{source.path}: the model does not see {', '.join(map(repr, sorted(withheld)))}, because a column in "
+        "voting.columns can give the answer away. If the model needs this content, add the following to each training "
+        f"and evaluation source with this path: prompt_template: {template}"
+    )
 
 
 def other_column_notes(source: DataSource, known: Sequence[str], *, is_text: bool = False) -> list[str]:

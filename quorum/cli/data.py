@@ -31,6 +31,13 @@ _Columns = Annotated[
     str | None,
     typer.Option(metavar="ROLE=COLUMN,...", help="Column names for the roles prompt, answer and data_source."),
 ]
+_Template = Annotated[
+    str | None,
+    typer.Option(
+        help="Text that builds each question from columns. '{question}' uses that column alone. By default, the "
+        "choices, passage and input of your own data are added."
+    ),
+]
 _Table = Annotated[
     Path | None,
     typer.Option(
@@ -85,6 +92,7 @@ def prepare(
     size: Annotated[
         int | None, typer.Option(min=1, help="Number of entries to create for a generated data set.")
     ] = None,
+    prompt_template: _Template = None,
 ) -> None:
     """Download or convert data sets, storing prompts and ground-truth answers in separate files.
 
@@ -126,21 +134,30 @@ def prepare(
                 revision=revision,
                 suffix=SUFFIX if suffix == "paper" else suffix,
                 size=size,
+                prompt_template=prompt_template,
                 say=print_status,
             )
         except DataError as error:
             failures.append(error)
             continue
-        print_escaped(
-            f"{path}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references in a separate file"
-        )
-        if recipe.rows not in (None, manifest["num_prompts"]):
-            print_escaped(f"note: the paper states {recipe.rows:,} prompts; this copy differs")
+        _print_prepared(recipe, path, manifest)
     if len(chosen) == 1 and failures:
         raise failures[0]
     if failures:
         lines = "".join(f"\n  - {error}" for error in failures)
         raise DataError(f"{len(failures)} of {len(chosen)} sets could not be prepared:{lines}")
+
+
+def _print_prepared(recipe: Recipe, path: Path, manifest: dict[str, Any]) -> None:
+    from quorum.data.sources.reasoning_gym_source import NUM_WRONG, omitted_note
+
+    print_escaped(
+        f"{path}: {manifest['num_prompts']:,} prompts, {manifest['num_references']:,} references in a separate file"
+    )
+    if manifest.get(NUM_WRONG):
+        print_escaped(f"note: {omitted_note(manifest[NUM_WRONG])}")
+    if recipe.rows not in (None, manifest["num_prompts"]):
+        print_escaped(f"note: the paper states {recipe.rows:,} prompts; this copy differs")
 
 
 def _select_recipes(names: list[str], *, has_local_file: bool) -> list[Recipe]:

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from quorum.configs.identity import result_fields
+from quorum.configs.legacy import with_legacy_names
 from quorum.configs.schema import DataSource
+from quorum.data.ground_truth.choice_answers import read_choices
+from quorum.data.prepare.build import prepare
+from quorum.data.prepare.catalog import own_recipe
 from quorum.data.prompts.loading import load_prompts
+from quorum.data.sources.rows import read_rows
 from quorum.data.sources.voting_columns import columns_by_prompt, require_columns
 from quorum.errors import DataError
 from quorum.voting.inputs import with_columns
@@ -71,3 +78,51 @@ def test_vote_gives_each_group_its_value_of_a_column():
 def test_answer_in_a_list_of_records_is_refused(tmp_path):
     with pytest.raises(DataError, match="whose field 'answer'"):
         load(tmp_path, ["steps"], [row | {"steps": [{"hint": "add"}, {"answer": "7"}]} for row in ROWS])
+
+
+def prompts_of(sources):
+    return load_prompts(sources, data_section(), LetterTokenizer(), max_prompt_tokens=99)
+
+
+@pytest.mark.parametrize(
+    ("row", "name"),
+    [
+        ({"question": "Why?", "Context": "secret", "choices": ["x", "y"]}, "Context"),
+        ({"question": "Why?", "input": "secret"}, "input"),
+        ({"instruction": "Why?", "input": "secret"}, "input"),
+        ({"question": "Why?", "passage": "shown", "options": ["secret", "y"]}, "options"),
+        ({"question": "Why?", "A": "secret", "B": "x", "C": "y"}, "A"),
+    ],
+)
+def test_column_enters_the_prompt_only_through_the_printed_template_or_in_a_stored_run(tmp_path, row, name):
+    def config(**source):
+        sources = [{"path": str(write_jsonl(tmp_path / "a.jsonl", [row])), **source}]
+        return run_config(data={"train": sources}, evaluation={"data": sources}, voting={"columns": [name]})
+
+    for sources in (config().data.train, with_legacy_names(config(), 8).evaluation.data):
+        loaded = prompts_of(sources)
+        assert "secret" not in loaded.prompts[0].text
+    [template] = [json.loads(note.partition("template: ")[2]) for note in loaded.facts.notes if "voting.col" in note]
+    asked = prompts_of(config(prompt_template=template).data.train).prompts[0].text
+    assert "secret" in asked and asked == prompts_of(with_legacy_names(config(), 7).data.train).prompts[0].text
+
+
+def test_only_the_named_field_of_a_record_is_hidden(tmp_path):
+    rows = [{"question": "Why?", "context": {"title": "secret", "text": "shown"}}]
+    text = load(tmp_path, ["context.title"], rows)[1].prompts[0].text
+    assert "shown" in text and "secret" not in text
+
+
+def test_hidden_choices_still_explain_the_ground_truth(tmp_path):
+    rows = [{"question": text, "choices": ["cat", "dog"]} for text in ("Who?", "Who?\nA. cat\nB. dog")]
+    found = read_choices(load(tmp_path, [], rows)[0].hiding(("choices",)))
+    assert [(one.texts, labels) for _, one, labels in found] == [(("cat", "dog"), ()), (("cat", "dog"), ("A", "B"))]
+
+
+def test_prepare_adds_only_the_columns_of_its_template(tmp_path):
+    local = write_jsonl(tmp_path / "a.jsonl", [{"question": "Why?", "context": "secret", "answer": "1"}])
+    prepare(own_recipe("b"), tmp_path / "b.parquet", local=local, prompt_template="{question}")
+    assert [row.values["prompt"] for row in read_rows(DataSource(path=str(tmp_path / "b.parquet")), None)] == ["Why?"]
+    for template in ("{answer}", "{missing}"):
+        with pytest.raises(DataError, match="prompt_template"):
+            prepare(own_recipe("c"), tmp_path / "c.parquet", local=local, prompt_template=template)
