@@ -26,13 +26,15 @@ from quorum.errors import DataError
 from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Outcome
 
+from .answers.amounts import read_amount
 from .answers.comparison import has_unit
 from .answers.mathematics import is_comparable
 from .answers.numeric import numbers_equal, numeric_value
 from .answers.reasoning_gym_scorers import check_task
 from .answers.spelling import to_halfwidth
 from .answers.sql_execution import RESULT, Database, database_file, find_database
-from .answers.wording import layout_free_key, normalize
+from .answers.units import UNKNOWN, split_unit
+from .answers.wording import layout_free_key, normalize, standardize_wording
 from .extractors.sql import extract_sql, trim_query
 from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 
@@ -78,6 +80,8 @@ class Equivalence:
 
     If so, a later answer can never show that two earlier answers are the same, so a vote can safely stop early.
     """
+    predates_version_8: bool = False
+    """Whether amounts are compared as in a stored run up to version 7."""
 
     def __init__(self, options: Any = None, *, is_first: bool = False) -> None:
         """Store the options. `is_first` selects the behavior of the first release, which older runs need."""
@@ -243,13 +247,33 @@ class MathVerify(Equivalence):
         """Compare the normalized answers with math-verify. Answers too expensive to evaluate are compared as text."""
         short = [i for i, key in enumerate(keys) if len(key) <= self._options.max_answer_characters]
         comparable = [i for i in short if is_comparable(keys[i])]
-        found = (yield from self._compare_in_workers(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
+        found = (yield from self._compare_amounts(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
         if self._is_first:
             return replace(found, apart=_NONE)
         forms: dict[str, list[int]] = {}
         for i in sorted({*short}.difference(comparable)):
             forms.setdefault(layout_free_key(keys[i]), []).append(i)
         return replace(found, pairs=found.pairs.union(*(combinations(alike, 2) for alike in forms.values())))
+
+    def _needs_rewriting(self, key: str) -> bool:
+        """Return whether an amount without a scale word must be rewritten in plain notation to be compared."""
+        return False
+
+    def _compare_amounts(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
+        """Compare the answers with their amounts in plain notation, and keep "3 cats" apart from "3 dogs"."""
+        read = () if self._is_first or self.predates_version_8 else comparable
+        amounts = {i: amount for i in read if not keys[i].isdigit() and (amount := read_amount(keys[i]))}
+        plain = {i: one.latex for i, one in amounts.items() if one.is_scaled or self._needs_rewriting(keys[i])}
+        compared = [i for i in comparable if i in plain or self._is_compared(keys[i])]
+        if len(compared) < 2:
+            return _unrelated(keys)
+        found = yield from self._compare_in_workers([plain.get(i, key) for i, key in enumerate(keys)], compared)
+        rewritten = (pair for pair in combinations(amounts, 2) if not plain.keys().isdisjoint(pair))
+        apart = {(i, j) for i, j in rewritten if amounts[i].counts_other_things(amounts[j])}
+        return replace(found, pairs=found.pairs - apart, apart=found.apart | apart)
+
+    def _is_compared(self, key: str) -> bool:
+        return True
 
     def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         options: MathVerifyOptions = self._options
@@ -263,7 +287,7 @@ class MathVerify(Equivalence):
                 outcomes[i] = outcome_of(result)
                 if result.value is True:
                     readable.add(i)
-        pairs = [pair for pair in combinations(sorted(readable), 2) if not integers.issuperset(pair)]
+        pairs = [(i, j) for i, j in combinations(sorted(readable), 2) if not {i, j} <= integers or keys[i] == keys[j]]
         if not pairs:
             return Relation(tuple(outcomes), _NONE)
         results = yield Ask(self.equal, tuple((keys[i], keys[j]) for i, j in pairs), settings)
@@ -271,14 +295,19 @@ class MathVerify(Equivalence):
 
 
 class Value(MathVerify):
-    """Compares numbers and formulas as `math_verify` does, and all other answers as `exact` does.
+    """Compares numbers, amounts and formulas as `math_verify` does, and all other answers as `exact` does.
 
     math-verify alone reads "AB" as a product and "1, 2" as a set, so it would equate them with "BA" and "2, 1".
     """
 
-    def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
-        values = [i for i in comparable if _is_value(keys[i])]
-        return (yield from super()._compare_in_workers(keys, values)) if len(values) > 1 else _unrelated(keys)
+    def _needs_rewriting(self, key: str) -> bool:
+        return not _is_value(key)
+
+    def _is_compared(self, key: str) -> bool:
+        if _is_value(key) or self.predates_version_8:
+            return _is_value(key)
+        value, unit = split_unit(standardize_wording(key))  # Such as "1/2 cup" or "2 hours 10 minutes".
+        return bool(unit) and _is_value(value) and (not unit.startswith(UNKNOWN) or "/" in value)
 
 
 def _is_value(key: str) -> bool:

@@ -23,7 +23,7 @@ from quorum.configs.validation import check_plugin, choose, unknown_name
 from quorum.registry import Entry, Options, Registry, built_in_name, declare_built_ins
 
 from .answers.comparison import is_no_answer
-from .extractors import legacy, version_6
+from .extractors import legacy, version_6, version_7
 from .extractors.auto import AutoOptions, extract_auto, read_unmarked_record
 from .extractors.boxed import extract_boxed, extract_boxed_raw
 from .extractors.json_record import JsonOptions, extract_json, json_advice, read_empty_record
@@ -40,6 +40,7 @@ from .extractors.marked import (
     extract_regex,
 )
 from .extractors.repetition import MIN_LOOP_CHARACTERS, without_loop
+from .extractors.reply import around_reasoning
 from .extractors.sql import extract_sql
 from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
 from .extractors.text import TextOptions, extract_text, text_advice
@@ -98,16 +99,23 @@ class BoundExtractor:
     """The stop strings to hide from a plug-in extractor (see `_hiding_stop`)."""
     predates_version_7: bool = False
     """Whether the extractor follows the rules of an older stored run (see `extractors/version_6.py`)."""
+    predates_version_8: bool = False
     # `ExtractorEntry` describes the following fields.
     is_canonical: bool = False
     is_verbatim: bool = False
     allows_repetition: bool = False
 
+    def before_version_8(self) -> BoundExtractor:
+        """Return this extractor as a stored run of version 7 used it."""
+        return replace(self._wrapped(version_7.activated()), predates_version_8=True)
+
+    def _wrapped(self, wrap: Callable[[ExtractorFunction], ExtractorFunction]) -> BoundExtractor:
+        ineligible = None if self.ineligible is None else wrap(self.ineligible)
+        return replace(self, function=wrap(self.function), ineligible=ineligible)
+
     def before_version_7(self) -> BoundExtractor:
         """Return this extractor as a stored run up to version 6 used it."""
-        with_old_rules = version_6.activated()
-        ineligible = None if self.ineligible is None else with_old_rules(self.ineligible)
-        old = replace(self, function=with_old_rules(self.function), ineligible=ineligible, predates_version_7=True)
+        old = replace(self.before_version_8()._wrapped(version_6.activated()), predates_version_7=True)
         if built_in_name("extractor", self.name) != self.name:  # Such a run treats it like any other plug-in.
             return replace(old, is_canonical=False, is_verbatim=False, allows_repetition=False)
         return old
@@ -219,6 +227,7 @@ class LegacyChainOptions(ChainOptions):
     """The extractors to try, in order. Give each as a name or as `{name, options}`."""
 
 
+@around_reasoning
 def extract_chain(text: str, options: ChainOptions | None = None) -> str | None:
     r"""Try several extractors in order and return the first answer found.
 
@@ -318,7 +327,19 @@ def extractor_of(section: VotingSection, name: str | None = None) -> BoundExtrac
     plugin = Plugin(name=name) if name and name != section.extractor.name else section.extractor
     stop = () if section.keep_stop_string else section.hidden_stop
     extractor = make_extractor(without_solution_tags(plugin) if section.predates_version_6 else plugin, stop)
-    return extractor.before_version_7() if section.predates_version_7 else extractor
+    return _of_release(extractor, section.predates_version_7, section.predates_version_8)
+
+
+def _of_release(extractor: BoundExtractor, predates_version_7: bool, predates_version_8: bool) -> BoundExtractor:
+    if predates_version_7:
+        return extractor.before_version_7()
+    return extractor.before_version_8() if predates_version_8 else extractor
+
+
+def strict_options(plugin: Plugin) -> dict[str, Any] | None:
+    """Return an extractor's options with `strict` turned on, or None if it lacks this option or already sets it."""
+    is_open = built_in_name("extractor", plugin.name) == "auto" and "strict" not in plugin.options
+    return plugin.options | {"strict": True} if is_open else None
 
 
 def make_extractor(plugin: Plugin, stop: tuple[str, ...] = ()) -> BoundExtractor:
@@ -352,7 +373,12 @@ def make_extractor(plugin: Plugin, stop: tuple[str, ...] = ()) -> BoundExtractor
 
 
 def extract_with(
-    name: str, options: dict[str, Any], text: str, stop: Sequence[str] = (), predates_version_7: bool = False
+    name: str,
+    options: dict[str, Any],
+    text: str,
+    stop: Sequence[str] = (),
+    predates_version_7: bool = False,
+    predates_version_8: bool = False,
 ) -> tuple[str | None, str | None]:
     """Return one completion's answer and its ineligible answer, given an extractor's name and JSON options.
 
@@ -363,7 +389,7 @@ def extract_with(
         ('7', None)
     """
     extractor = _bound(name, json.dumps(options, sort_keys=True), tuple(stop))
-    return (extractor.before_version_7() if predates_version_7 else extractor).read(text)
+    return _of_release(extractor, predates_version_7, predates_version_8).read(text)
 
 
 @lru_cache(maxsize=64)

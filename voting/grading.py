@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
+from .answers.amounts import read_amount
 from .answers.ground_truth import matches_ground_truth
 from .answers.numeric import MAX_CHARACTERS
 from .answers.spelling import to_halfwidth
@@ -31,6 +32,7 @@ _WORDING = re.compile(
     r"""|[\u0900-\u0eff\u3040-\u9fff]|°[CF]|\\?[$€£¥₹¢]|(?<![0-9])\*\*|\*\*\Z|[\s,.()"`]"""
 )
 """Matches what an extractor may drop without changing a value: "x =", words, units, currency signs and punctuation."""
+_PAIR = re.compile(r"-?[0-9]+,[0-9]+")
 _LATEX = re.compile(r"[\\^]")
 
 
@@ -44,8 +46,10 @@ class GroundTruth:
         (True, False)
     """
 
-    def __init__(self, text: str, extract: BoundExtractor) -> None:
+    def __init__(self, text: str, extract: BoundExtractor, *, reads_amounts: bool = True) -> None:
+        """Store the ground truth. `reads_amounts` accepts each reading of a local notation, such as "70.000"."""
         self._text = text
+        self._amount = read_amount(normalize(text)) if reads_amounts and not extract.predates_version_8 else None
         self._is_earlier_run = extract.predates_version_7
         self._extracted = set() if self._is_earlier_run else set(map(_standard_form, _extracted_forms(text, extract)))
 
@@ -56,7 +60,18 @@ class GroundTruth:
         if self._is_earlier_run:
             return False
         given = _standard_form(answer)
-        return given in self._extracted or _is_same(_standard_form(self._text), given)
+        return given in self._extracted or _is_same(_standard_form(self._text), given) or self._is_amount(answer)
+
+    def is_second_reading(self, answer: str) -> bool:
+        """Return whether an answer has the value of this ground truth only if it is not read as English."""
+        return self._is_amount(answer, first=1)
+
+    def _is_amount(self, answer: str, first: int = 0) -> bool:
+        if (truth := self._amount) is None or (given := read_amount(answer)) is None:
+            return False
+        may_be_lists = all(_PAIR.fullmatch(one) for one in (self._text, answer))
+        has_same_unit = truth.unit == given.unit or (not truth.unit and given.unit != "%")
+        return has_same_unit and not may_be_lists and truth.values[0] in given.values[first:]
 
 
 def has_latex(text: str) -> bool:

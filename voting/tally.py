@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple
 
 from quorum.types import Completion, FinishReason, Outcome, RevealedLabel, RolloutGroup, Tally
 
-from .equivalence import Equivalence, Raw, Relation, outcome_of
+from .equivalence import Equivalence, Raw, Relation, Value, outcome_of
 from .extract import BoundExtractor
 from .grading import GroundTruth
 from .ineligible import NOTHING
@@ -76,6 +76,7 @@ def tally(
         labels = (yield from read_answers(given, extract, truncated)).answers
     equivalence = equivalence.for_prompt(group.columns)
     label_keys = [equivalence.key(label) for label in labels if label]
+    truths = (GroundTruth(key, extract, reads_amounts=isinstance(equivalence, Value)) for key in label_keys if key)
     made = yield from cluster(
         group.group_id,
         answers + labels,
@@ -84,7 +85,7 @@ def tally(
         num_own=len(group.completions),
         jury_alone=jury_alone,
         jury_provenance=jury.provenance,
-        labels=[] if extract.is_canonical else [GroundTruth(key, extract) for key in label_keys if key],
+        labels=[] if extract.is_canonical else list(truths),
         ineligible=ineligible_of_finished(voters, ineligible) if counts_ineligible else {},
     )
     if not counts_ineligible:
@@ -149,7 +150,7 @@ def read_answers(
     if texts:
         options = extract.options.model_dump(mode="json")
         asked = tuple((extract.name, options, text) for text in texts)
-        settings = (extract.stop, extract.predates_version_7)
+        settings = (extract.stop, extract.predates_version_7, extract.predates_version_8)
         results = yield Ask("quorum.voting.extract:extract_with", asked, settings, is_remembered=False)
         by_text = dict(zip(texts, results, strict=True))
         for i in read:
@@ -204,7 +205,11 @@ def cluster(
     relation = yield from _compare_keys(equivalence, distinct, counts)
     for label in labels:
         alike = frozenset(combinations((i for i, key in enumerate(distinct) if label.matches(key)), 2))
-        relation = replace(relation, pairs=relation.pairs | alike, apart=relation.apart - alike)
+        # If "2.500" counts as the label 2500, it must not bring "2.5" into the label's cluster.
+        local = {i for i, key in enumerate(distinct) if label.is_second_reading(key)}
+        relation = replace(
+            relation, pairs=alike.union(filter(local.isdisjoint, relation.pairs)), apart=relation.apart - alike
+        )
     chosen = Counter(key for key in keys[k:] if key is not None) if jury_alone else counts
     ranked = {i for i, key in enumerate(distinct) if key in chosen} if jury_alone else set()
     roots = _components([chosen[key] or counts[key] for key in distinct], relation, ranked)

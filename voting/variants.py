@@ -92,6 +92,8 @@ def with_options(
 
 def _with_rules_of(base: VotingSection, made: VotingSection, options: Mapping[str, Any]) -> VotingSection:
     """Return `made` with the rules of an earlier release that `base` keeps and `options` does not replace."""
+    if base.predates_version_8:
+        made = made.before_version_8()
     if base.predates_version_7:
         made = made.before_version_7()
     if base.predates_version_6 and options.get("ineligible") == "block":

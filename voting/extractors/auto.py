@@ -13,11 +13,13 @@ from quorum.registry import Options
 
 from ..answers.spelling import to_halfwidth
 from ..ineligible import NOTHING
+from . import version_7
 from .boxed import extract_boxed, last_match
+from .claims import check_claim
 from .conclusion import UNANSWERED, extract_conclusion
 from .json_record import is_blank, leaves, read_record
 from .repetition import MIN_LOOP_CHARACTERS
-from .reply import split_thinking
+from .reply import around_reasoning, split_explanation, split_thinking
 from .sentence import (
     IMPOSSIBLE,
     IN_GROUPS,
@@ -181,6 +183,7 @@ _ONE_WORD = re.compile(
     r"|[\w'-]+(?:, [\w'-]+){2,12}|(?=.{5,30}\Z)(?![Nn]o )[\w'-]+(?: [\w'.-]+){1,2}"
 )
 """Matches a single word, a proper name, or a short list or phrase."""
+_SIGN_OFF = re.compile(r"(?i)\W*+(?:done|hope \w+ helps)\W*")
 _COMMAND = re.compile(r"\\(?:begin|end)\{\w+\}|\\[A-Za-z]+")
 _NO_ANSWERS = frozenset(
     "sure ok okay hello hi thanks thank sorry certainly unknown none i i'm we you it it's that that's this let let's "
@@ -193,8 +196,13 @@ class AutoOptions(Options):
 
     solution_tags: bool = True
     """Whether `<solution>` tags mark the answer, as `<answer>` tags do."""
+    strict: bool = False
+    """Whether to abstain if an unmarked number opens its clause or shares it with a negation, unless a calculation gave
+    it. Fewer opposite claims then vote together, but "12 pupils did not come" casts no vote. The preset `auto` sets it.
+    """
 
 
+@around_reasoning
 def extract_auto(text: str, options: Options | None = None) -> str | None:
     r"""Extract the final answer from a completion in any common format. Return None if the text is ambiguous.
 
@@ -221,6 +229,11 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
         else:
             return only[1]
     thoughts, said = _thinking_and_reply(text)
+    parts = split_explanation(_before_end(text)) if ">" in text else None
+    if parts and _marks_answer(parts.preamble) and not _marks_answer(parts.reply):
+        said = f"{parts.preamble}\n{parts.reply}"
+    elif parts and _SIGN_OFF.fullmatch(said):
+        said = ""
     if thoughts and not any(map(str.isalnum, said)):
         ending = thoughts[-_WINDOW_CHARACTERS:]
         return _clean_answer(_read_box(ending) or _read_answer_heading(ending) or "")
@@ -228,9 +241,11 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     starts = (question.start() for question in _NEXT_QUESTION.finditer(said)) if asks else ()
     first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _follows_bullet_list(said, at)), None)
     read = _try_formats if isinstance(options, AutoOptions) and not options.solution_tags else _try_solution_tags
-    return (read(said[:first]) if first else None) or read(said)
+    is_strict = isinstance(options, AutoOptions) and options.strict
+    return (read(said[:first], is_strict) if first else None) or read(said, is_strict)
 
 
+@around_reasoning
 def read_unmarked_record(text: str, options: Options | None = None) -> str | None:
     """Return the likely answer in a well-formed JSON object that marks none, or None if there is no such object.
 
@@ -256,7 +271,16 @@ def read_unmarked_record(text: str, options: Options | None = None) -> str | Non
 
 def _thinking_and_reply(text: str) -> tuple[str, str]:
     """Split a completion into (thinking, reply), without any text after an end-of-text marker."""
-    return split_thinking(_END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0])
+    return split_thinking(_before_end(text))
+
+
+def _before_end(text: str) -> str:
+    return _END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0]
+
+
+def _marks_answer(text: str) -> bool:
+    forms = (_read_json_field, _read_tags, _SOLUTION.search, _read_box, _read_gsm8k_line, _read_stated)
+    return any(read(text) is not None for read in forms)
 
 
 def _follows_bullet_list(text: str, place: int) -> bool:
@@ -274,7 +298,7 @@ def _follows_bullet_list(text: str, place: int) -> bool:
     )
 
 
-def _try_solution_tags(text: str) -> str | None:
+def _try_solution_tags(text: str, is_strict: bool) -> str | None:
     """Return the answer in the last `<solution>` tags, or else the answer in any other format.
 
     Some prompts ask for the whole worked solution in these tags. Sentences in them are therefore searched for their
@@ -282,15 +306,15 @@ def _try_solution_tags(text: str) -> str | None:
     """
     tags = list(_SOLUTION.finditer(text)) if "olution>" in text or "OLUTION>" in text else []
     if not tags or not (content := tags[-1][1].strip()) or _read_json_field(text) or _read_tags(text):
-        return _try_formats(text)
+        return _try_formats(text, is_strict)
     for part in (text[tags[-1].end() :], content):
         if any(read(part) is not None for read in (_read_box, _read_gsm8k_line, _read_stated)):
             return _try_formats(part)
     is_worked = "\n" in content or (" " in content and content.endswith("."))
-    return (_try_formats(content) if is_worked else None) or _clean_answer(_tag_content(content))
+    return (_try_formats(content, is_strict) if is_worked else None) or _clean_answer(_tag_content(content))
 
 
-def _try_formats(text: str) -> str | None:
+def _try_formats(text: str, is_strict: bool = False) -> str | None:
     """Try each answer format in priority order and return the first answer found, or None.
 
     If a format is present but ambiguous, as in "The answer is A or B", later formats are not tried and the result is
@@ -311,6 +335,8 @@ def _try_formats(text: str) -> str | None:
     )
     for form in forms:
         if (answer := form(text)) is not None:
+            if form is extract_conclusion and not version_7.is_active():
+                answer = check_claim(text, answer, is_strict=is_strict)
             return _clean_answer(answer)
     return None
 
@@ -461,7 +487,10 @@ def _read_statement(text: str, start: int) -> str | None:
     value = _COPULA.sub("", read_value(text, start) or "").strip()
     if _OPENS.match(value) and _DIGIT.search(statement) and not _DIGIT.search(value):
         value = statement
-    return _shorten_value(value, text) if value and not value.endswith("=") else None
+    if not value or value.endswith("="):
+        return None
+    answer = _shorten_value(value, text)
+    return answer if answer in ("", value) or version_7.is_active() else check_claim(statement, answer)
 
 
 def _read_answer_heading(text: str) -> str | None:

@@ -10,7 +10,7 @@ from collections import deque
 
 from quorum.registry import Options
 
-from .reply import after_thinking
+from .reply import after_thinking, around_reasoning
 
 # `last_match` searches about this many characters at the end of a text before it searches the whole text.
 _TAIL = 400
@@ -81,6 +81,7 @@ The search for the last real box also gives up after skipping this many placehol
 """
 
 
+@around_reasoning
 def extract_boxed(text: str, options: Options | None = None) -> str | None:
     r"""Extract the content of the last `\boxed{}` or `\fbox{}`, including nested braces.
 

@@ -18,7 +18,7 @@ from quorum.registry import Options
 from quorum.utils.strict_json import parse_json
 
 from ..ineligible import NOTHING
-from .reply import after_thinking
+from .reply import after_thinking, around_reasoning
 
 MAX_CHARACTERS = 100_000
 """A JSON answer or list of tool calls with more characters than this casts no vote."""
@@ -114,6 +114,7 @@ def _validator(schema: dict[str, Any]) -> Any:
     return validator_for(schema, default=Draft202012Validator)(schema, registry=Registry())
 
 
+@around_reasoning
 def extract_json(text: str, options: JsonOptions | None = None) -> str | None:
     """Extract the last JSON object, or list of objects, from a completion and return it in canonical form.
 
@@ -140,6 +141,7 @@ def extract_json(text: str, options: JsonOptions | None = None) -> str | None:
     return answer if _fits_schema(record, options) else None
 
 
+@around_reasoning
 def read_empty_record(text: str, options: JsonOptions | None = None) -> str | None:
     """Return `NOTHING` if a completion's record is well formed but empty, and None otherwise.
 

@@ -9,7 +9,7 @@ from pydantic import Field, field_validator
 
 from quorum.registry import Options
 
-from .reply import after_thinking
+from .reply import after_thinking, around_reasoning
 
 _DECORATION = r"""[ \t*_`"'\u201c\u201d\u2018\u2019\[\]()$]{0,12}"""
 _MARKER = (
@@ -79,6 +79,7 @@ def _words(name: str) -> tuple[str, ...]:
     return tuple(re.split(r"(?<=\w)[ _-](?=\w)", name))
 
 
+@around_reasoning
 def extract_label(text: str, options: LabelOptions) -> str | None:
     """Return the class that a completion states as its answer, spelled as in `options.classes`.
 

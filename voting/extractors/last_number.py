@@ -8,7 +8,7 @@ from quorum.registry import Options
 
 from ..answers.spelling import MATH
 from .boxed import extract_boxed, last_match
-from .reply import after_thinking
+from .reply import after_thinking, around_reasoning
 from .stated import is_inline_math
 
 NUMBER = re.compile(
@@ -56,6 +56,7 @@ _TAIL = re.compile(
 _DATE = re.compile(r"[0-9]+/[0-9]+/[0-9]+")
 
 
+@around_reasoning
 def extract_last_number(text: str, options: Options | None = None) -> str | None:
     r"""Extract the last number in the text, with its sign and without thousands separators.
 

@@ -17,7 +17,7 @@ from quorum.registry import Options
 
 from .boxed import extract_boxed
 from .last_number import extract_last_number
-from .reply import after_thinking
+from .reply import after_thinking, around_reasoning
 
 _OPEN, _CLOSE = "<answer>", "</answer>"
 
@@ -32,6 +32,7 @@ class TagOptions(Options):
 _ANSWER_TAG = TagOptions()
 
 
+@around_reasoning
 def extract_answer_tags(text: str, options: TagOptions = _ANSWER_TAG) -> str | None:
     """Extract the content of the last closed `<answer>...</answer>`, or of the tag named in the options.
 
@@ -128,6 +129,7 @@ class JsonFieldOptions(Options):
 _ANSWER_FIELD = JsonFieldOptions()
 
 
+@around_reasoning
 def extract_json_field(text: str, options: JsonFieldOptions = _ANSWER_FIELD) -> str | None:
     """Extract a field from the last JSON object in the text that contains it. The object may be in a code fence.
 

@@ -17,6 +17,8 @@ from functools import lru_cache
 from importlib.resources import files
 from itertools import pairwise
 
+from ..answers.amounts import SCALED, may_be_scaled, scaled_value
+from . import version_7
 from .last_number import extract_last_number
 from .stated import is_inline_math
 
@@ -90,6 +92,14 @@ _QUANTITY = re.compile(
     r"(?:\s?\\?%|[万萬亿億兆千百만억천]+(?![米克瓦])"
     rf"|\s?k\b|\s(?:{'|'.join(_SCALES)})\b)?)"
 )
+_WHOLE_QUANTITY = re.compile(
+    rf"(?<![A-Za-z0-9_./^\\√])(?<![0-9],)(?P<sign>[-−])?(?:\\?[$€£¥₹]\s?)?(?:(?P<scaled>{SCALED})"
+    rf"|(?P<unknown>(?<=[$€£]){_DIGITS}[KMB]\b|{_DIGITS} (?i:[mb]il+[ijy]?[oa][nr]|милли[оа][нр]|тысяч)\w{{1,4}}\b))"
+    rf"|{_QUANTITY.pattern}"
+)
+"""Also matches the scale words of other languages. An abbreviated or inflected one is matched without being read."""
+_SHORT_WORD = re.compile(r"[^A-Za-z]+[A-Za-z]{3,4}")
+_ENGLISH = re.compile(r"(?i)\b(?:the|she|there|they|it|and)\b")
 _CURRENCY = re.compile(r"\\?[$€£¥₹]\s?")
 _SMALL = (
     "zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen "
@@ -252,14 +262,22 @@ def read_clause(text: str) -> Clause:
     values: list[str] = []
 
     def mark(found: re.Match[str]) -> str:
-        values.append(_plain(found[0]))
+        if not found.lastgroup or _QUANTITY.fullmatch(found[0]):
+            values.append(_plain(found[0]))
+        elif is_english and _SHORT_WORD.fullmatch(found[0]):  # "5 bin bags" is not Turkish for 5000.
+            return _QUANTITY.sub(mark, found[0])
+        else:
+            value = scaled_value(found["scaled"]) if found["scaled"] else None
+            values.append("-" * bool(found["sign"]) + (found[found.lastgroup] if value is None else f"{value:f}"))
         return MARK
 
     text = _EMPHASIS.sub("", text.replace(MARK, " "))
     if " / " in text:
         text = _UNREDUCED.sub(r"\1/\2", text)
     text = _PLAIN_MATH.sub(lambda math: (math[1] or math[2] or math[3] or "").strip(), text)
-    return Clause(_QUANTITY.sub(mark, text), tuple(values))
+    is_scaled = not version_7.is_active() and may_be_scaled(text)
+    is_english = is_scaled and _ENGLISH.search(text) is not None
+    return Clause((_WHOLE_QUANTITY if is_scaled else _QUANTITY).sub(mark, text), tuple(values))
 
 
 @lru_cache(maxsize=4096)
@@ -336,7 +354,7 @@ def _result_clause(sentence: str) -> Clause:
         return read_clause(str(_VALUES[word.strip(" .").lower()]))
     bold = [span for span in spans if _QUANTITY.search(span)]
     if len(bold) == 1 and len(bold[0]) < len(sentence) - 4:
-        sentence = bold[0]
+        sentence = _with_scale_word(bold[0], sentence)
     outside = _BRACKETS.sub("", sentence)
     clause = read_clause(outside if _QUANTITY.search(outside) else sentence)
     if clause.values and not _WORDED_RESULT.search(sentence):
@@ -344,6 +362,15 @@ def _result_clause(sentence: str) -> Clause:
     clause = read_clause(_words_to_digits(sentence))
     is_told = not _SUBJECT.match(clause.pattern) or RESULT.search(clause.pattern)
     return clause if is_told else Clause("", ())
+
+
+def _with_scale_word(bold: str, sentence: str) -> str:
+    """Extend a sentence's bold passage to the end of its amount, as in "**2** million"."""
+    if version_7.is_active():
+        return bold
+    text = bold + sentence.partition(f"{bold}**")[2]
+    amounts = (one for one in _WHOLE_QUANTITY.finditer(text) if one.lastgroup and one.start() < len(bold) < one.end())
+    return next((text[: one.end()] for one in amounts), bold)
 
 
 def _clause_result(clause: Clause, results: Collection[str]) -> str | None:

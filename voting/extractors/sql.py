@@ -6,7 +6,7 @@ import re
 
 from quorum.registry import Options
 
-from .reply import after_thinking
+from .reply import after_thinking, around_reasoning
 
 _QUERY_START = r"(?:select\b|with\s[^;()]{1,200}(?:\([^;()]{0,500}\)\s{0,20}as[^;()]{0,40}|\bas\b[^;()]{0,40})\()"
 """Matches "SELECT", or "WITH name AS (" with an optional list of columns after the name."""
@@ -38,6 +38,7 @@ _FROM = re.compile(r"\bfrom\b", re.IGNORECASE)
 _FULL_STOP = re.compile(r"(?<![0-9])\.\Z")
 
 
+@around_reasoning
 def extract_sql(text: str, options: Options | None = None) -> str | None:
     r"""Return the last SQL query in a completion, or None if it has none. A query starts with SELECT or WITH.
 

@@ -16,7 +16,7 @@ from quorum.registry import Options
 
 from ..answers.spelling import MATH
 from .boxed import extract_boxed, last_match
-from .reply import after_thinking
+from .reply import after_thinking, around_reasoning
 
 _BLOCK = r"\{(?:align|equation|gather|center|aligned|gathered|split)\*?\}"
 SPACE = "".join(char for char in map(chr, range(0x3001)) if char.isspace())
@@ -209,6 +209,7 @@ _ELSEWHERE = re.compile(
 """Matches the equivalent of "the answer is" in Chinese, Japanese, Korean, Russian or French."""
 
 
+@around_reasoning
 def extract_final_answer(text: str, options: Options | None = None) -> str | None:
     r"""Extract the value after the last "final answer is", "answer is" or "answer:".
 
@@ -292,6 +293,7 @@ class _Patterns:
     elsewhere: re.Pattern[str]
 
 
+@around_reasoning
 def extract_choice(text: str, options: ChoiceOptions = _ABCD) -> str | None:
     r"""Extract the letter of a multiple-choice answer, as used in GPQA.
 

@@ -16,7 +16,6 @@ from typing import Any, Literal
 
 from quorum.errors import ConfigError
 from quorum.registry import Options
-from quorum.utils.reasoning import split_reasoning
 from quorum.utils.response_templates import FORMATS, find_format, load_templates, parameter_schemas, parse_calls
 from quorum.utils.strict_json import parse_json
 
@@ -24,6 +23,7 @@ from ..ineligible import NOTHING
 from . import version_6
 from .json_record import MAX_CHARACTERS, RECORD_START, bracket_end, canonical_json
 from .repetition import without_loop
+from .reply import around_reasoning, current_parts
 from .structure import TOOL_MARKUP
 
 Call = dict[str, Any]
@@ -107,6 +107,7 @@ def tool_call_advice(texts: Sequence[str], options: ToolCallOptions) -> str | No
     return None
 
 
+@around_reasoning
 def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str | None:
     """Extract all function calls from a completion, and return them as a canonical JSON list.
 
@@ -153,7 +154,7 @@ def _reply(text: str, options: ToolCallOptions | None) -> str:
     if version_6.is_active():
         has_channels = options is not None and options.parser == "transformers"
         return version_6.after_thinking(version_6.without_channels(text) if has_channels else text)
-    parts = split_reasoning(text)
+    parts = current_parts(text)
     return parts.reply and parts.preamble + parts.reply
 
 

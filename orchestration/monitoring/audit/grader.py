@@ -62,13 +62,13 @@ class Grader:
         """
         equivalence = built_in_name("equivalence", section.equivalence.name)
         used = Plugin(name="math_verify") if equivalence == "raw" else section.equivalence
-        reading = VotingSection(extractor=section.extractor, equivalence=used, service=section.service)
+        reading = section.for_comparing(used)
         self._section, self._run, self._voting = section, run, Voting(reading, plugins=plugins)
         # These equivalences cannot read all LaTeX. The workers of math-verify start only when they are first needed.
         self._latex: Voting | None = None
         is_short = answer_kind(section) is AnswerKind.SHORT
         if equivalence in ("exact", "numeric", "value") and is_short and not section.predates_version_7:
-            self._latex = Voting(VotingSection(equivalence=Plugin(name="math_verify"), service=section.service))
+            self._latex = Voting(section.for_comparing(Plugin(name="math_verify")), plugins=plugins)
         self._given_columns = columns
         self._cache: dict[_Comparison, bool] = {}
         # Maps (prompt ID, text) to the text's canonical record, class or query result. None means unusable.

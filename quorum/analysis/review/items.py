@@ -15,7 +15,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
-from quorum.configs.schema import RunConfig, VotingSection
+from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.voting.api import Voting
@@ -136,7 +136,7 @@ def _equivalent_pairs(
     section = config.voting
     if section.runs_queries:  # Queries are stored as their results, which are compared as text.
         return set()
-    reading = VotingSection(extractor=section.extractor, equivalence=section.equivalence, service=section.service)
+    reading = section.for_comparing(section.equivalence)
     with Voting(reading, plugins=config.run.plugins) as voting:
         own = extractors_by_prompt(config)
         plugins = {name: Plugin(name=name) for name in own.values()} | {section.extractor.name: section.extractor}

@@ -12,7 +12,7 @@ from quorum.rollout.engines.vllm_completions import completion_text
 from quorum.rollout.tools.formats import make_format
 from quorum.utils.reasoning import ANALYSIS_CHANNEL, MARKERS, split_reasoning
 from quorum.voting.api import vote
-from quorum.voting.extract import EXTRACTORS
+from quorum.voting.extract import EXTRACTORS, make_extractor
 from quorum.voting.rewards.transcripts import transcript_messages
 from tests.support.episodes import make_episode
 from tests.support.tool_formats import CALC, TURNS, byte_tokenizer, settings_of
@@ -58,6 +58,27 @@ def test_only_the_reply_votes(tokenizer, name):
     voted, empty = vote([[reply, *texts], [draft, *unanswered]], extractor=Plugin(name=name, options=options))
     assert voted.rewards.tolist() == [1] * (len(texts) + 1)
     assert empty.answers[0] is not None and empty.answers[0] not in empty.answers[1:]
+
+
+@pytest.mark.parametrize("name", [one for one in READINGS if one != "text"])
+def test_answer_before_or_only_inside_a_reasoning_tag_is_read(name):
+    options, draft, reply = READINGS[name]
+    extract = make_extractor(Plugin(name=name, options=options))
+    reply = reply.replace("</think>", "a")
+    block = f"<reasoning>{draft}</reasoning>"
+    texts = [f"{reply}\n{block}", f"<think>{draft}</think>{reply}\n{block}\n", f"{reply}\n<reasoning>Because"]
+    texts += [f"<reasoning>{reply}</reasoning>", f"<reasoning>{reply}</reasoning> I hope that this helps."]
+    assert list(map(extract, texts)) == [extract(reply)] * len(texts)
+    assert not any(map(extract.before_version_8(), texts[::2]))
+    assert extract(f"<think>{reply}{block}</think>") is None
+
+
+def test_draft_in_a_reasoning_tag_yields_to_any_other_answer():
+    auto, boxed = (make_extractor(Plugin(name=name)) for name in ("auto", "boxed"))
+    block = "<reasoning>\\boxed{12}</reasoning>"
+    assert [auto(f"<answer>15</answer>{block}{end}") for end in ("", "Done.", "\\boxed{9}")] == ["15", "15", "9"]
+    assert auto(f"{block}Done.") == "12"
+    assert [boxed(f"{block}It is {number}.") for number in (12, 15)] == ["12", None]
 
 
 def test_special_token_is_kept_only_where_it_starts_a_marker(tokenizer):

@@ -1,0 +1,95 @@
+"""Tests that opposite claims never vote together. The cases are model-labelled."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorum.configs.schema import Plugin
+from quorum.voting.extract import make_extractor, strict_options
+
+AUTO = make_extractor(Plugin(name="auto"))
+STRICT = make_extractor(Plugin(name="auto", options={"strict": True}))
+VERDICTS = [
+    ("Ja, 91 ist eine Primzahl.", "Nein, 91 ist keine Primzahl."),
+    ("Ja, die Zahl 91 ist prim.", "Nein, die Zahl 91 ist nicht prim."),
+    ("Oui, 91 est premier.", "Non, 91 n'est pas premier."),
+    ("Да, 91 — простое число.", "Нет, 91 не простое число."),
+    ("네, 91은 소수입니다.", "아니요, 91은 소수가 아닙니다."),
+    ("Sim, 91 é primo.", "Não, 91 não é primo."),
+    ("Tak, 91 jest liczbą pierwszą.", "Nie, 91 nie jest liczbą pierwszą."),
+    ("Evet, 91 bir asal sayıdır.", "Hayır, 91 asal değildir."),
+    ("हाँ, 91 एक अभाज्य संख्या है।", "नहीं, 91 अभाज्य नहीं है।"),
+]
+CLAIMS = [
+    "1900 is %sa leap year.",
+    "The year **1900** is %sa leap year.",
+    "So $91$ is %sprime.",
+    "91 is %sdivisible by 7.",
+    "Answer: 1900 is %sa leap year.",
+    "We test the small factors.\n\nTherefore, 91 is %sa prime number.",
+]
+OPPOSITES = [
+    ("Die Antwort ist 12.", "Die Antwort ist nicht 12."),
+    ("Antwort: Ja, 91 ist eine Primzahl.", "Antwort: Nein, 91 ist keine Primzahl."),
+    ("Dana is taller than Lee.", "Dana is not taller than Lee."),
+    ("Tom can buy 5 books.", "Tom cannot buy 5 books."),
+    ("是的，1900年是闰年。", "不，1900年不是闰年。"),
+    ("Ja, 91 ist durch 7 teilbar.", "Nein, 91 ist nicht durch 7 teilbar."),
+    ("Oui, 91 est divisible par 7.", "Non, 91 n'est pas divisible par 7."),
+    ("Да, 91 делится на 7.", "Нет, 91 не делится на 7."),
+    ("Ja, 12 Eier reichen.", "Nein, 12 Eier reichen nicht."),
+    ("Ja, er schafft es in 3 Tagen.", "Nein, er braucht mehr als 3 Tage."),
+    ("x = 3 is a solution.", "x = 3 is not a solution."),
+    ("12 and 18 are coprime.", "12 and 18 are not coprime."),
+    ("Also ist 91 prim.", "Also ist 91 nicht prim."),
+    ("7 divides 91.", "7 does not divide 91."),
+    ("91 can be factored.", "91 cannot be factored."),
+    ("91 has other divisors.", "91 has no other divisors."),
+    ("3/4 is larger than 2/3.", "3/4 is not larger than 2/3."),
+    (r"So $\sqrt{2}$ is rational.", r"So $\sqrt{2}$ is not rational."),
+]
+
+
+@pytest.mark.parametrize("pair", VERDICTS)
+def test_verdict_is_the_answer_to_a_claim(pair):
+    assert [AUTO(text) for text in pair] == [text.partition(",")[0] for text in pair]
+    assert [AUTO.before_version_8()(text) for text in pair] == ["91", "91"]
+
+
+@pytest.mark.parametrize("claim", CLAIMS)
+def test_subject_is_no_answer(claim):
+    assert [AUTO(claim % word) for word in ("", "not ")] == [None, None]
+
+
+@pytest.mark.parametrize(("one", "other"), OPPOSITES)
+def test_opposites_differ_or_abstain(one, other):
+    assert AUTO(one) is None or AUTO(one) != AUTO(other)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Ja, das Ergebnis ist 87.",
+        "Nein, das Ergebnis ist 87.",
+        "Oui, 16 + 71 = 87.",
+        "87 ist die Summe.",
+        "So 87 is our result.",
+        "So $87 is spent.",
+        "87 apples are left.",
+        "The total is 87 apples. 87 is an odd number.",
+        "The sum is 87. 87 is not prime.",
+        "90 - 3 = 87. So 87 pupils did not come.",
+    ],
+)
+def test_result_is_still_read(text):
+    assert AUTO(text) == STRICT(text) == "87"
+
+
+@pytest.mark.parametrize("text", ["12 eggs are not enough.", "12 is smaller than 15.", "Taip, 12 yra lyginis."])
+def test_only_the_strict_option_doubts_a_number_that_may_be_the_result(text):
+    assert (AUTO(text), STRICT(text)) == ("12", None)
+
+
+def test_strict_options_respect_the_users_choice():
+    plugins = Plugin(name="auto"), Plugin(name="auto", options={"strict": False}), Plugin(name="boxed")
+    assert list(map(strict_options, plugins)) == [{"strict": True}, None, None]
