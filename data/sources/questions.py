@@ -64,7 +64,7 @@ def read_whole_question(row: Row, source: DataSource, setting: str = "prompt", *
     if source.prompt_template is not None:
         return _from_template(row, source, setting, is_text=is_text)
     whole = _from_layout(row, source, setting, is_text=is_text)
-    shown, withheld = whole, []
+    shown, withheld = whole, list[str]()
     for name in source.hidden_columns:
         is_asked = any(one and f"{fold(one)}.".startswith(f"{fold(name)}.") for _, one in source.columns)
         if not is_asked and not PART_COLUMNS.isdisjoint(fold(name).split(".")):

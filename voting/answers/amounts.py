@@ -54,7 +54,7 @@ _NOTATIONS = [
         (r"(?:[.'\s][0-9]{3})+", ","),
     )
 ]
-_SIGNS = {"$": "dollar", "€": "euro", "£": "lb", "¥": "yen", **WORDS["currencies"]}
+_SIGNS: dict[str, str] = {"$": "dollar", "€": "euro", "£": "lb", "¥": "yen", **WORDS["currencies"]}
 _SIGN = _any_of(_SIGNS)
 _MARKUP = re.compile(r"\\(?:text[a-z]{0,2}|mathrm|mbox)\s*\{([^{}]*)\}|\\[,;: ]|~")
 _AMOUNT = re.compile(
