@@ -22,7 +22,13 @@ from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gp
 from .choosers.memory import choose_checkpointing, choose_cpu_cache, choose_for_unknown_gpus, choose_memory_settings
 from .choosers.speed import choose_fastest_layout
 from .choosers.token_limits import choose_token_limits
-from .choosers.training import choose_equivalence, choose_large_batch, choose_learning_rate, choose_small_batch
+from .choosers.training import (
+    choose_equivalence,
+    choose_large_batch,
+    choose_learning_rate,
+    choose_small_batch,
+    choose_strict_extraction,
+)
 from .machine import Machine, detect_machine
 from .resume import job_choices, resized_layout, resumed_config
 
@@ -40,6 +46,7 @@ CHOOSERS = (
     (choose_small_batch, AUTO),
     (choose_learning_rate, AUTO),
     (choose_equivalence, AUTO),
+    (choose_strict_extraction, AUTO),
     (choose_fastest_layout, AUTO),
     (choose_evaluation, AUTO),
 )

@@ -6,6 +6,7 @@ from quorum.configs.choices import Choice, with_choices
 from quorum.registry import built_in_name
 from quorum.utils.terminal import counted
 from quorum.voting.balance import MIN_GROUPS, is_balanced
+from quorum.voting.extract import strict_options
 from quorum.voting.resolve import check as check_voting
 
 from ...planning.fit_suggestions import FULL_RATE, LORA_RATE
@@ -59,3 +60,8 @@ def choose_equivalence(draft: Draft) -> None:
     after = with_choices(config, choices)
     if not check_voting(after.voting) and not adaptive_problems(after):
         draft.add(choices)
+
+
+def choose_strict_extraction(draft: Draft) -> None:
+    if draft.are_unset("voting.extractor") and (options := strict_options(draft.config.voting.extractor)):
+        draft.propose({"voting.extractor.options": options}, "opposite claims should not vote together")

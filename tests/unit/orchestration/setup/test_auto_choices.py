@@ -80,6 +80,7 @@ def test_token_limits_fit_the_model_and_the_data(tmp_path, files, overrides, lim
 def test_only_unset_settings_are_chosen(tmp_path, overrides, rate, equivalence):
     config = check_run("auto", [*words_for(tmp_path, rows=5), *overrides], None).config
     assert (config.learner.learning_rate, config.voting.equivalence.name) == (rate, equivalence)
+    assert config.voting.extractor.options.get("strict", False) == (config.voting.extractor.name == "auto")
     assert (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) == (4, 8)
 
 
