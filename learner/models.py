@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -16,6 +15,7 @@ from torch import Tensor, nn
 
 from quorum.configs.schema import LearnerSection, ModelSection, RunConfig
 from quorum.errors import LearnerError
+from quorum.utils.storage import cleaning_up, remove_directory
 
 from . import devices
 from .algorithms import ALGORITHMS
@@ -127,16 +127,17 @@ def load_any_layout(engine: ZeroEngine, directory: Path, manifest: Mapping[str, 
     dist.barrier(waiting)  # After this, every rank has verified its files.
     parts = directory.with_name(f"{directory.name}.parts")
     if dist.get_rank() == 0:
-        shutil.rmtree(parts, ignore_errors=True)
         with weight_write_errors(parts):
+            remove_directory(parts)
             to_universal(directory, parts)
     dist.barrier(waiting)
     engine.restore(lambda name: _read(parts, name))
     dist.barrier(waiting)
     dist.destroy_process_group(waiting)
     if dist.get_rank() == 0:
-        shutil.rmtree(parts)
-        parts.with_name("latest_universal").unlink(missing_ok=True)
+        with cleaning_up(parts):
+            remove_directory(parts)
+            parts.with_name("latest_universal").unlink(missing_ok=True)
     return dict(saved["quorum"])
 
 

@@ -23,6 +23,7 @@ from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
 from quorum.sync.messages import AdapterMerge, TensorMeta
 from quorum.sync.wire import adapter_names
+from quorum.utils.storage import remove_directory
 
 from ..checkpoint import temporary_path, weight_write_errors
 from ..model.lora import Weight, base_name, name_of, published_weights, write_adapter
@@ -308,7 +309,7 @@ def write_model(
 
     staged = temporary_path(path)
     with weight_write_errors(path):
-        shutil.rmtree(staged, ignore_errors=True)
+        remove_directory(staged)
         staged.mkdir(parents=True)
         keep_valid_defaults(model)
         is_converted = state is not None  # transformers must not convert the state a second time.
@@ -332,8 +333,7 @@ def write_model(
         for weights in staged.rglob("*.safetensors"):  # safetensors ignores the umask and lets only the owner read.
             with suppress(OSError):  # Some mounted stores have no permissions.
                 shutil.copymode(staged / "config.json", weights)
-        if path.exists():
-            shutil.rmtree(path)
+        remove_directory(path)
         staged.rename(path)
 
 

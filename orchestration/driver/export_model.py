@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +15,7 @@ from quorum.data.model_files import check_model_dir, write_prompt_format
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
 from quorum.utils.signals import StopSignals
-from quorum.utils.storage import fsync_dir, storage_errors
+from quorum.utils.storage import fsync_dir, remove_directory, storage_errors
 
 from ..cluster.actors import reserve_learner_only
 from ..cluster.resources import resolve_device
@@ -52,7 +51,7 @@ def write_model(learner: LearnerRanks, final: Path, config: RunConfig, selection
     """
     beside = final.with_name(f".{final.name}.tmp")
     with storage_errors(final):
-        shutil.rmtree(beside, ignore_errors=True)
+        remove_directory(beside)
     learner.export(str(beside))
     with storage_errors(final):
         write_prompt_format(beside, config, final, suffix_reader(config))
@@ -61,7 +60,7 @@ def write_model(learner: LearnerRanks, final: Path, config: RunConfig, selection
             if selection is not None:
                 weights = f"the weights of step {selection.step}" if selection.step else "the untrained base model"
                 card.write(f"\n## Selection\n\nThis directory holds {weights}, the best candidate of the run.\n")
-        shutil.rmtree(final, ignore_errors=True)
+        remove_directory(final)
         os.replace(beside, final)
         fsync_dir(final.parent)
 

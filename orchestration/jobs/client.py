@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
 from quorum.configs.secrets import refuse_secrets
 from quorum.errors import ConfigError, DataError, ResourceError, first_line
@@ -323,9 +324,9 @@ class Jobs:
             ) from exc
         except (ConnectionError, OSError, TimeoutError) as exc:
             raise ResourceError(
-                f"Cannot reach Ray's job server at {self.address} ({first_line(exc)[:300]}). Pass --address "
-                "http://HEAD:8265 for a head node that runs the dashboard. On Kubernetes, first run `kubectl "
-                "port-forward service/NAME-head-svc 8265`."
+                f"Cannot reach Ray's job server at {self.address} ({first_line(exc)[:300]})."
+                f"{_proxy_advice(self.address)} Pass --address http://HEAD:8265 for a head node that runs the "
+                "dashboard. On Kubernetes, first run `kubectl port-forward service/NAME-head-svc 8265`."
             ) from exc
         except (RuntimeError, ValueError) as exc:
             raise _translate_server_error(self.address, exc) from exc
@@ -338,6 +339,28 @@ def require_ray() -> None:
             "Ray is not installed. To submit and watch jobs from this machine, install Quorum's client extra: run "
             "`pip install '.[client]'` in its source tree. To train on this machine too, run `quorum install`."
         )
+
+
+def _proxy_advice(address: str) -> str:
+    """Return sentences to append to an error if requests to `address` go through a proxy, or an empty string.
+
+    The proxy's URL is left out, because it may contain a password.
+    """
+    from requests.utils import should_bypass_proxies  # Ray's client sends its requests with this library.
+
+    try:
+        url = urlsplit(address)
+        if not url.hostname or should_bypass_proxies(address, None):
+            return ""
+    except ValueError:  # The address is malformed.
+        return ""
+    for name in (f"{url.scheme}_proxy", f"{url.scheme.upper()}_PROXY", "all_proxy", "ALL_PROXY"):
+        if os.environ.get(name):
+            return (
+                f" The request went to the proxy that the environment variable {name} names. To connect directly, "
+                f"add {url.hostname} to the variable no_proxy."
+            )
+    return ""
 
 
 def _translate_server_error(address: str, exc: Exception) -> Exception:
@@ -358,9 +381,9 @@ def _translate_server_error(address: str, exc: Exception) -> Exception:
     if _SERVER_ERROR.match(text):
         return ResourceError(
             f"Ray's job server at {address} failed ({text[:600]}). Try again. If the error persists, see "
-            "/tmp/ray/session_latest/logs/dashboard.log on the head node."
+            "/tmp/ray/session_latest/logs/dashboard.log on the head node." + _proxy_advice(address)
         )
-    return DataError(f"Ray's job server at {address} refused the request: {text[:600]}")
+    return DataError(f"Ray's job server at {address} refused the request: {text[:600]}{_proxy_advice(address)}")
 
 
 def _resolve_address(given: str | None) -> str:

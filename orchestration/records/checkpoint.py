@@ -20,7 +20,7 @@ from quorum.errors import DataError, QuorumError
 from quorum.learner.checkpoint import DIRECTORY, MANIFEST, OLDER, hash_file
 from quorum.learner.rank_group import LearnerRanks, PendingSave
 from quorum.utils.signals import signals_postponed
-from quorum.utils.storage import fsync_dir, storage_errors, write_atomic
+from quorum.utils.storage import cleaning_up, fsync_dir, remove_directory, storage_errors, write_atomic
 from quorum.utils.terminal import counted
 
 from .evaluation_identity import current_evaluation_hash
@@ -132,13 +132,14 @@ class Checkpoints:
         if final.exists() and _latest_name(self._folder) == final.name:
             self._best.note(final.name, values.get(self._section.best_metric))
             return
-        # Free the disk space of partial checkpoints that a killed driver left behind.
+        # Free the disk space of partial checkpoints that a killed driver or a failed deletion left behind.
         for leftover in self._folder.glob(".step-*.tmp"):
             shutil.rmtree(leftover, ignore_errors=True)
         staging_path = final.with_name(f".{final.name}.tmp")
         # Defer stop signals until the ranks have finished writing.
         with signals_postponed(), _removed_on_failure(staging_path):
             with storage_errors(staging_path):
+                remove_directory(staging_path)
                 staging_path.mkdir(parents=True)
             write_atomic(staging_path / STATE_FILE, json.dumps(asdict(state), indent=2) + "\n")
             write_atomic(staging_path / LABELS_FILE, json.dumps(labels) + "\n")
@@ -183,7 +184,7 @@ class Checkpoints:
             write_atomic(made.staging_path / MANIFEST, json.dumps(hashes, indent=1) + "\n")
             with storage_errors(made.final):
                 # A crash after the rename, but before `latest` was updated, may have left a directory here.
-                shutil.rmtree(made.final, ignore_errors=True)
+                remove_directory(made.final)
                 os.replace(made.staging_path, made.final)
                 fsync_dir(self._folder)
         self._best.note(made.final.name, made.value)
@@ -194,7 +195,7 @@ class Checkpoints:
         """Delete all checkpoints except the most recent ones, the best ones and those protected from pruning.
 
         The file `checkpoints/latest` names the checkpoint from which the run would resume. Checkpoints of later steps
-        are leftovers and are always deleted.
+        are leftovers and are always deleted. A deletion that fails is repeated at the next save.
         """
         latest = _latest_name(self._folder) or ""
         with storage_errors(self._folder):
@@ -202,7 +203,8 @@ class Checkpoints:
             past = [name for name in whole if name <= latest]
             best = self._best.names() if self._section.keep_best else []
             for name in set(whole) - set(past[-self._section.keep :]) - (set(past) & {*best, *self._protected}):
-                shutil.rmtree(self._folder / name)
+                with cleaning_up(self._folder / name):
+                    remove_directory(self._folder / name)
 
 
 @contextlib.contextmanager
@@ -297,7 +299,7 @@ def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
     with storage_errors(folder):
         for done, path in _by_step(folder).items():
             if done > step and _is_from_older_branch(path, branch):
-                shutil.rmtree(path)
+                remove_directory(path)
 
 
 def _is_from_older_branch(checkpoint: Path, branch: int) -> bool:

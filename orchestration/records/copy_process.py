@@ -25,7 +25,7 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import StorageError, first_line
 from quorum.utils.machine import copy_environment
 from quorum.utils.signals import signals_blocked_in_children
-from quorum.utils.storage import storage_errors
+from quorum.utils.storage import cleaning_up, storage_errors
 from quorum.utils.terminal import shell_quote
 
 from .remote_copy import RemoteCopy, Store
@@ -204,7 +204,8 @@ def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], No
     def finish() -> bool:
         phase("copy", f"uploading the remaining files to {url}")
         if is_complete := process.stop(seconds):
-            (run / PENDING_FILE).unlink(missing_ok=True)
+            with cleaning_up(run / PENDING_FILE):
+                (run / PENDING_FILE).unlink(missing_ok=True)
         return is_complete
 
     problem = (

@@ -20,7 +20,7 @@ import pyarrow.parquet as pq
 
 from quorum.errors import DataError
 from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
-from quorum.utils.storage import append, fsync_dir, replacing, storage_errors
+from quorum.utils.storage import append, cleaning_up, fsync_dir, replacing, storage_errors
 
 from .group_table import (
     GROUP_SCHEMA,
@@ -138,7 +138,8 @@ class GroupLogWriter:
         with storage_errors(self._folder):
             self._folder.mkdir(parents=True, exist_ok=True)
             for cut_off in self._folder.glob("*.parquet.tmp"):
-                cut_off.unlink(missing_ok=True)
+                with cleaning_up(cut_off):
+                    cut_off.unlink(missing_ok=True)
         # pyarrow's first conversion imports pandas. Trigger that slow import before any group arrives.
         to_batch(0, incarnation, [])
         # The open log streams that this writer appends to.
@@ -269,7 +270,8 @@ class GroupLogWriter:
                 del self._unclosed[file]
                 if file in self._opened:
                     self._opened.pop(file).close()
-                file.path.unlink(missing_ok=True)
+                with cleaning_up(file.path):
+                    file.path.unlink(missing_ok=True)
         return str(path)
 
     def recover(self, branch: int, role: Role, from_step: int, since: int = 0) -> list[GroupKey]:

@@ -347,6 +347,13 @@ def _lock(path: Path) -> IO[str]:
         holder = file.read().strip() or "another process"
         file.close()
         raise ResourceError(f"Run {path} is in use by {holder}. Stop that process first.") from exc
+    except OSError as exc:
+        file.close()
+        raise ResourceError(
+            f"The file system of {path.parent} cannot lock files (flock: {exc.strerror}). A run needs a lock to keep "
+            "a second driver out. Mount Lustre with the option `flock`. For NFS, use version 4 or start the lock "
+            "service. Otherwise, choose a run.dir on another file system."
+        ) from exc
     file.truncate(0)
     file.write(f"pid {os.getpid()}\n")
     file.flush()

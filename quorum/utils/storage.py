@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import errno
+import glob
+import logging
 import os
 import secrets
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from io import FileIO
 from pathlib import Path
 
 from ..errors import StorageError
+
+_LOG = logging.getLogger(__name__)
 
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
@@ -75,6 +80,41 @@ def append(file: FileIO, data: bytes) -> None:
     except OSError:
         file.truncate(end)
         raise
+
+
+@contextmanager
+def cleaning_up(path: Path) -> Iterator[None]:
+    """Turn a failure to delete `path`, which is no longer needed, into a warning."""
+    try:
+        yield
+    except OSError as error:
+        _LOG.warning(
+            f"Cannot delete {path} ({error.strerror or error}), which is no longer needed. On shared storage, another "
+            "program may still be reading it. If it remains after the run, delete it to free the space."
+        )
+
+
+def remove_directory(path: Path) -> None:
+    """Delete a directory, if there is one at `path`. A partly deleted directory never keeps its name.
+
+    NFS cannot delete a directory while one of its files is open, but can rename it. Any remains are therefore left in
+    `.NAME.ID.deleted.tmp` with a warning. The next call for the same path tries to delete them again.
+
+    Raises:
+        OSError: The directory could not be renamed, and is unchanged.
+    """
+    hidden = f".{path.name.removeprefix('.')}"
+    for remains in path.parent.glob(f"{glob.escape(hidden)}.*.deleted.tmp"):
+        shutil.rmtree(remains, ignore_errors=True)
+    if not path.is_dir():
+        return
+    remains = path.rename(path.with_name(f"{hidden}.{secrets.token_hex(4)}.deleted.tmp"))
+    shutil.rmtree(remains, ignore_errors=True)  # This continues past a busy file, and frees the others.
+    with cleaning_up(remains):
+        if remains.is_symlink():
+            remains.unlink()
+        elif remains.exists():
+            shutil.rmtree(remains)
 
 
 def nearest_folder(path: Path) -> Path:

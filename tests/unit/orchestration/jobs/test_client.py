@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import threading
 import zipfile
 from dataclasses import replace
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -213,3 +216,37 @@ def test_proxy_size_limit_gives_the_same_advice(tmp_path: Path, ray: FakeRay, jo
     wanted = Submission("a", "/shared/a", ("my.yaml",), retries=2, working_dir=str(write(tmp_path, {"my.yaml": 10})))
     with pytest.raises(ConfigError, match=r"or a proxy in front of it.*\.rayignore"):
         jobs.submit(wanted)
+
+
+@pytest.mark.parametrize(
+    ("variable", "no_proxy", "is_used"),
+    [
+        ("http_proxy", "", True),
+        ("ALL_PROXY", "", True),
+        ("https_proxy", "", False),
+        ("http_proxy", "127.0.0.1", False),
+        ("http_proxy", "127.0.0.0/8", False),
+    ],
+)
+def test_error_names_the_proxy_exactly_when_the_request_used_it(monkeypatch, variable, no_proxy, is_used):
+    pytest.importorskip("ray")
+    paths = []
+
+    class Unavailable(BaseHTTPRequestHandler):
+        def do_GET(self):
+            paths.append(self.path)
+            self.send_error(503)
+
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("RAY_AUTH_TOKEN", "a token for this test")
+    with HTTPServer(("127.0.0.1", 0), Unavailable) as server:  # It is both the proxy and the head node.
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        monkeypatch.setenv(variable, f"http://me:hunter2@127.0.0.1:{server.server_port}")
+        monkeypatch.setenv("no_proxy", no_proxy)
+        with pytest.raises(ResourceError, match="503") as caught:
+            Jobs(f"http://127.0.0.1:{server.server_port}")
+    message = str(caught.value)
+    assert paths[0].startswith("http://") == is_used
+    assert (variable in message) == ("add 127.0.0.1 to the variable no_proxy" in message) == is_used
+    assert "hunter2" not in message
