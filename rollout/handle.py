@@ -184,6 +184,17 @@ class SamplerHandle:
     def is_idle(self) -> bool:
         return not self.calls
 
+    @property
+    def start_phase(self) -> str:
+        """The work that remains before the sampler can generate, as a phrase for messages. Empty if there is none."""
+        if self.state is SamplerState.STALE:
+            return "receiving the weights" if self.is_in_transfer else "waiting for the weights"
+        if self.state is not SamplerState.STARTING:
+            return ""
+        if self.placed_ref is not None:
+            return "no node has room for it" if self.is_unschedulable else "waiting for a node to start its process"
+        return "checking its node and downloading the model" if self.is_preparing else "starting its engine"
+
     def tokens_per_second(self) -> float | None:
         """Return the sampler's recent throughput, or None if it is idle or has not reported a token yet."""
         if self.is_idle:

@@ -342,6 +342,7 @@ class Scaling:
             "samplers": {one.sampler_id: one.state.value for one in pool.samplers},
             "details": {
                 one.sampler_id: {
+                    "phase": one.start_phase,
                     "version": one.version,
                     "groups": len(one.calls),
                     "tokens_per_second": one.tokens_per_second(),

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs
 
 POLL_SECONDS = 0.5
+REPEAT_SECONDS = 30.0
+"""The interval at which the samplers' states are printed again if they have not changed."""
 READY = "ready"
 GONE = ("dead", "retired")
 """The states of a sampler that has permanently left the run."""
@@ -89,7 +91,8 @@ def _wait_until_scaled(control: RunControl, path: Path, num_samplers: int, secon
     """
     from quorum.orchestration.cluster.scaling import sampler_count
 
-    began, shown = time.monotonic(), ""
+    began = shown_at = time.monotonic()
+    shown = ""
     while True:
         status = control.status()
         events: list[str] = status.get("events", [])
@@ -97,9 +100,10 @@ def _wait_until_scaled(control: RunControl, path: Path, num_samplers: int, secon
             print_escaped(f"  {event}", flush=True)
         seen = events
         line = describe_samplers(status)
-        if line != shown:
-            print_escaped(f"  {time.monotonic() - began:5.1f} s  {line}", flush=True)
-            shown = line
+        if line != shown or time.monotonic() - shown_at >= REPEAT_SECONDS:
+            shown, shown_at = line, time.monotonic()
+            step = f", step {status['step']}" if status else ""
+            print_escaped(f"  {shown_at - began:5.1f} s  {line}{step}", flush=True)
         if is_reached(status, num_samplers):
             print_escaped(
                 f"run {path.name}: {sampler_count(num_samplers)} READY after {time.monotonic() - began:.1f} s"
@@ -124,12 +128,16 @@ def is_reached(status: dict[str, Any], num_samplers: int) -> bool:
 
 
 def describe_samplers(status: dict[str, Any]) -> str:
-    """Summarize the samplers' states, for example "2 of 3 READY (sampler-2 STARTING), step 12"."""
+    """Summarize the samplers' states, for example "2 of 3 READY (sampler-2 STARTING: starting its engine)"."""
     if not status:
         return "no status from the driver yet"
-    others = [f"{name} {state.upper()}" for name, state in status["samplers"].items() if state not in (READY, *GONE)]
+    others = []
+    for name, state in status["samplers"].items():
+        if state not in (READY, *GONE):
+            phase = status.get("details", {}).get(name, {}).get("phase")
+            others.append(f"{name} {state.upper()}" + (f": {phase}" if phase else ""))
     named = f" ({', '.join(others)})" if others else ""
-    return f"{status['num_ready']} of {status['num_wanted']} READY{named}, step {status['step']}"
+    return f"{status['num_ready']} of {status['num_wanted']} READY{named}"
 
 
 def new_events(before: list[str], after: list[str]) -> list[str]:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import socket
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
 
 from quorum.cli.main import app
-from quorum.cli.scale import describe_samplers, is_reached, new_events
+from quorum.cli.scale import _wait_until_scaled, describe_samplers, is_reached, new_events
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.rollout.handle import SamplerHandle, SamplerState
 from tests.support.builders import run_config
 
 
@@ -29,8 +31,39 @@ def test_target_is_reached_when_exactly_that_many_samplers_are_ready() -> None:
 
 
 def test_summary_names_samplers_that_are_not_ready() -> None:
-    assert describe_samplers(status(3, a="ready", b="starting", c="dead")) == "1 of 3 READY (b STARTING), step 3"
+    assert describe_samplers(status(3, a="ready", b="starting", c="dead")) == "1 of 3 READY (b STARTING)"
     assert describe_samplers({}) == "no status from the driver yet"
+
+
+@pytest.mark.parametrize(
+    ("fields", "phase"),
+    [
+        ({"placed_ref": "pending", "is_preparing": True}, "waiting for a node to start its process"),
+        ({"placed_ref": "pending", "is_unschedulable": True}, "no node has room for it"),
+        ({"is_preparing": True}, "checking its node and downloading the model"),
+        ({}, "starting its engine"),
+        ({"state": SamplerState.STALE}, "waiting for the weights"),
+        ({"state": SamplerState.STALE, "is_in_transfer": True}, "receiving the weights"),
+        ({"state": SamplerState.DRAINING}, ""),
+    ],
+)
+def test_phase_of_a_new_sampler(fields, phase) -> None:
+    assert SamplerHandle(0, Mock(), None, **fields).start_phase == phase
+
+
+def test_each_phase_is_printed_once_however_many_steps_it_lasts(monkeypatch, capsys) -> None:
+    monkeypatch.setattr("time.sleep", lambda seconds: None)
+    starting = [
+        status(2, a="ready", b="starting") | {"step": step, "details": {"b": {"phase": phase}}}
+        for step, phase in enumerate(["first", "first", "second", "second"])
+    ]
+    control = Mock(status=Mock(side_effect=[*starting, status(2, a="ready", b="ready")]))
+    _wait_until_scaled(control, Path("a"), 2, 60, [])
+    assert [line.partition(" s  ")[2] for line in capsys.readouterr().out.splitlines()[:-1]] == [
+        "1 of 2 READY (b STARTING: first), step 0",
+        "1 of 2 READY (b STARTING: second), step 2",
+        "2 of 2 READY, step 3",
+    ]
 
 
 def test_events_are_shown_once_even_when_old_ones_drop_out() -> None:
