@@ -1,7 +1,6 @@
 # A long-lived Ray cluster for any number of runs. It needs KubeRay 1.6 or newer and Ray 2.61.
-# Learners, samplers and voting workers each have a worker group that scales independently.
-# Set the image and the resource amounts first; docs/how-to/use-a-cluster.md shows the commands. A worker's CPUs and
-# GPUs should be whole multiples of what `quorum train --dry-run` reports for one rank, sampler or voting worker.
+# Set the image and the resource amounts first; docs/how-to/use-a-cluster.md shows the commands.
+# Give each GPU pod all GPUs of its node, because NCCL cannot use NVLink between pods.
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
@@ -38,8 +37,10 @@ spec:
               - secretRef:
                   name: quorum-secrets
                   optional: true
-            # How long Ray keeps a terminating node alive while work still runs on it.
-            env: &drain
+            env: &env
+              # Ray's default of 15 starves workers on a busy node.
+              - &niceness {name: RAY_worker_niceness, value: "0"}
+              # How long Ray keeps a terminating node alive while work still runs on it.
               - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "2490"}
               # Stops Ray's usage reports and its queries to cloud metadata addresses.
               - {name: RAY_START_HOOK, value: quorum.telemetry.disable_in_ray}
@@ -64,14 +65,14 @@ spec:
           - name: shm
             emptyDir: {medium: Memory, sizeLimit: 16Gi}
   workerGroupSpecs:
-    # Use stable nodes for learners. If a rank is lost, all ranks restart from the last checkpoint.
+    # These pods hold the learner ranks, and the samplers that share their nodes. Use stable nodes: if a rank is lost,
+    # all ranks restart from the last checkpoint.
     - groupName: learners
       labels: {quorum-role: learner}
-      replicas: 1
+      replicas: 2
       minReplicas: 1
-      maxReplicas: 2
-      rayStartParams:
-        num-gpus: "4"
+      maxReplicas: 8
+      rayStartParams: {}
       template:
         metadata:
           annotations: *stays
@@ -81,20 +82,19 @@ spec:
             - name: ray-worker
               image: *image
               envFrom: *secrets
-              env: *drain
-              resources:
-                limits: {cpu: "32", memory: 256Gi, nvidia.com/gpu: 4}
-                requests: {cpu: "32", memory: 256Gi, nvidia.com/gpu: 4}
+              env: *env
+              resources: &node
+                limits: {cpu: "64", memory: 768Gi, nvidia.com/gpu: 8}
+                requests: {cpu: "64", memory: 768Gi, nvidia.com/gpu: 8}
               volumeMounts: *mounts
           volumes: *volumes
-    # `quorum scale` and rollout.autoscale resize this group. Its pods may run on preemptible nodes.
+    # These pods are for runs whose samplers have separate GPUs. They may run on preemptible nodes.
     - groupName: samplers
       labels: {quorum-role: sampler}
-      replicas: 2
-      minReplicas: 1
-      maxReplicas: 16
-      rayStartParams:
-        num-gpus: "2"
+      replicas: 0
+      minReplicas: 0
+      maxReplicas: 8
+      rayStartParams: {}
       template:
         spec:
           terminationGracePeriodSeconds: 120
@@ -102,12 +102,11 @@ spec:
             - name: ray-worker
               image: *image
               envFrom: *secrets
-              # A sampler keeps working this long while its replacement starts on another pod.
               env:
+                - *niceness
+                # A sampler keeps working this long while its replacement starts on another pod.
                 - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "110"}
-              resources:
-                limits: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
-                requests: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
+              resources: *node
               volumeMounts: *mounts
           volumes: *volumes
     # Voting workers need neither a GPU nor the model.
@@ -123,6 +122,7 @@ spec:
             - name: ray-worker
               image: *image
               envFrom: *secrets
+              env: [*niceness]
               resources:
                 limits: {cpu: "4", memory: 8Gi}
                 requests: {cpu: "4", memory: 8Gi}

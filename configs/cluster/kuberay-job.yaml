@@ -14,10 +14,7 @@ spec:
   entrypoint: >-
     python -m quorum.orchestration.jobs.supervisor --run /shared/runs/my-run --retries 3 --resume --
     /shared/configs/my-run.yaml run.dir=/shared/runs/my-run cluster.address=auto
-    cluster.can_grow=true cluster.device=cuda
-    rollout.num_samplers=2 rollout.tensor_parallel_size=2 learner.num_ranks=4
-    cluster.sampler_labels.quorum-role=sampler cluster.learner_labels.quorum-role=learner
-    cluster.voter_labels.quorum-role=voter
+    cluster.num_gpus=16 cluster.can_grow=true cluster.device=cuda
   # `quorum status`, `logs` and `stop` find the run by this metadata.
   metadata:
     quorum_name: my-run
@@ -37,7 +34,7 @@ spec:
       mode: token
     enableInTreeAutoscaling: true
     autoscalerOptions:
-      version: v2 # Version 1 ignores the groups' labels.
+      version: v2
       upscalingMode: Default
       idleTimeoutSeconds: 300
     headGroupSpec:
@@ -59,8 +56,10 @@ spec:
                 - secretRef:
                     name: quorum-secrets
                     optional: true
-              # How long Ray keeps a terminating node alive while work still runs on it.
-              env: &drain
+              env: &env
+                # Ray's default of 15 starves workers on a busy node.
+                - {name: RAY_worker_niceness, value: "0"}
+                # How long Ray keeps a terminating node alive while work still runs on it.
                 - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "2490"}
                 # Stops Ray's usage reports and its queries to cloud metadata addresses.
                 - {name: RAY_START_HOOK, value: quorum.telemetry.disable_in_ray}
@@ -71,6 +70,7 @@ spec:
               ports:
                 - {containerPort: 6379, name: gcs-server}
                 - {containerPort: 8265, name: dashboard}
+                - {containerPort: 8080, name: metrics}
               resources:
                 limits: {cpu: "8", memory: 32Gi}
                 requests: {cpu: "8", memory: 32Gi}
@@ -84,13 +84,12 @@ spec:
             - name: shm
               emptyDir: {medium: Memory, sizeLimit: 16Gi}
     workerGroupSpecs:
-      - groupName: learners
-        labels: {quorum-role: learner}
-        replicas: 1
+      # Give each pod all GPUs of its node, because NCCL cannot use NVLink between pods.
+      - groupName: gpus
+        replicas: 2
         minReplicas: 1
-        maxReplicas: 1
-        rayStartParams:
-          num-gpus: "4"
+        maxReplicas: 8
+        rayStartParams: {}
         template:
           metadata:
             annotations: *stays
@@ -100,48 +99,9 @@ spec:
               - name: ray-worker
                 image: *image
                 envFrom: *secrets
-                env: *drain
+                env: *env
                 resources:
-                  limits: {cpu: "32", memory: 256Gi, nvidia.com/gpu: 4}
-                  requests: {cpu: "32", memory: 256Gi, nvidia.com/gpu: 4}
-                volumeMounts: *mounts
-            volumes: *volumes
-      - groupName: samplers
-        labels: {quorum-role: sampler}
-        replicas: 2
-        minReplicas: 1
-        maxReplicas: 8
-        rayStartParams:
-          num-gpus: "2"
-        template:
-          spec:
-            terminationGracePeriodSeconds: 120
-            containers:
-              - name: ray-worker
-                image: *image
-                envFrom: *secrets
-                # A sampler keeps working this long while its replacement starts on another pod.
-                env:
-                  - {name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "110"}
-                resources:
-                  limits: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
-                  requests: {cpu: "8", memory: 64Gi, nvidia.com/gpu: 2}
-                volumeMounts: *mounts
-            volumes: *volumes
-      - groupName: voters
-        labels: {quorum-role: voter}
-        replicas: 1
-        minReplicas: 1
-        maxReplicas: 4
-        rayStartParams: {}
-        template:
-          spec:
-            containers:
-              - name: ray-worker
-                image: *image
-                envFrom: *secrets
-                resources:
-                  limits: {cpu: "4", memory: 8Gi}
-                  requests: {cpu: "4", memory: 8Gi}
+                  limits: {cpu: "64", memory: 768Gi, nvidia.com/gpu: 8}
+                  requests: {cpu: "64", memory: 768Gi, nvidia.com/gpu: 8}
                 volumeMounts: *mounts
             volumes: *volumes

@@ -116,6 +116,11 @@ def test_the_wheel_has_the_files_that_quorum_install_reads(wheel):
     assert needed <= set(zipfile.ZipFile(wheel).namelist())
 
 
+def test_the_wheel_has_the_cluster_recipes(wheel):
+    recipes = {f"quorum/configs/cluster/{file.name}" for file in (ROOT / "configs/cluster").iterdir()}
+    assert recipes <= set(zipfile.ZipFile(wheel).namelist())
+
+
 def test_old_import_names_work_unless_another_package_uses_them(python, tmp_path):
     code = "from voting import vote; import quorum, orchestration; print(vote is quorum.vote, quorum.__file__)"
     same, file = run(tmp_path, python, "-c", code).split()

@@ -21,8 +21,6 @@ import yaml
 
 from quorum.configs.load import load_config
 from quorum.configs.trust import EVERYTHING, TRUSTED
-from quorum.errors import ResourceError
-from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.jobs.client import NAME, RUN, STOP_SPARE_SECONDS
 from quorum.orchestration.jobs.submissions import STOP_DEADLINES
 
@@ -115,37 +113,18 @@ def test_manifests_have_the_fields_of_kuberay_and_no_others(name, kind, schema):
 def test_worker_groups_have_consistent_limits_mounts_and_token_auth(spec):
     assert spec["authOptions"] == {"mode": "token"} and spec["enableInTreeAutoscaling"] is True
     groups = {group["groupName"]: group for group in spec["workerGroupSpecs"]}
-    assert list(groups) == ["learners", "samplers", "voters"]
     for group in groups.values():
         assert group["minReplicas"] <= group["replicas"] <= group["maxReplicas"]
-    assert groups["samplers"]["minReplicas"] < groups["samplers"]["maxReplicas"]
+        assert group["minReplicas"] < group["maxReplicas"]
     for group in [spec["headGroupSpec"], *groups.values()]:
         pod = group["template"]["spec"]
         (container,) = pod["containers"]
         assert container["resources"]["limits"] == container["resources"]["requests"]
         assert {mount["name"] for mount in container["volumeMounts"]} == {volume["name"] for volume in pod["volumes"]}
-        assert group["rayStartParams"].get("num-gpus", "0") == str(
-            container["resources"]["limits"].get("nvidia.com/gpu", 0)
-        )
-        values = {variable["name"] for variable in container.get("env", [])}
-        assert values <= {DRAIN, "RAY_START_HOOK"}, "secrets must come from a Secret through envFrom"
-
-
-@pytest.mark.parametrize("spec", clusters())
-def test_each_actor_fits_a_pod_of_its_group(spec, tmp_path):
-    """Each worker pod must fit whole actors, and the head must host none."""
-    assert spec["headGroupSpec"]["rayStartParams"]["num-cpus"] == "0"
-    overrides = ["cluster.device=cuda", "cluster.address=auto", "cluster.cpus_per_rank=8", "cluster.cpus_per_sampler=4"]
-    plan = make_plan(load_config("srt", [*overrides, "learner.num_ranks=4"]), cluster={"CPU": 200.0, "GPU": 100.0})
-    limits = {
-        group["groupName"]: group["template"]["spec"]["containers"][0]["resources"]["limits"]
-        for group in spec["workerGroupSpecs"]
-    }
-    assert int(limits["learners"]["cpu"]) >= 4 * plan.cpus_per_rank
-    assert limits["learners"]["nvidia.com/gpu"] >= 4 * plan.gpus_per_rank
-    sampler = plan.sampler(0)
-    assert int(limits["samplers"]["cpu"]) >= sampler.cpus and limits["samplers"]["nvidia.com/gpu"] >= sampler.gpus
-    assert int(limits["voters"]["cpu"]) >= 1 and "nvidia.com/gpu" not in limits["voters"]
+        assert container["resources"]["limits"].get("nvidia.com/gpu", 8) == 8, "a GPU pod fills its node"
+        values = {variable["name"]: variable["value"] for variable in container["env"]}
+        assert values.pop("RAY_worker_niceness") == "0"
+        assert values.keys() <= {DRAIN, "RAY_START_HOOK"}, "secrets must come from a Secret through envFrom"
 
 
 @pytest.mark.parametrize("spec", clusters())
@@ -157,8 +136,8 @@ def test_head_and_learner_grace_periods_allow_a_checkpoint(spec):
     assert hasattr(ray_constants, DRAIN)
     deadlines = load_config("srt", []).deadlines
     needed = sum(getattr(deadlines, name) for name in STOP_DEADLINES) + STOP_SPARE_SECONDS
-    learners = next(group for group in spec["workerGroupSpecs"] if group["groupName"] == "learners")
-    for group in (spec["headGroupSpec"], learners):
+    assert spec["headGroupSpec"]["rayStartParams"]["num-cpus"] == "0"
+    for group in (spec["headGroupSpec"], spec["workerGroupSpecs"][0]):
         pod = group["template"]["spec"]
         (variable,) = (one for one in pod["containers"][0]["env"] if one["name"] == DRAIN)
         assert needed <= int(variable["value"]) < pod["terminationGracePeriodSeconds"]
@@ -199,48 +178,6 @@ def test_the_job_resumes_a_run_on_shared_storage_and_its_entry_point_parses():
     )
 
 
-def documented_command(heading, program):
-    """Return the words of the first command in a section of the cluster page that starts with `program`."""
-    page = (FOLDER.parents[1] / "docs/how-to/use-a-cluster.md").read_text().replace("\\\n", " ")
-    lines = page.partition(f"\n## {heading}\n")[2].splitlines()
-    return shlex.split(next(line for line in lines if line.startswith(program)))
-
-
-def overrides_in(words):
-    return [word for word in words if re.match(r"\w+\.[\w.-]+=", word)]
-
-
-@pytest.mark.parametrize("index", [0, 1], ids=["cluster", "job"])
-def test_documented_kubernetes_run_is_accepted_by_the_idle_cluster(index):
-    commands = (
-        documented_command("Kubernetes", "quorum submit"),
-        manifest("kuberay-job.yaml")["spec"]["entrypoint"].split(),
-    )
-    overrides = [*overrides_in(commands[index]), "cluster.address=auto"]
-    groups = {group["groupName"]: group for group in clusters()[index]["workerGroupSpecs"]}
-    idle = {"CPU": 0.0, "GPU": 0.0}
-    for group in groups.values():
-        limits = group["template"]["spec"]["containers"][0]["resources"]["limits"]
-        idle["CPU"] += group["minReplicas"] * int(limits["cpu"])
-        idle["GPU"] += group["minReplicas"] * limits.get("nvidia.com/gpu", 0)
-    config = load_config("srt", overrides)
-    plan = make_plan(config, cluster=idle)
-    assert plan.total_gpus == 8 and not plan.colocate
-    selectors = config.cluster.learner_labels, config.cluster.sampler_labels, config.cluster.voter_labels
-    assert [group["labels"] for group in groups.values()] == list(selectors)
-    with pytest.raises(ResourceError):
-        make_plan(load_config("srt", [*overrides, "cluster.can_grow=false"]), cluster=idle)
-
-
-def test_documented_slurm_run_uses_every_reserved_gpu():
-    words = documented_command("Slurm", "sbatch")
-    per_node = dict(re.findall(r"#SBATCH --([\w-]+)=(\d+)", SLURM.read_text()))
-    num_nodes = int(words[1].removeprefix("--nodes="))
-    reserved = {"CPU": num_nodes * int(per_node["cpus-per-task"]), "GPU": num_nodes * int(per_node["gpus-per-node"])}
-    plan = make_plan(load_config("srt", [*overrides_in(words), "cluster.address=auto"]), cluster=reserved)
-    assert plan.total_gpus == reserved["GPU"]
-
-
 @pytest.fixture
 def stand_ins(tmp_path):
     """Return an environment whose PATH has fake Slurm, Ray and quorum commands that record their arguments."""
@@ -249,14 +186,16 @@ def stand_ins(tmp_path):
     log = tmp_path / "calls"
     record = f'#!/bin/bash\necho "$(basename "$0") $*" >> {log}\n'
     scripts = {
-        "scontrol": record + "printf 'n1\\nn2\\nn3\\n'\n",
+        "scontrol": record + f"[[ $2 == hostnames ]] && tr , '\\n' <<< $3 || cat {tmp_path}/job\n",
+        "sleep": "#!/bin/bash\nexec /bin/sleep 0.1\n",
         # Reports the number of started nodes as alive, up to the limit in the file `nodes`.
         "python": f"#!/bin/bash\necho nodes >> {log}\nstarted=$(grep -c 'ray start' {log})\n"
         f"most=$(< {tmp_path}/nodes)\n"
         "echo $((started < most ? started : most))\n",
         "srun": record
         + f'echo "${{SRUN_CPUS_PER_TASK:-none}}" >> {tmp_path}/cpus; umask >> {tmp_path}/masks\n'
-        + 'case "$*" in *hostname*) echo 10.0.0.1;; *) exec sleep 30;; esac\n',
+        + f'[[ $* == *--head* ]] && echo "$$ $RAY_worker_niceness $no_proxy" > {tmp_path}/head\n'
+        + 'case "$*" in *hostname*) echo 10.0.0.1;; *) exec /bin/sleep "${RAY_SECONDS:-30}";; esac\n',
         "quorum": record
         + f'umask >> {tmp_path}/masks; stat -c %a "$RAY_AUTH_TOKEN_PATH" > {tmp_path}/token_mode\n'
         + f'[[ $1 == submit ]] && {{ cp "$RAY_AUTH_TOKEN_PATH" {tmp_path}/token; exit 7; }}\nexit 0\n',
@@ -265,9 +204,10 @@ def stand_ins(tmp_path):
         (tools / name).write_text(text)
         (tools / name).chmod(0o755)
     (tmp_path / "nodes").write_text("3\n")
+    (tmp_path / "job").touch()
     return os.environ | {
         "SLURM_JOB_ID": "42",
-        "SLURM_JOB_NODELIST": "n[1-3]",
+        "SLURM_JOB_NODELIST": "n1,n2,n3",
         "SLURM_CPUS_PER_TASK": "8",
         "SLURM_GPUS_ON_NODE": "4",
         "PATH": f"{tools}{os.pathsep}{os.environ['PATH']}",
@@ -293,7 +233,7 @@ def test_the_slurm_script_starts_head_and_workers_submits_and_returns_the_exit_c
     assert done.returncode == 7, done.stderr
     assert calls.count("ray start --head") == 1 and calls.count("--address=10.0.0.1:") == 2
     assert "--num-cpus=8 --num-gpus=4" in calls
-    assert "quorum submit my.yaml run.dir=/shared/a --resume --name slurm-42" in calls
+    assert "quorum submit my.yaml run.dir=/shared/a --gpus 12 --resume --name slurm-42" in calls
     token = (tmp_path / "token").read_text()
     assert len(token) == 64 and token not in calls and token not in done.stdout + done.stderr
     assert list((tmp_path / "private").iterdir()) == [], "the token is deleted when the job ends"
@@ -302,6 +242,44 @@ def test_the_slurm_script_starts_head_and_workers_submits_and_returns_the_exit_c
         "workers start after the head has registered"
     )
     assert (tmp_path / "cpus").read_text().split() == ["8"] * 4, "every srun step gets all CPUs"
+
+
+def test_slurm_steps_and_the_run_get_all_gpus_of_unequal_nodes(stand_ins, tmp_path):
+    (tmp_path / "job").write_text(
+        "   NumNodes=3 JOB_GRES=gpu:22\n"
+        "     Nodes=n1,n2 CPU_IDs=0-31 Mem=0 GRES=gpu:8(IDX:0-7)\n"
+        "     Nodes=n3 CPU_IDs=0-7,16-23 Mem=0 GRES=nic:1(IDX:0),gpu:a100:4(IDX:0-1,4-5),gpu:h100:2(IDX:2-3)\n"
+    )
+    slurm(stand_ins, "my.yaml", "run.dir=/shared/a")
+    calls = (tmp_path / "calls").read_text()
+    steps = re.findall(r"-w (\w+) --gpus-per-node=(\d+) ray start .* --num-gpus=\2\n", calls)
+    assert dict(steps) == {"n1": "8", "n2": "8", "n3": "6"} and " --gpus 22 " in calls
+
+
+@pytest.mark.parametrize(
+    ("gpus", "words"), [("4", ["--gpus", "2"]), ("4", ["--gpus=2"]), ("4", ["cluster.num_gpus=2"]), ("", [])]
+)
+def test_slurm_script_adds_no_gpu_count_to_the_users_or_on_cpus(stand_ins, tmp_path, gpus, words):
+    words = ["my.yaml", "run.dir=/shared/a", *words]
+    slurm(stand_ins | {"SLURM_GPUS_ON_NODE": gpus}, *words)
+    assert f"quorum submit {shlex.join(words)} --resume" in (tmp_path / "calls").read_text()
+
+
+def test_slurm_script_sets_the_niceness_and_reaches_the_head_without_a_proxy(stand_ins, tmp_path):
+    slurm(stand_ins | {"no_proxy": "mine"}, "my.yaml", "run.dir=/shared/a")
+    assert (tmp_path / "head").read_text().split()[1:] == ["0", "mine,10.0.0.1"]
+
+
+def test_slurm_script_exits_when_the_head_does_not_start(stand_ins, tmp_path):
+    (tmp_path / "nodes").write_text("0\n")
+    done = slurm(stand_ins | {"RAY_SECONDS": "0"}, "my.yaml", "run.dir=/shared/a")
+    assert done.returncode == 4 and "head on n1 has exited" in done.stderr
+
+
+def test_slurm_script_exits_when_the_head_dies_during_the_run(stand_ins, tmp_path):
+    (tmp_path / "bin/quorum").write_text(f"#!/bin/bash\nread pid _ < {tmp_path}/head\nkill $pid\nexec /bin/sleep 90\n")
+    done = slurm(stand_ins, "my.yaml", "run.dir=/shared/a")
+    assert done.returncode == 4 and "head on n1 has exited" in done.stderr
 
 
 @pytest.mark.ci
