@@ -71,6 +71,10 @@ class ActorsRequest:
     """A checkpoint that the ranks load while the samplers start. None starts from the base model."""
     times: StartTimes = field(default_factory=StartTimes.over)
     """Records how long Ray and each kind of actor take to start."""
+    on_connect: Callable[[], None] = lambda: None
+    """Called once this process is connected to Ray, before any actor starts."""
+    on_failed_start: Callable[[BaseException], None] = lambda error: None
+    """Called with the error that ends the actors' start, while this process is still connected to Ray."""
 
 
 @dataclass
@@ -112,6 +116,7 @@ class RunActors:
         cancelled = threading.Event()
         start_pool = partial(_start_pool, config, cluster, cancelled)
         try:
+            request.on_connect()
             if not cluster.is_local:
                 check_cluster(config, cluster)
                 times.mark(NODES)
@@ -139,6 +144,7 @@ class RunActors:
             started = _all_or_first_error(parts, _start_timeout(request))
         except BaseException as error:
             cancelled.set()
+            request.on_failed_start(error)
             if isinstance(error, QuorumError) and parts:
                 _name_logs(error, cluster)
             _abort_startup(list(parts.values()))

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -26,6 +26,7 @@ from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
 from ..cluster.scaling import Scaling
 from ..monitoring.audit.audit import AuditProcess
 from ..monitoring.display import Display
+from ..monitoring.run_status import StatusExporter
 from ..records.checkpoint import checkpoint_of_step, checkpoint_steps
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import RunDir
@@ -149,6 +150,7 @@ class Attempts:
             raise error
         self.signals.check()
         self._responses.append(Response(error.kind, action))
+        self.run_dir.count_restart()
         problem = str(error).rstrip(".")
         if action in SAFE_PARTS:
             self._enter_safe_mode(SAFE_PARTS[action], error)
@@ -199,8 +201,12 @@ class Attempts:
         namespace = run_dir.info.namespace
         checkpoint = checkpoint_to_load(run_dir)
         request = ActorsRequest(config, plan, namespace, None, self.checked.teacher, checkpoint, self.times)
+        status = StatusExporter(config, run_dir, self.display)
+        request = replace(request, on_connect=status.start, on_failed_start=status.end)
         self.signals.check()
         actors = self._cleanup.enter_context(self.open_stack(request, self.signals))
+        status.mark_running(actors.pool)
+        self._cleanup.push(lambda kind, error, trace: status.end(error))
         for pool in actors.pools:
             pool.supervisor.escalates = self._escalates
         run_dir.set_address(actors.cluster.address)

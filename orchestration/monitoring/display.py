@@ -164,9 +164,15 @@ class Display(Heartbeat):
             self._log.handle(logging.LogRecord("quorum.progress", logging.INFO, "", 0, self.describe(), None, None))
         if now - self._published_at >= PUBLISH_SECONDS:
             self._published_at = now
-            training = self._training
-            progress = RunProgress(text=self.describe(), steps_done=training.done, seconds_left=training.seconds_left())
-            write_progress(self._run_path, progress)
+            write_progress(self._run_path, self.progress())
+
+    def progress(self) -> RunProgress:
+        training = self._training
+        return RunProgress(text=self.describe(), steps_done=training.done, seconds_left=training.seconds_left())
+
+    def work_done(self) -> object:
+        """Return a value that changes with each new phase and each unit of work, but not with time alone."""
+        return self._phase_began, [(task.done, task.note) for task in open_tasks()]
 
     def describe(self) -> str:
         """Return the current phase and its duration, followed by the progress of all open tasks."""

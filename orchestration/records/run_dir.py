@@ -56,7 +56,7 @@ class RunInfo:
     run_id: str
     namespace: str
     incarnation: int
-    """The number of times that the run has been restarted, counting resumes, learner restarts and rollbacks."""
+    """The attempt number, which rises with every resume, learner restart and rollback."""
     branch: int
     address: str
     """Address of the run's Ray cluster.
@@ -89,6 +89,8 @@ class RunInfo:
 
     If the run is resumed with its original preset or YAML file, they are applied on top of that file.
     """
+    restarts: int = 0
+    """The number of attempts that followed a failure. A rollback or a resume after a stop does not count."""
 
     def resume_command(self, path: Path) -> str:
         """Return the shell command that resumes the run stored in `path`."""
@@ -154,21 +156,26 @@ class RunDir:
         lock = _lock(path)
         old = read_info(path)
         ours = _driver_fields(old.run_id, old.incarnation + 1, config)
+        ours["restarts"] = old.restarts + (old.state in ("failed", "running"))  # A killed run is still "running".
         run = cls(path, replace(old, state="running", message="", overrides=(*old.overrides, *overrides), **ours), lock)
         run._record_inputs(config, read_places(path).with_current(path, config))
         write_atomic(path / "config.yaml", dump_config(as_stored(path, config)))
         run._write_info()
         return run
 
-    def begin_incarnation(self) -> None:
-        """Record in `run.json` that the learner has restarted, by incrementing the run's restart count.
+    def count_restart(self) -> None:
+        """Record in `run.json` that the run recovers from a failure."""
+        self._write_info(restarts=self.info.restarts + 1)
 
-        Log rows carry this count, so that readers can pick the newer rows of a repeated step.
+    def begin_incarnation(self) -> None:
+        """Record in `run.json` that the learner has restarted, by incrementing the attempt number.
+
+        Log rows carry this number, so that readers can pick the newer rows of a repeated step.
         """
         self._write_info(incarnation=self.info.incarnation + 1)
 
     def begin_with_new_actors(self) -> None:
-        """Record in `run.json` that all actors restart, in a new Ray namespace. This counts as one restart."""
+        """Record in `run.json` that all actors restart, in a new Ray namespace. This begins a new attempt."""
         incarnation = self.info.incarnation + 1
         self._write_info(incarnation=incarnation, namespace=_namespace(self.info.run_id, incarnation))
 
@@ -178,7 +185,7 @@ class RunDir:
         self._write_info(overrides=(*self.info.overrides, override))
 
     def begin_branch(self, branch: int) -> None:
-        """Record a rollback in `run.json`, and count it as a restart. `branch` is the number of rollbacks so far.
+        """Record a rollback in `run.json`, and begin a new attempt. `branch` is the number of rollbacks so far.
 
         Readers then ignore the older log rows of the steps that were rolled back.
         """
@@ -215,13 +222,13 @@ class RunDir:
             has_saved = not is_training or (self.path / "checkpoints" / "latest").is_file()
             way_on = self.info.resume_command(self.path) if is_training else None
             named = Interrupted(exc.signum, way_on, has_saved=has_saved)
-            self._record_failure("interrupted", str(named))
+            self._record_failure(end_state(exc), str(named))
             raise named from exc
         except StoppedByGuard as exc:
-            self._record_failure("stopped", str(exc))
+            self._record_failure(end_state(exc), str(exc))
             raise
         except BaseException as exc:
-            self._record_failure("failed", f"{type(exc).__name__}: {' '.join(str(exc).split())}")
+            self._record_failure(end_state(exc), f"{type(exc).__name__}: {' '.join(str(exc).split())}")
             if isinstance(exc, (StageError, NothingToLearn)) and self.info.prompts_hash:
                 exc.add_note(f"Finished work has been saved. Resume with `{self.info.resume_command(self.path)}`")
             elif isinstance(exc, ResourceError) and self.info.prompts_hash:
@@ -237,6 +244,15 @@ class RunDir:
     def close(self) -> None:
         """Release the lock so that another driver can open the run."""
         self._lock.close()
+
+
+def end_state(error: BaseException | None) -> str:
+    """Return the state of a run that `error` has ended. None stands for a run that has finished."""
+    if isinstance(error, Interrupted):
+        return "interrupted"
+    if isinstance(error, StoppedByGuard):
+        return "stopped"
+    return "done" if error is None else "failed"
 
 
 def cannot_create_error(path: Path, why: object) -> ResourceError:

@@ -144,7 +144,7 @@ def frame(path: Path, status: Mapping[str, Any], note: str) -> RenderableType:
     step, values = last_values(path)
     state = "running" if is_live(path) else ("killed" if info.state == "running" else info.state)
     done = 0 if step is None else step + 1
-    head = f"{state}  step {done}/{config.run.num_steps}  restarts {info.incarnation}  {info.message}"
+    head = f"{state}  step {done}/{config.run.num_steps}  restarts {info.restarts}  {info.message}"
     parts: list[RenderableType] = [Text(escape_control_characters(head.rstrip()), style="bold")]
     if phase := (state == "running" and read_progress(path).text) or status.get("phase"):
         parts.append(Text(escape_control_characters(f"current phase: {phase}")))

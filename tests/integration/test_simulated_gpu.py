@@ -55,6 +55,7 @@ def run_with_faults(node: GpuNode, folder: Path, monkeypatch, preset: str, model
         assert node.failures == []
     plan, events, info = node.plan, Counter(node.events), read_info(folder / "run")
     assert (info.incarnation, info.branch) == (3, 1), "a resume, a learner restart and a rollback"
+    assert info.restarts == 1, "only the learner restart followed a failure"
     assert events["rank start"] == 4 * plan.num_ranks and events["load"] >= 2 * plan.num_ranks
     assert events["engine start"] == 2 * (plan.num_samplers + len(plan.teachers)) + 1
     assert checkpoint_steps(folder / "run")[-1] == NUM_STEPS and events["export"] == plan.num_ranks

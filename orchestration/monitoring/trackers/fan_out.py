@@ -26,7 +26,7 @@ from ...records.jsonl import append_rows, rows_from
 from ...records.run_reader import METRICS_FILE
 from ..metrics import check_names
 from ..source_metrics import split_source
-from .registry import SINKS
+from .registry import SINKS, active_sinks
 from .sink import Kept, MetricSink, SinkRun, StepFacts
 from .tensorboard import TensorBoardOptions, TensorBoardSink
 
@@ -275,7 +275,7 @@ class MetricsWriter:
             self._sink_threads.append(SinkThread("tensorboard", sink, self._path, Place({}, size)))
         run = SinkRun(self._run_dir, run_id, config.model_dump(mode="json") if config.report.sinks else {})
         seen = Counter[str]()
-        for plugin in config.report.sinks:
+        for plugin in active_sinks(config):
             seen[plugin.name] += 1
             name = plugin.name if seen[plugin.name] == 1 else f"{plugin.name} {seen[plugin.name]}"
             entry, place = registry[plugin.name], _parse_progress(self._places.get(name), size)

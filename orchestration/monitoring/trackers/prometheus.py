@@ -62,6 +62,13 @@ def label(text: str) -> str:
     return quote(text, safe=_PLAIN, errors="surrogatepass")
 
 
+def refresh_seconds() -> float:
+    """Return the interval at which a gauge must be set again, so that Ray does not drop it."""
+    import ray
+
+    return min(MAX_REFRESH_SECONDS, max(ray._config.metrics_report_interval_ms(), 1000) / 2000)
+
+
 class PrometheusSink:
     """Exports one run's metrics as Prometheus gauges and histograms.
 
@@ -124,10 +131,7 @@ class PrometheusSink:
 
     def _refresh_gauges(self) -> None:
         """Set every gauge to its last value periodically, until the sink is closed."""
-        import ray
-
-        seconds = min(MAX_REFRESH_SECONDS, max(ray._config.metrics_report_interval_ms(), 1000) / 2000)
-        while not self._is_closed.wait(timeout=seconds):
+        while not self._is_closed.wait(timeout=refresh_seconds()):
             # If this overwrites a value that was set a moment ago, the next refresh restores it.
             for (name, _), (value, tags) in self._values.copy().items():
                 self._gauges[name].set(value, tags=tags)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from quorum.configs.schema import Plugin
+from quorum.configs.schema import Plugin, RunConfig
 from quorum.registry import Entry, Registry, built_in_name, declare_built_ins
+from quorum.utils.ray_job import is_ray_job
 
 from .mlflow import URI, MlflowOptions, MlflowSink, relative_store_problem
 from .prometheus import PrometheusOptions, PrometheusSink
@@ -29,6 +30,19 @@ that Python package to be installed.
 declare_built_ins("sink", SINKS)
 _UPLOADS = "working_dir_files"
 """The directory into which Ray unpacks a job's uploaded files. Ray deletes them when the job ends."""
+
+
+def has_prometheus(sinks: Iterable[Plugin]) -> bool:
+    return any(built_in_name("sink", sink.name) == "prometheus" for sink in sinks)
+
+
+def active_sinks(config: RunConfig) -> tuple[Plugin, ...]:
+    """Return `report.sinks`, with `prometheus` added in a Ray job, whose cluster already serves metrics.
+
+    A cluster recipe cannot add the sink with an override, because that would replace the user's own trackers.
+    """
+    sinks = config.report.sinks
+    return (*sinks, Plugin(name="prometheus")) if is_ray_job() and not has_prometheus(sinks) else sinks
 
 
 def temporary_store_problems(sinks: Iterable[Plugin], folder: Path) -> list[str]:

@@ -118,7 +118,7 @@ def test_failures_during_startup_count_as_restarts(tmp_path: Path) -> None:
     actors = Stack(failures=2)
     attempts, _ = make(tmp_path / "run", actors)
     restart(attempts, DIED)
-    assert len(actors.restarts) == 3
+    assert len(actors.restarts) == read_info(tmp_path / "run").restarts == 3
     assert len({namespace for _, namespace in actors.restarts}) == 3
     with pytest.raises(RankFailure) as caught:
         restart(attempts, DIED)

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pyarrow as pa
@@ -338,3 +339,15 @@ def test_many_groups_span_row_groups_in_order(tmp_path: Path) -> None:
     table = read_groups(tmp_path, step=0)
     assert table["group_id"].to_pylist() == list(range(70))
     assert_equal_groups(groups[69], group_at(table, 69))
+
+
+def test_stream_that_cannot_be_deleted_does_not_fail_the_step(tmp_path: Path) -> None:
+    def unlink(path: Path, missing_ok: bool) -> None:
+        if path.exists():
+            raise PermissionError(path)
+
+    log = GroupLogWriter(str(tmp_path), 0)
+    log.append_all(0, make_group(0))
+    with patch.object(Path, "unlink", unlink):
+        assert close(log, 0, [make_group(0)]).is_file()
+    assert ids(GroupLogWriter(str(tmp_path), 1)) == [0]

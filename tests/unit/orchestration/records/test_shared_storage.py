@@ -43,7 +43,14 @@ def test_partly_deleted_checkpoint_is_unavailable_and_is_deleted_later(tmp_path,
 def test_checkpoint_that_cannot_be_renamed_stays_complete_until_the_next_save(tmp_path):
     made = checkpoints(tmp_path, keep=1)
     save(made, 1)
-    with failing(os, "rename", errno.EACCES):
+    real_rename = os.rename
+
+    def rename(source, target):
+        if source.name == "step-000001":
+            raise PermissionError(source)
+        real_rename(source, target)
+
+    with patch.object(os, "rename", rename):
         save(made, 2)
     assert checkpoint_of_step(tmp_path, 1)[1] == state(1)
     save(made, 3)

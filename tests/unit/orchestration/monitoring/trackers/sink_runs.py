@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.orchestration.monitoring.metrics import METRICS
+from quorum.orchestration.monitoring.run_status import GAUGES
 from quorum.orchestration.monitoring.trackers import prometheus
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.trackers.registry import SINKS
@@ -45,7 +46,7 @@ def table_size(path: Path) -> int:
 def exported_names() -> set[str]:
     """Return the names of all Prometheus series of a run, with Ray's prefix and the histogram suffixes."""
     own = (prometheus.SAMPLER_TOKENS, prometheus.SAMPLER_GROUPS, prometheus.QUEUE_DEPTH, prometheus.STEP)
-    names = {*map(prometheus.gauge_name, METRICS), *own}
+    names = {*map(prometheus.gauge_name, [*METRICS, *GAUGES]), *own}
     names |= {
         name + end for name in (prometheus.STALENESS, prometheus.TRANSFER) for end in ("_bucket", "_sum", "_count")
     }
