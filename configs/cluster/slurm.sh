@@ -30,10 +30,12 @@ if (($# < 2)); then
   echo "usage: sbatch slurm.sh CONFIG run.dir=/shared/path [section.field=value ...]" >&2
   exit 2
 fi
-run_dir="" has_gpus=""
+run_dir="" use_all_gpus=1
 for word in "$@"; do
-  [[ $word == run.dir=* ]] && run_dir=${word#run.dir=}
-  [[ $word == --gpus || $word == --gpus=* || $word == cluster.num_gpus=* ]] && has_gpus=yes
+  case $word in
+    run.dir=*) run_dir=${word#run.dir=} ;;
+    --gpus | --gpus=* | cluster.num_gpus=* | cluster.device=cpu) use_all_gpus=0 ;;
+  esac
 done
 if [[ $run_dir != /* ]]; then
   echo "slurm.sh: run.dir must be an absolute path, got '${run_dir}'. Pass run.dir=/path/on/shared/storage." >&2
@@ -114,7 +116,7 @@ wait_for_nodes() {
       quorum status --address "$address" > /dev/null || true # Its error explains why a head cannot be reached.
       exit 4
     fi
-    sleep 2
+    sleep 5
   done
 }
 
@@ -127,7 +129,7 @@ for node in "${nodes[@]:1}"; do start_ray "$node" --address="$head_ip:$port"; do
 # Wait for all workers. Otherwise the run would be planned for only those nodes that have joined so far.
 wait_for_nodes "${#nodes[@]}" "$join_seconds"
 
-if ((total_gpus)) && [[ -z $has_gpus ]]; then set -- "$@" --gpus "$total_gpus"; fi
+if ((total_gpus && use_all_gpus)); then set -- "$@" --gpus "$total_gpus"; fi
 name="slurm-$SLURM_JOB_ID"
 # Slurm sends SIGTERM 15 minutes before the time limit. Use that time to stop with a checkpoint.
 trap 'quorum stop "$name" --address "$address" --wait 840' TERM

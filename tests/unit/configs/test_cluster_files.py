@@ -257,7 +257,14 @@ def test_slurm_steps_and_the_run_get_all_gpus_of_unequal_nodes(stand_ins, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("gpus", "words"), [("4", ["--gpus", "2"]), ("4", ["--gpus=2"]), ("4", ["cluster.num_gpus=2"]), ("", [])]
+    ("gpus", "words"),
+    [
+        ("4", ["--gpus", "2"]),
+        ("4", ["--gpus=2"]),
+        ("4", ["cluster.num_gpus=2"]),
+        ("4", ["cluster.device=cpu"]),
+        ("", []),
+    ],
 )
 def test_slurm_script_adds_no_gpu_count_to_the_users_or_on_cpus(stand_ins, tmp_path, gpus, words):
     words = ["my.yaml", "run.dir=/shared/a", *words]

@@ -14,6 +14,9 @@ import yaml
 from quorum.configs.load import load_config
 from quorum.configs.node_labels import matches
 from quorum.orchestration.cluster.resources import Demand, ResourcePlan, make_plan
+from quorum.orchestration.setup.machine import Machine
+from quorum.orchestration.setup.resolve import resolve
+from tests.support.machines import gpus_of, inputs_for
 
 pytest.importorskip("ray")
 
@@ -22,13 +25,13 @@ JOB = yaml.safe_load((FOLDER / "kuberay-job.yaml").read_text())["spec"]
 SPECS = {"job": JOB["rayClusterSpec"], "cluster": yaml.safe_load((FOLDER / "kuberay-cluster.yaml").read_text())["spec"]}
 
 
-@pytest.fixture(params=SPECS)
+@pytest.fixture
 def node_types(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """The node types that Ray derives from a manifest."""
+    """The node types that Ray derives from a manifest, by default the long-lived cluster's."""
     from ray.autoscaler._private.kuberay.autoscaling_config import _generate_available_node_types_from_ray_cr_spec
     from ray.autoscaler.v2.instance_manager.config import NodeTypeConfig
 
-    spec = SPECS[request.param]
+    spec = SPECS[getattr(request, "param", "cluster")]
     assert spec["autoscalerOptions"]["version"] == "v2", "version 1 ignores labels"
     return {
         name: NodeTypeConfig(
@@ -40,8 +43,10 @@ def node_types(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 @pytest.fixture
 def plan() -> ResourcePlan:
-    """The plan for the overrides in the RayJob's entry point."""
-    overrides = [word for word in shlex.split(JOB["entrypoint"]) if "=" in word]
+    """The plan of a run that pins each role to its worker group."""
+    overrides = [f"cluster.{role}_labels.quorum-role={role}" for role in ("sampler", "learner", "voter")]
+    overrides += ["cluster.address=auto", "cluster.can_grow=true", "cluster.device=cuda"]
+    overrides += ["rollout.num_samplers=2", "rollout.tensor_parallel_size=2", "learner.num_ranks=4"]
     return make_plan(load_config("srt", overrides), cluster={})
 
 
@@ -63,14 +68,33 @@ def pods_for(demands: Sequence[Demand], node_types: dict[str, Any]) -> Counter[s
     return Counter({launch.instance_type: launch.count for launch in reply.to_launch})
 
 
-@pytest.mark.parametrize("num_samplers", [2, 4, 8])
-def test_more_samplers_add_only_sampler_pods(plan: ResourcePlan, node_types: dict[str, Any], num_samplers: int) -> None:
-    assert pods_for(plan.demands(num_samplers), node_types) == {"learners": 1, "samplers": num_samplers, "voters": 1}
+def documented_command() -> str:
+    page = (FOLDER.parents[1] / "docs/how-to/use-a-cluster.md").read_text().replace("\\\n", " ")
+    return next(
+        line for line in page.partition("\n## Kubernetes\n")[2].splitlines() if line.startswith("quorum submit")
+    )
 
 
-@pytest.mark.parametrize("node_types", ["cluster"], indirect=True)
-def test_without_labels_ray_would_add_a_learner_pod(plan: ResourcePlan, node_types: dict[str, Any]) -> None:
-    assert pods_for([Demand(bundle, {}) for bundle in plan.bundles(4)], node_types)["learners"] == 2
+@pytest.mark.parametrize(
+    ("node_types", "command", "pods"),
+    [("cluster", documented_command(), {"learners": 2, "voters": 1}), ("job", JOB["entrypoint"], {"gpus": 2})],
+    indirect=["node_types"],
+    ids=["cluster", "job"],
+)
+def test_recipe_fills_two_pods_starting_from_the_idle_cluster(node_types, command, pods, tmp_path) -> None:
+    overrides = [word for word in shlex.split(command.replace("--gpus ", "cluster.num_gpus=")) if "=" in word]
+    idle = [one.resources for one in node_types.values() for _ in range(one.min_worker_nodes)]
+    machine = Machine("cuda", 8, gpus_of("NVIDIA H100", 81559, 8), idle)
+    run = resolve("auto", [*overrides, "cluster.address=auto", *inputs_for(tmp_path, "Qwen/Qwen2.5-Math-7B")], machine)
+    run.require_complete()
+    plan = machine.plan(run.config, with_learner=True)
+    assert plan.total_gpus == 16
+    assert pods_for(plan.demands(plan.num_samplers), node_types) == pods
+
+
+@pytest.mark.parametrize("num_pods", [1, 2, 4])
+def test_more_samplers_add_only_sampler_pods(plan: ResourcePlan, node_types: dict[str, Any], num_pods: int) -> None:
+    assert pods_for(plan.demands(4 * num_pods), node_types) == {"learners": 1, "samplers": num_pods, "voters": 1}
 
 
 @pytest.mark.parametrize(("kind", "group"), [("rank", "learners"), ("sampler", "samplers"), ("voter", "voters")])
