@@ -50,7 +50,9 @@ SUPERVISOR = ("python", "-m", "quorum.orchestration.jobs.supervisor")
 _LOST = ("JOB_SUPERVISOR_ACTOR_DIED", "JOB_SUPERVISOR_ACTOR_UNKNOWN_FAILURE")
 _KILLED = 137
 # Matches the lines that Ray itself writes at the start of every job log.
-_RAY_LINES = re.compile(r"^.* job_manager\.py:\d+ -- (Runtime env is setting up|Running entrypoint).*(\n|\Z)", re.M)
+_RAY_LINES = re.compile(
+    r"^(.* job_manager\.py:\d+ -- )?(Runtime env is setting up|Running entrypoint for job).*(\n|\Z)", re.M
+)
 _SERVER_ERROR = re.compile(r"[^:]*status code 5\d\d")
 _TOO_LARGE = re.compile(r"[^:]*status code 413")
 

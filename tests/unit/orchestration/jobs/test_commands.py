@@ -138,7 +138,7 @@ def test_status_shows_steps_only_for_the_last_submission(ray: FakeRay, jobs: Job
 def test_logs_omit_ray_header_lines(ray: FakeRay, jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     jobs.submit(WANTED)
     head = "2026-01-01 00:00:00,1\tINFO job_manager.py:587 -- "
-    text = f"{head}Runtime env is setting up.\n{head}Running entrypoint for job a: python\nrollout step 1\n"
+    text = f"{head}Runtime env is setting up.\nRunning entrypoint for job a: python\nrollout step 1\n"
     monkeypatch.setattr(ray, "get_job_logs", lambda job_id: text)
     assert quorum("logs", "a").output == "rollout step 1\n"
 
