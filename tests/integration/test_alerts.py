@@ -23,6 +23,8 @@ pytestmark = [
     *(pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900), pytest.mark.xdist_group("jobs")),
     pytest.mark.skipif(shutil.which("prometheus") is None, reason="Prometheus is not installed"),
 ]
+# The fake engine's answers may raise the collapse alert.
+NO_STALL = 'absent(ALERTS{alertname=~"QuorumRunStalled|QuorumRunFailed"})'
 
 
 @contextmanager
@@ -77,8 +79,8 @@ def test_stall_alert_fires_for_a_frozen_driver_but_not_for_a_stopped_run(tmp_pat
 
         os.kill(driver, signal.SIGKILL)
         wait_for('ray_quorum_restarts == 1 and ignoring (state) ray_quorum_run_state{state="running"} == 1')
-        wait_for("absent(ALERTS)")
+        wait_for(NO_STALL)
 
         assert cluster.quorum("stop", "a").code == 0
         wait_for("absent_over_time(ray_quorum_run_state[10s])")
-        wait_for('quorum:last_state{state="interrupted"} and on () absent(ALERTS)')
+        wait_for('quorum:last_state{state="interrupted"} and on () ' + NO_STALL)
