@@ -154,6 +154,8 @@ _DEMO = "data/demo/"
 _SAMPLING_FIELDS = ("size", "seed", "share", "part")
 # These fields of a data source control how a row becomes a prompt, and how its answers are read.
 _PROMPT_FIELDS = ("columns", "prompt_template", "extractor", "system_prompt", "prompt_suffix", "continue_final_message")
+_STRICT_EXTRACTOR = {"name": "auto", "options": {"strict": True}}
+"""The extractor that `run.auto` stores. Naming another extractor drops the option, which only this one has."""
 _COMMENT = re.compile(r"\s#")
 _MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
 """The smallest valid configuration, with placeholders for the required settings."""
@@ -587,6 +589,8 @@ def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
     elif isinstance(node, str) and section_at(keys[:depth]) is Plugin:
         node = {"name": node}
     if isinstance(node, dict):
+        if (name, key) == ("voting.extractor", "name") and value != "auto" and node == _STRICT_EXTRACTOR:
+            node = {}
         node[key] = _put(node.get(key), keys, depth + 1, value)
     elif not isinstance(node, list):
         raise LookupError(f"{name} is a value and has no field {key!r}. Set the whole value, as in {name}=VALUE.")

@@ -93,6 +93,7 @@ def test_resume_and_stored_configuration_choose_nothing_anew(tmp_path):
         resumed = check_run(source, overrides, stored.run_path)
         assert resumed.config.model_dump() == stored.model_dump() and not resumed.choices
     assert not check_run(stored.run_path / "config.yaml", [f"run.dir={tmp_path}/again"], None).choices
+    assert not load_config(stored.run_path / "config.yaml", ["voting.extractor.name=boxed"]).voting.extractor.options
     with pytest.raises(ConfigError, match=r"different values for learner\.learning_rate"):
         check_run("auto", [*words, "learner.learning_rate=3e-6"], stored.run_path)
 
