@@ -202,11 +202,15 @@ class Attempts:
         checkpoint = checkpoint_to_load(run_dir)
         request = ActorsRequest(config, plan, namespace, None, self.checked.teacher, checkpoint, self.times)
         status = StatusExporter(config, run_dir, self.display)
-        request = replace(request, on_connect=status.start, on_failed_start=status.end)
+
+        def export_end(error: BaseException | None) -> None:
+            status.end(self.signals.hidden_stop(error) or error)
+
+        request = replace(request, on_connect=status.start, on_failed_start=export_end)
         self.signals.check()
         actors = self._cleanup.enter_context(self.open_stack(request, self.signals))
         status.mark_running(actors.pool)
-        self._cleanup.push(lambda kind, error, trace: status.end(error))
+        self._cleanup.push(lambda kind, error, trace: export_end(error))
         for pool in actors.pools:
             pool.supervisor.escalates = self._escalates
         run_dir.set_address(actors.cluster.address)

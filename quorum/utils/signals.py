@@ -147,10 +147,14 @@ class StopSignals:
             self._raise_if_interrupted(exc)
             raise
 
-    def _raise_if_interrupted(self, exc: BaseException | None) -> None:
+    def hidden_stop(self, exc: BaseException | None) -> Interrupted | None:
+        """Return the stop that a library has converted into `exc`, or None if `exc` has another cause."""
         is_other = isinstance(exc, Exception) and not isinstance(exc, Interrupted)
-        if is_other and self.signum is not None and self._was_raised:
-            raise Interrupted(self.signum) from None
+        return Interrupted(self.signum) if is_other and self.signum is not None and self._was_raised else None
+
+    def _raise_if_interrupted(self, exc: BaseException | None) -> None:
+        if stop := self.hidden_stop(exc):
+            raise stop from None
 
     def _handle(self, signum: int, frame: FrameType | None) -> None:
         if signum == signal.SIGTERM:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+import signal
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -112,6 +113,17 @@ def test_rank_failure_starts_a_new_attempt_with_a_new_rank_namespace(tmp_path: P
     assert actors.restarts == [(2048, info.rank_namespace)]
     assert info.rank_namespace != first.rank_namespace
     assert "(pid 12) died during the update of step 3: killed. Restarting the learner (restart 1 of" in said.getvalue()
+
+
+def test_stop_that_a_library_turns_into_an_error_is_exported_as_a_stop(tmp_path: Path) -> None:
+    with patch("quorum.orchestration.driver.attempts.StatusExporter") as exporter:
+        attempts, _ = make(tmp_path / "run", Stack())
+    with pytest.raises(Interrupted), attempts.signals, attempts:
+        try:
+            signal.raise_signal(signal.SIGTERM)
+        except Interrupted as stop:
+            raise SystemError from stop
+    assert isinstance(exporter().end.call_args.args[0], Interrupted)
 
 
 def test_failures_during_startup_count_as_restarts(tmp_path: Path) -> None:
