@@ -24,7 +24,7 @@ from quorum.orchestration.cluster.actors import ActorsRequest, RunActors
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.cluster.scaling import sampler_count
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.sampling import train_key, train_sampling
+from quorum.orchestration.setup.sampling import train_key, train_sampling
 from quorum.rollout.pool import FinishedGroup, SamplerPool
 from quorum.types import GroupRequest, group_seed
 

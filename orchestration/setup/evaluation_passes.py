@@ -24,9 +24,9 @@ from quorum.registry import built_in_name
 from quorum.stats import question_key
 from quorum.types import Prompt, Role, SamplingSettings
 
-from ..driver.sampling import evaluation_sampling, train_sampling
 from ..records.jsonl import needs_reference
 from ..records.run_dir import readers_of
+from .sampling import evaluation_sampling, train_sampling
 
 MIN_COMPLETIONS = 4
 """The fewest completions per prompt for a label-free accuracy estimate (`eval/health`) that the run acts on.

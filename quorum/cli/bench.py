@@ -194,9 +194,10 @@ def bench(
     files = [file for file in against or [] if file != "trl"]
     flags = {"--schedule": schedule, "--tools": tools, "--against trl": "trl" in (against or [])}
     flags |= {"--calibrate": calibrate, "--layouts": layouts, "--tune": tune}
-    flags["--workload"] = name == "pipeline" and workload is not None and not any(flags.values())
-    flags["gsm8k"] = flags["--workload"] and workload in ("gsm8k", "gsm8k-defaults")
-    mode, job = _select_mode(name, flags), JobOptions(address, working_dir, env, runtime_env)
+    mode, job = (
+        _select_mode(name, _with_workload(flags, name, workload)),
+        JobOptions(address, working_dir, env, runtime_env),
+    )
     given = {
         "config": config,
         "overrides": overrides or None,
@@ -395,6 +396,12 @@ def _list_modes() -> str:
 
 
 bench.__doc__ = f"{bench.__doc__}\n{_list_modes()}\n"
+
+
+def _with_workload(flags: Mapping[str, bool], name: str, workload: str | None) -> dict[str, bool]:
+    """Add the flags by which --workload selects a variant of the pipeline benchmark."""
+    selects = name == "pipeline" and workload is not None and not any(flags.values())
+    return {**flags, "--workload": selects, "gsm8k": selects and workload in ("gsm8k", "gsm8k-defaults")}
 
 
 def _select_mode(name: str, flags: Mapping[str, bool]) -> str:

@@ -12,8 +12,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.driver.sampling import train_sampling
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
+from quorum.orchestration.setup.sampling import train_sampling
 from quorum.voting.balance import is_balanced
 from quorum.voting.resolve import needs_scores, resolve
 

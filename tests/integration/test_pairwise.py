@@ -20,8 +20,8 @@ import pytest
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError
 from quorum.orchestration.config_loader import load_run_config
-from quorum.orchestration.driver.sampling import evaluation_sampling, for_prompt, train_key, train_sampling
 from quorum.orchestration.setup.preflight import Preflight
+from quorum.orchestration.setup.sampling import evaluation_sampling, for_prompt, train_key, train_sampling
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.types import Completion, GroupRequest, RolloutGroup, SamplingSettings, ScoredGroup, group_seed
 from quorum.voting.api import VotedGroup, Voting

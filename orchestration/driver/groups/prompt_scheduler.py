@@ -13,7 +13,7 @@ from quorum.voting.rewards.subset import vote_only_indices
 
 from ...cluster.resources import Teacher
 from ...records.log_client import RecoveredGroup
-from ..sampling import train_sampling
+from ...setup.sampling import train_sampling
 from ..weight_sync import Weights
 from .buffer import Buffer
 from .group_state import Group

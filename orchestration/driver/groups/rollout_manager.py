@@ -22,7 +22,7 @@ from quorum.types import EndState, GroupKey, GroupRequest, Prompt, Role, Samplin
 from ...cluster.actors import RunActors
 from ...monitoring.trace import Tracer
 from ...records.log_client import GroupWriteQueue, RecoveredGroup, WriteAheadLog, is_lost
-from ..sampling import for_prompt
+from ...setup.sampling import for_prompt
 from ..weight_sync import Weights
 from .adaptive import AdaptiveSampling
 from .generation_task import GenerationTask

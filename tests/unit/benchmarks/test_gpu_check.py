@@ -41,7 +41,7 @@ from pathlib import Path
 from unittest import mock
 from quorum.benchmarks import gpu_check
 from quorum.benchmarks.gpu import stages as gpu_stages
-from quorum.orchestration.cluster.diagnostics import Gpu
+from quorum.orchestration.cluster.gpus import Gpu
 
 HERE = Path(__file__).parent
 

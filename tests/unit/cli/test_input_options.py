@@ -110,3 +110,8 @@ def test_plan_takes_the_options_for_cpus_and_gpus(capsys):
 )
 def test_common_mistakes_get_their_fix(command, advice, capsys):
     assert exit_code(*command.split()) == 2 and advice in capsys.readouterr().err
+
+
+def test_the_number_of_gpus_reaches_the_job(submitted):
+    assert not exit_code(*SUBMIT, "--data", "sub/p.csv", "--gpus", "16")
+    assert "cluster.num_gpus=16" in submitted.call_args.args[1].words

@@ -189,7 +189,7 @@ def stand_ins(tmp_path):
         "scontrol": record + f"[[ $2 == hostnames ]] && tr , '\\n' <<< $3 || cat {tmp_path}/job\n",
         "sleep": "#!/bin/bash\nexec /bin/sleep 0.1\n",
         # Reports the number of started nodes as alive, up to the limit in the file `nodes`.
-        "python": f"#!/bin/bash\necho nodes >> {log}\nstarted=$(grep -c 'ray start' {log})\n"
+        "python": f"#!/bin/bash\nstarted=$(grep -c 'ray start' {log})\necho joined $started >> {log}\n"
         f"most=$(< {tmp_path}/nodes)\n"
         "echo $((started < most ? started : most))\n",
         "srun": record
@@ -238,9 +238,7 @@ def test_the_slurm_script_starts_head_and_workers_submits_and_returns_the_exit_c
     assert len(token) == 64 and token not in calls and token not in done.stdout + done.stderr
     assert list((tmp_path / "private").iterdir()) == [], "the token is deleted when the job ends"
     assert calls.index("quorum submit") > calls.rindex("ray start"), "submission waits for all nodes"
-    assert calls.index("ray start --head") < calls.index("nodes\n") < calls.index("--address=10.0.0.1:"), (
-        "workers start after the head has registered"
-    )
+    assert calls.index("joined 1\n") < calls.index("--address=10.0.0.1:"), "workers start after the head has registered"
     assert (tmp_path / "cpus").read_text().split() == ["8"] * 4, "every srun step gets all CPUs"
 
 

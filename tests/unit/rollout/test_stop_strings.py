@@ -10,7 +10,7 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
-from quorum.orchestration.driver.sampling import for_prompt, train_sampling
+from quorum.orchestration.setup.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.types import Completion
 from quorum.voting.extract import make_extractor

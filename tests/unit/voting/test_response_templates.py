@@ -15,7 +15,7 @@ from quorum.configs.schema import Plugin
 from quorum.data.sources.columns import Row
 from quorum.data.sources.voting_columns import encode_columns
 from quorum.errors import ConfigError
-from quorum.orchestration.driver.sampling import for_prompt, train_sampling
+from quorum.orchestration.setup.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.vllm_completions import finished_text
 from quorum.utils.response_templates import CALL_TOKENS
 from quorum.voting.api import Voting, vote

@@ -7,9 +7,9 @@ import pytest
 from quorum.configs.identity import identity_differences, result_differences, result_fields
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
-from quorum.orchestration.driver.sampling import evaluation_sampling, train_sampling
 from quorum.orchestration.setup.checks.engine_checks import check_sampling, early_stop_notes
 from quorum.orchestration.setup.checks.notes import setting_notes
+from quorum.orchestration.setup.sampling import evaluation_sampling, train_sampling
 from tests.support.resolving import preflight
 
 LIMITS = ["rollout.top_p=0.9", "rollout.top_k=20", "rollout.min_p=0.05"]

@@ -21,11 +21,11 @@ from quorum.orchestration.driver.groups.adaptive import AdaptiveSampling
 from quorum.orchestration.driver.groups.buffer import Buffer
 from quorum.orchestration.driver.groups.group_state import Group, Groups
 from quorum.orchestration.driver.groups.prompt_scheduler import PromptScheduler
-from quorum.orchestration.driver.sampling import train_key
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord, closed_files
 from quorum.orchestration.records.log_client import RecoveredGroups
 from quorum.orchestration.setup.data_summary import data_lines
+from quorum.orchestration.setup.sampling import train_key
 from quorum.orchestration.setup.stored_groups import GroupSource, StoredGroupReader, find_groups
 from quorum.types import EndState, GroupKey, GroupRequest, Role, RolloutMetadata, prompt_id_of
 from tests.support.builders import make_completion, make_group, make_prompt

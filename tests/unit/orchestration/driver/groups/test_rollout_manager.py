@@ -15,8 +15,8 @@ from quorum.errors import DataError, StageError, StorageError, storage_error
 from quorum.orchestration.driver.groups import rollout_manager
 from quorum.orchestration.driver.groups.generation_task import GenerationTask
 from quorum.orchestration.driver.groups.rollout_manager import RolloutManager
-from quorum.orchestration.driver.sampling import train_key, train_sampling
 from quorum.orchestration.records.log_client import WriteAheadLog, is_lost
+from quorum.orchestration.setup.sampling import train_key, train_sampling
 from quorum.rollout.engine import EngineProbe
 from quorum.rollout.handle import SamplerHandle, Work
 from quorum.rollout.pool import FinishedGroup

@@ -11,7 +11,6 @@ import pytest
 
 from quorum.configs.schema import EvaluationSection, VotingSection
 from quorum.errors import DataError
-from quorum.orchestration.driver.sampling import evaluation_sampling
 from quorum.orchestration.monitoring.audit.audit_scores import (
     Grader,
     add_greedy_scores,
@@ -26,6 +25,7 @@ from quorum.orchestration.monitoring.audit.audit_scores import (
 )
 from quorum.orchestration.monitoring.audit.transitions import transitions
 from quorum.orchestration.monitoring.metrics import METRICS
+from quorum.orchestration.setup.sampling import evaluation_sampling
 from quorum.types import Role
 from tests.support.run_builder import audited_run, make_run, make_score, prompt_id
 from tests.support.worker_processes import left_after
