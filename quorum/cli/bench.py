@@ -194,19 +194,11 @@ def bench(
     files = [file for file in against or [] if file != "trl"]
     flags = {"--schedule": schedule, "--tools": tools, "--against trl": "trl" in (against or [])}
     flags |= {"--calibrate": calibrate, "--layouts": layouts, "--tune": tune}
-    mode, job = (
-        _select_mode(name, _with_workload(flags, name, workload)),
-        JobOptions(address, working_dir, env, runtime_env),
-    )
-    given = {
-        "config": config,
-        "overrides": overrides or None,
-        "samplers": _parse_counts(samplers),
-        "data": data or None,
-        "gpus": gpus,
-        "budget": _checked_budget(budget),
-    }
-    options = _resolve_options(mode, given | {"steps": steps, "warm_up": warm_up, "workload": workload, "model": model})
+    mode = _select_mode(name, _with_workload(flags, name, workload))
+    job = JobOptions(address, working_dir, env, runtime_env)
+    given = {"config": config, "overrides": overrides or None, "model": model, "data": data or None, "gpus": gpus}
+    sizes = {"samplers": _parse_counts(samplers), "budget": _checked_budget(budget), "steps": steps, "warm_up": warm_up}
+    options = _resolve_options(mode, {**given, **sizes, "workload": workload})
     _check_run_options(mode, job, chart, files)
     if name == RUN:
         source = context.get_parameter_source("seed")

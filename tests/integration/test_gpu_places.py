@@ -91,8 +91,7 @@ def test_sequence_parallel_groups_stay_on_one_node_and_ranks_are_numbered_by_nod
 
 
 def test_sixteen_colocated_pairs_are_numbered_by_node(nodes: RayNodes) -> None:
-    sections = {"rollout": {"num_samplers": 16}, "learner": {"num_ranks": 16}, "cluster": {"colocate": True}}
-    with placed(nodes, **sections) as (cluster, places, config):
+    with placed(nodes, cluster={"num_gpus": 16}) as (cluster, places, config):
         where = nodes_of(places.ranks)
         assert where == [where[0]] * 8 + [where[8]] * 8 and where[0] != where[8]
         assert sampler_nodes(cluster, places, config) == where
