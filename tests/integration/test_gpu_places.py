@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import pytest
@@ -14,17 +15,33 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.cluster import Cluster, nodes_of_cluster
 from quorum.orchestration.cluster.fleet import Places, reserve_places, sampler_fleet
 from quorum.orchestration.cluster.resources import make_plan
+from quorum.orchestration.setup.machine import detect_machine
 from quorum.orchestration.setup.resolve import resolve
 from quorum.rollout.sampler import gpus_of
+from tests.support.builders import run_config
 from tests.support.integration.cluster import RayNodes, let_in, ray_nodes
+from tests.support.own_gpu import own_gpu
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(180)]
 
 
 @pytest.fixture(scope="module")
-def nodes() -> Iterator[RayNodes]:
-    with ray_nodes(2, 32, 32, gpus=8) as running, let_in():
-        yield running
+def nodes(tmp_path_factory) -> Iterator[RayNodes]:
+    with pytest.MonkeyPatch.context() as patch:
+        own_gpu(tmp_path_factory.mktemp("bin"), patch, count=8)
+        with ray_nodes(2, 32, 32, gpus=8) as running, let_in():
+            yield running
+
+
+@cache
+def detected(address):
+    return detect_machine(run_config(cluster={"address": address, "device": "cuda"}))
+
+
+def test_the_nodes_report_their_gpus(nodes):
+    gpus = detected(nodes.address).gpus
+    assert [(gpu.memory, gpu.gpus_on_host, gpu.has_nvlink) for gpu in gpus] == [("143771 MiB", 8, True)] * 16
+    assert {gpu.labels["ray.io/node-id"] for gpu in gpus} == set(nodes.node_ids[1:])
 
 
 @contextmanager
@@ -38,7 +55,7 @@ def placed(nodes: RayNodes, **sections: dict[str, Any]) -> Iterator[tuple[Cluste
         "deadlines": {"start_seconds": 20},
         **sections,
     }
-    config = resolve(RunConfig.model_validate(given)).config
+    config = resolve(RunConfig.model_validate(given), machine=detected(nodes.address)).config
     plan = make_plan(config, cluster={"CPU": 66.0, "GPU": 16.0}, with_voters=False)
     cluster = Cluster.start(config, plan, f"test-{time.time_ns()}")
     try:
