@@ -80,7 +80,7 @@ class SamplerSettings:
     kv_cache_bytes: int | None = None
     """The size of the KV cache on each GPU. None gives the cache all memory that remains within `gpu_share`."""
     max_sequences: int | None = None
-    """The most sequences that an engine on GPUs runs at once. None keeps the default."""
+    """The most sequences that an engine on GPUs runs concurrently. None keeps the default."""
     initial_version: int = 0
     """The policy version that the sampler holds after loading `model`.
 

@@ -65,7 +65,7 @@ class SamplerPlan:
     wake_bytes: float = 0.0
     """The bytes that a colocated engine allocates on each GPU when it wakes, or 0 if they are unknown."""
     max_sequences: int | None = None
-    """The most sequences that an engine on GPUs runs at once. None keeps the default."""
+    """The most sequences that an engine on GPUs runs concurrently. None keeps the default."""
 
     @property
     def bundle(self) -> dict[str, float]:

@@ -60,7 +60,7 @@ class SamplerMemory:
     sleeps: bool
     """Whether the engine must free its memory while a learner rank on the same GPU trains."""
     max_sequences: int
-    """The most sequences that the engine runs at once, passed as vLLM's `max_num_seqs`."""
+    """The most sequences that the engine runs concurrently, passed as vLLM's `max_num_seqs`."""
     kv_bytes_per_token: float
     cached_tokens: int
     concurrent_full: int
