@@ -74,7 +74,8 @@ def _first_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Choi
         after = with_choices(config, [*place, *choices])
         if draft.are_unset(*(choice.setting for choice in choices)) and not after.problems() and limit.fits(after):
             fitting.append([*place, *choices])
-            if not overfills_caches(after, limit):
+            # A benchmark of given numbers of samplers has no GPUs for wider samplers than the model needs.
+            if draft.keep_placement or not overfills_caches(after, limit):
                 return fitting[-1]
     return fitting[0] if fitting else None
 
