@@ -34,8 +34,8 @@ def train(run, faults, *overrides):
 
 
 def test_an_engine_that_fails_to_start_restarts_the_run_in_safe_mode(tmp_path):
-    """vLLM's compilation really fails here, because samplers on a CPU turn torch's compiler off."""
-    [warning] = train(tmp_path / "run", {}, "rollout.engine.options.enforce_eager=false", "learner.num_ranks=1")
+    faults = {"engine": "InductorError: torch.compile failed"}
+    [warning] = train(tmp_path / "run", faults, "rollout.engine.options.enforce_eager=false", "learner.num_ranks=1")
     assert "restarts in safe mode" in warning and "sampler-0" in warning and "torch.compile" in warning
     assert stored_config(tmp_path / "run").safe_parts == ("engine",)
 

@@ -1,5 +1,6 @@
 """A plug-in that makes real samplers and ranks fail as they might on a GPU. `DEVICE_FAULTS` holds the faults as JSON.
 
+- "engine": each engine fails to start with this message, unless it runs in eager mode.
 - "rank": "raises" or "crashes". The last rank fails in its backward pass unless overlapped communication is off.
 - "kernels": the faults of `fast_kernels.py`, by kernel name. Only the last rank has them.
 - "warn": each sampler logs this warning for each request. Each rank warns about any transform of the logits.
@@ -20,6 +21,17 @@ VARIABLE = "DEVICE_FAULTS"
 FAULTS = json.loads(os.environ.get(VARIABLE, "{}"))
 IS_RANK = "WORLD_SIZE" in os.environ and "DS_ACCELERATOR" in os.environ
 IS_LAST_RANK = IS_RANK and int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1
+
+if "engine" in FAULTS:
+    from quorum.rollout.engines import vllm
+
+    def engine_arguments(settings, real=vllm.engine_arguments):
+        arguments = real(settings)
+        if not arguments["enforce_eager"]:
+            raise RuntimeError(FAULTS["engine"])
+        return arguments
+
+    vllm.engine_arguments = engine_arguments
 
 if "kernels" in FAULTS and IS_RANK:
     from quorum.learner import models
