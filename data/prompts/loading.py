@@ -285,7 +285,7 @@ class _Loader:
             question = read_whole_question(row, source, setting, is_text=self._section.renders_as_first)
             asked = self._with_tools(question.asked, row, source)
             included[row.key] = CHOICE_COLUMNS.intersection(question.columns)  # Their labels may have been rewritten.
-            included[row.key] |= set(map(fold, question.withheld))  # These columns get a note of their own.
+            included[row.key] |= set(map(fold, question.withheld))  # These columns get a separate note.
             self._shown.update(question.columns)
             self._withheld.update(question.withheld)
             rendered.append(renderer.render(asked, row.where, reader))

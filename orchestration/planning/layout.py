@@ -36,6 +36,7 @@ class Layout(NamedTuple):
     num_samplers: int
     num_ranks: int
     width: int
+    """The tensor parallel size of each sampler."""
 
     @classmethod
     def of(cls, config: RunConfig) -> Layout:

@@ -32,7 +32,9 @@ from .choosers.training import (
 from .machine import Machine, detect_machine
 from .resume import job_choices, resized_layout, resumed_config
 
-ALL, AUTO, NOT_AUTO = {True, False}, {True}, {False}
+AUTO = {True}
+NOT_AUTO = {False}
+ALL = AUTO | NOT_AUTO
 CHOOSERS = (
     (choose_gpu_layout, ALL),
     (choose_cpu_defaults, ALL),

@@ -35,7 +35,7 @@ _Template = Annotated[
     str | None,
     typer.Option(
         help="Text that builds each question from columns. '{question}' uses that column alone. By default, the "
-        "choices, passage and input of your own data are added."
+        "choices, passage and input of a custom data set are added."
     ),
 ]
 _Table = Annotated[
