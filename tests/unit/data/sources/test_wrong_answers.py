@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from quorum.configs.schema import DataSource
 from quorum.data.prepare.build import prepare
 from quorum.data.prepare.catalog import CATALOG
 from quorum.data.sources.reasoning_gym_source import FAMILY_TASK, NUM_WRONG, has_wrong_answer, wrong_answer_notes
 from quorum.data.sources.rows import columns_of, read_rows
+
+pytest.importorskip("cellpylib", reason="reasoning-gym is part of the full stack")
 
 STORY = "John is married to Mary. They have children called Emma, Noah and James. James is married to Sarah.\n\nWho?"
 
