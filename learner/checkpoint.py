@@ -72,20 +72,12 @@ def hash_file(path: Path) -> str:
         return hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=16)).hexdigest()
 
 
-def hash_share(directory: Path, rank: int, world_size: int) -> dict[str, str]:
-    """Hash this rank's share of the files under `directory`, and return the hashes keyed by relative path.
-
-    The ranks divide the files among them, so that each file is hashed once.
-    """
-    files = sorted(file for file in directory.rglob("*") if file.is_file() and file.name != MANIFEST)
-    return {str(file.relative_to(directory)): hash_file(file) for file in files[rank::world_size]}
-
-
 def publish_checkpoint(path: Path, hashes: Mapping[str, str], description: Mapping[str, Any]) -> Path:
     """Complete a checkpoint: write its manifest.json, then rename its temporary directory to `path`/learner.
 
-    `hashes` maps each file's relative path to its hash. `description` holds the manifest's other fields, such as the
-    number of ranks. An existing `path`/learner is replaced.
+    `hashes` holds the ranks' hashes of their files, by relative path. DeepSpeed's few small files are hashed here.
+    `description` holds the manifest's other fields, such as the number of ranks. An existing `path`/learner is
+    replaced.
 
     Returns:
         The final path of the learner's files.
@@ -96,7 +88,9 @@ def publish_checkpoint(path: Path, hashes: Mapping[str, str], description: Mappi
     staged, final = staging_directory(path), path / DIRECTORY
     with weight_write_errors(final):
         manifest = staged / MANIFEST
-        manifest.write_text(json.dumps({**description, "files": dict(sorted(hashes.items()))}, indent=1) + "\n")
+        names = {str(file.relative_to(staged)) for file in staged.rglob("*") if file.is_file()}
+        files = {name: hashes.get(name) or hash_file(staged / name) for name in sorted({*names, *hashes})}
+        manifest.write_text(json.dumps({**description, "files": files}, indent=1) + "\n")
         hash_file(manifest)
         for directory in [staged, *(d for d in staged.rglob("*") if d.is_dir())]:
             fsync_dir(directory)

@@ -21,6 +21,7 @@ from . import devices
 from .algorithms import ALGORITHMS
 from .batching import needs_reference
 from .checkpoint import weight_write_errors
+from .checkpoint_writer import CheckpointWriter
 from .model.base_weights import BaseModelCheck
 from .model.kernels import select_kernels
 from .model.lora import WithoutAdapters, add_adapters, dither_merges
@@ -209,11 +210,11 @@ class AverageModule:
                 share = local_shard(shadow)
                 share.lerp_(self._engine.master(parameter).to(share.device, torch.float32), weight)
 
-    def save(self, directory: Path) -> None:
+    def save(self, writer: CheckpointWriter, directory: Path) -> None:
         """Write this rank's shard of the moving average to `directory`. Only rank 0 writes an unsharded average."""
         if self._frozen.is_partitioned or dist.get_rank() == 0:
             state = {name: local_shard(shadow).cpu() for name, shadow, _ in self._pairs if name not in self._omitted}
-            torch.save(state, directory / f"average_{dist.get_rank()}.pt")
+            writer.save(state, directory / f"average_{dist.get_rank()}.pt")
 
     @torch.no_grad()
     def load(self, directory: Path) -> None:
@@ -273,7 +274,7 @@ class LearnerModels:
         if self.frozen is not None:
             yield from map(local_shard, self.frozen.module.parameters())
 
-    def save(self, directory: Path, client_state: dict[str, Any]) -> str | None:
+    def save(self, writer: CheckpointWriter, directory: Path, client_state: dict[str, Any]) -> str | None:
         """Write this rank's shard of a checkpoint. This is a collective call.
 
         `client_state` is extra data to store, such as the number of updates so far. `load` returns it.
@@ -281,12 +282,12 @@ class LearnerModels:
         Returns:
             The hash of the base weights that a LoRA checkpoint omits, or None if all weights are trained.
         """
-        self.engine.save(directory, client_state, omits_frozen=self.base_check is not None)
+        self.engine.save(writer, directory, client_state, omits_frozen=self.base_check is not None)
         if self.average is not None:
-            self.average.save(directory)
+            self.average.save(writer, directory)
         if self.critic_engine is not None:
-            self.critic_engine.save(directory / CRITIC, {})
-        torch.save(torch.get_rng_state(), directory / f"rng_{dist.get_rank()}.pt")
+            self.critic_engine.save(writer, directory / CRITIC, {})
+        writer.save(torch.get_rng_state(), directory / f"rng_{dist.get_rank()}.pt")
         return None if self.base_check is None else self.base_check.hash()
 
     def load(self, directory: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:

@@ -3,7 +3,7 @@
 The actor has three Ray concurrency groups, so that some calls can run while it trains:
 
 - The default group trains, sends weights, and saves and loads checkpoints.
-- The "storage" group hashes the files of the last checkpoint.
+- The "storage" group writes and hashes the files of the last checkpoint.
 - The "probe" group answers the driver's requests for progress.
 """
 
@@ -32,7 +32,6 @@ from .batching import RankBatchPlan, StepSums
 from .checkpoint import (
     BASE_HASH,
     DIRECTORY,
-    hash_share,
     read_manifest,
     staging_directory,
     verify_share,
@@ -407,17 +406,19 @@ class Rank:
             )
         return self._weights[of]
 
-    def save(self, path: str, client_state: dict[str, Any]) -> dict[str, Any]:
-        """Write this rank's shard of a checkpoint into the staging directory. This is a collective call.
+    def save(self, path: str, client_state: dict[str, Any]) -> tuple[dict[str, Any], int]:
+        """Capture this rank's shard of a checkpoint, which `write_saved` completes. This is a collective call.
 
         `client_state` is extra data from the driver. It is stored in the checkpoint, and `load` returns it.
 
         Returns:
-            The metadata for the checkpoint's manifest, without the file hashes.
+            The metadata for the checkpoint's manifest without the file hashes, and the bytes that remain to be written.
 
         Raises:
             StorageError: writing failed.
         """
+        from .checkpoint_writer import CheckpointWriter, copy_budget
+
         staged, updater = staging_directory(Path(path)), self._updater
         counted = {
             "num_updates": updater.num_updates,
@@ -425,12 +426,13 @@ class Rank:
             "rate_factor": updater.rate_factor,
         }
         self._restore_offloaded()
+        self._writer = CheckpointWriter(copy_budget(self._models.engine.device))
         with weight_write_errors(staged):
-            base_hash = self._models.save(staged, {"client_state": client_state, **counted})
+            base_hash = self._models.save(self._writer, staged, {"client_state": client_state, **counted})
         trim_heap_if_short(self.settings.device)
         self._report("saved")
         section = self.settings.config.learner
-        return {
+        description = {
             "format": 1,
             "num_ranks": self.settings.world_size,
             "zero_stage": section.stage,
@@ -438,12 +440,15 @@ class Rank:
             "num_updates": updater.num_updates,
             **({BASE_HASH: base_hash} if base_hash else {}),
         }
+        return description, self._writer.copied_bytes
 
-    def hash_saved(self, path: str) -> dict[str, str]:
-        """Hash and fsync this rank's share of the checkpoint files. Call this after every rank has finished `save`."""
+    def write_saved(self, path: str) -> dict[str, str]:
+        """Write the files that `save` captured, and return their hashes. Training may run meanwhile."""
         staged = staging_directory(Path(path))
         with weight_write_errors(staged):
-            return hash_share(staged, self.settings.rank, self.settings.world_size)
+            hashes = self._writer.finish()
+        trim_heap_if_short(self.settings.device)
+        return {str(file.relative_to(staged)): value for file, value in hashes.items()}
 
     def load(self, path: str) -> dict[str, Any]:
         """Verify a checkpoint's hashes and load the checkpoint. All ranks must call this together, right after `start`.

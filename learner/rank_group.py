@@ -68,11 +68,13 @@ class RankTimeout(NamedTuple):
 
 
 class PendingSave(NamedTuple):
-    """A checkpoint whose files are written, but which is not complete until the ranks have hashed them."""
+    """A checkpoint that the ranks have captured, and are writing in the background."""
 
     path: str
     description: dict[str, Any]
     """Metadata for the checkpoint's manifest."""
+    num_bytes: int
+    """The size that the checkpoint will have."""
     hashes: list[Any]
     """One Ray future per rank, which resolves to the hashes of that rank's share of the checkpoint files.
 
@@ -345,9 +347,9 @@ class LearnerRanks:
         return wait
 
     def save(self, path: str, client_state: dict[str, Any]) -> PendingSave:
-        """Have the ranks write a checkpoint into a staging directory, and return once they can resume training.
+        """Have the ranks capture a checkpoint, and return once they can resume training.
 
-        The ranks hash and fsync the files in the background. Call `finish_save` to move the files to `path`/learner.
+        The ranks write it to a staging directory in the background. Call `finish_save` to move it to `path`/learner.
         The timeout restarts whenever more data has been written, so a large checkpoint does not time out.
 
         Raises:
@@ -355,9 +357,11 @@ class LearnerRanks:
         """
         clear_staging(Path(path))
         refs = [actor.save.remote(path, client_state) for actor in self.actors]
-        description = self._collect(refs, "the writing of a checkpoint", self._storing(growing=path))[0]
-        hashes = [one.hash_saved.options(concurrency_group="storage").remote(path) for one in self.actors]
-        return PendingSave(path, description, hashes)
+        shards = self._collect(refs, "the writing of a checkpoint", self._storing(growing=path))
+        descriptions, unwritten_bytes = zip(*shards, strict=True)
+        num_bytes = _num_bytes(Path(path)) + sum(unwritten_bytes)
+        hashes = [one.write_saved.options(concurrency_group="storage").remote(path) for one in self.actors]
+        return PendingSave(path, descriptions[0], num_bytes, hashes)
 
     def has_hashed(self, saving: PendingSave) -> bool:
         """Return whether all ranks have hashed the checkpoint's files, so that `finish_save` will not block on them."""
@@ -366,14 +370,14 @@ class LearnerRanks:
         return not ray.wait(saving.hashes, num_returns=len(saving.hashes), timeout=0)[1]
 
     def finish_save(self, saving: PendingSave) -> None:
-        """Wait for the hashes and move the checkpoint that `save` wrote to its final place.
+        """Wait for the hashes and move the checkpoint that `save` began to its final place.
 
         Raises:
             LearnerError, StorageError: the checkpoint was not completed. An older one at the same path is kept.
         """
         hashes: dict[str, str] = {}
-        limit = self._storing(_num_bytes(Path(saving.path)) / MIN_DISK_BYTES_PER_SECOND)
-        for part in self._collect(saving.hashes, "the flushing and hashing of a checkpoint", limit):
+        limit = self._storing(saving.num_bytes / MIN_DISK_BYTES_PER_SECOND, growing=saving.path)
+        for part in self._collect(saving.hashes, "the writing of a checkpoint", limit):
             hashes.update(part)
         # The driver does this, because a rank may have died since it hashed its files.
         publish_checkpoint(Path(saving.path), hashes, saving.description)

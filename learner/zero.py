@@ -31,6 +31,7 @@ from quorum.errors import DataError, LearnerError, NonFiniteLoss
 from quorum.sync.dither import dither_key, dithered
 
 from .batching import MAX_COALESCED_BYTES, bucket_elements
+from .checkpoint_writer import CheckpointWriter
 from .devices import DEVICES
 from .memory import storage_of
 
@@ -419,7 +420,9 @@ class ZeroEngine:
         """Return whether this engine can load a checkpoint of that rank count and ZeRO stage without converting it."""
         return (num_ranks, zero_stage) == (self.world_size, self.section.stage)
 
-    def save(self, directory: Path, client_state: dict[str, Any], *, omits_frozen: bool = False) -> None:
+    def save(
+        self, writer: CheckpointWriter, directory: Path, client_state: dict[str, Any], *, omits_frozen: bool = False
+    ) -> None:
         """Write this rank's shard of the weights and optimizer state to `directory`. All ranks must call this.
 
         `client_state` is extra data to store, which `load` returns. With `omits_frozen`, parameters that are not
@@ -432,6 +435,7 @@ class ZeroEngine:
             for name in omitted:  # DeepSpeed alone would keep a tied weight under its second name.
                 weights.pop(name, None)
 
+        self._engine.checkpoint_engine.save = writer.save
         with self._engine.module.register_state_dict_post_hook(omit), self._separate_masters():
             self._engine.save_checkpoint(
                 str(directory), tag=CHECKPOINT_TAG, client_state=state, exclude_frozen_parameters=omits_frozen

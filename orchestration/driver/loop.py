@@ -131,6 +131,7 @@ class TrainingLoop:
         self.clock.begin()
         self._profile_samplers(is_start=True)
         vote = self.batches.generate_and_score(self.state.step, self.clock)
+        self.checkpoints.poll()
         stats = self._learn(vote)
         synced = self._sync_weights(stats)
         self._profile_samplers(is_start=False)
@@ -300,7 +301,7 @@ class TrainingLoop:
         self.checkpoints.finish_pending()
 
     def _begin_save(self) -> None:
-        """Have the learner write a checkpoint. Its files are hashed and flushed while training continues."""
+        """Begin a checkpoint. The learner writes its files while training continues."""
         self.log.flush()
         self.run.display.phase("checkpoint", f"after {counted(self.state.step, 'step')}")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)

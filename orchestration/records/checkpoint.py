@@ -71,7 +71,7 @@ def _read_state(checkpoint: Path) -> LoopState:
 
 @dataclass(frozen=True, slots=True)
 class _PendingCheckpoint:
-    """A pending checkpoint, whose files have been written but not yet hashed and moved to their final path."""
+    """A pending checkpoint, whose files have not yet been written, hashed and moved to their final path."""
 
     saving: PendingSave | None
     """Handle for the learner's save operation, or None if the run has no learner."""
@@ -87,7 +87,7 @@ class _PendingCheckpoint:
 class Checkpoints:
     """Saves a run's checkpoints, one at a time, and deletes old ones.
 
-    Training waits only while the learner ranks write their files. The ranks hash and fsync the files in the background.
+    Training waits only while the learner ranks copy their state. The ranks write the files in the background.
     `poll`, `finish_pending` or the next `save` then completes the checkpoint and points `checkpoints/latest` at it.
     """
 
@@ -114,7 +114,7 @@ class Checkpoints:
     def save(self, state: LoopState, labels: Mapping[str, Any], values: Mapping[str, float]) -> None:
         """Start saving a checkpoint of the learner, the loop state and the label history.
 
-        The checkpoint is not yet valid when this call returns, because the learner ranks still hash its files in the
+        The checkpoint is not yet valid when this call returns, because the learner ranks still write its files in the
         background. A later call of `poll` or `finish_pending` completes it. Until then, a resume uses the previous
         checkpoint.
 
@@ -136,7 +136,7 @@ class Checkpoints:
         for leftover in self._folder.glob(".step-*.tmp"):
             shutil.rmtree(leftover, ignore_errors=True)
         staging_path = final.with_name(f".{final.name}.tmp")
-        # Defer stop signals until the ranks have finished writing.
+        # Defer stop signals until the ranks have captured their state.
         with signals_postponed(), _removed_on_failure(staging_path):
             with storage_errors(staging_path):
                 remove_directory(staging_path)

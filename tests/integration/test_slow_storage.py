@@ -22,21 +22,27 @@ pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(120), pyte
 class SlowRank:
     """A rank that writes a given number of bytes, one every half second, and then hangs."""
 
-    def __init__(self, num_bytes: int, hangs: bool) -> None:
-        self.num_bytes, self.hangs = num_bytes, hangs
+    def __init__(self, num_bytes: int, hangs: bool, has_memory: bool) -> None:
+        self.num_bytes, self.hangs, self.has_memory = num_bytes, hangs, has_memory
 
     def progress(self) -> Progress:
         return Progress(1, "saving")
 
-    def save(self, path: str, state: dict[str, Any]) -> dict[str, Any]:
+    def write(self, path: str) -> None:
         for _ in range(self.num_bytes):
             with open(f"{path}/weights", "ab") as file:
                 file.write(b".")
             time.sleep(0.5)
         time.sleep(60 * self.hangs)
-        return {"format": 1}
 
-    def hash_saved(self, path: str) -> dict[str, str]:
+    def save(self, path: str, state: dict[str, Any]) -> tuple[dict[str, Any], int]:
+        if not self.has_memory:
+            self.write(path)
+        return {"format": 1}, self.num_bytes * self.has_memory
+
+    def write_saved(self, path: str) -> dict[str, str]:
+        if self.has_memory:
+            self.write(path)
         return {}
 
 
@@ -58,15 +64,19 @@ def _short_poll_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.learner.rank_group.POLL_SECONDS", 0.2)
 
 
-def test_slow_checkpoint_does_not_time_out_while_it_grows(ray: Any, tmp_path: Path) -> None:
-    group, began = group_of(ray, tmp_path, num_bytes=10, hangs=False), time.monotonic()
-    assert group.save(str(tmp_path), {}).description == {"format": 1}
+@pytest.mark.parametrize("has_memory", [False, True])
+def test_slow_checkpoint_does_not_time_out_while_it_grows(ray, tmp_path, has_memory):
+    group, began = group_of(ray, tmp_path, num_bytes=10, hangs=False, has_memory=has_memory), time.monotonic()
+    saving = group.save(str(tmp_path), {})
+    assert (saving.description, saving.num_bytes) == ({"format": 1}, 10)
+    group.finish_save(saving)
     assert time.monotonic() - began > 4, "twice the deadline"
     group.kill()
 
 
-def test_stalled_disk_ends_the_run_instead_of_restarting_the_learner(ray: Any, tmp_path: Path) -> None:
-    group = group_of(ray, tmp_path, num_bytes=1, hangs=True)
+@pytest.mark.parametrize("has_memory", [False, True])
+def test_stalled_disk_ends_the_run_instead_of_restarting_the_learner(ray, tmp_path, has_memory):
+    group = group_of(ray, tmp_path, num_bytes=1, hangs=True, has_memory=has_memory)
     with pytest.raises(StorageError, match="deadlines.save_seconds"):
-        group.save(str(tmp_path), {})
-    assert not group.actors
+        group.finish_save(group.save(str(tmp_path), {}))
+    assert not group.actors and not (tmp_path / "learner").exists()

@@ -68,7 +68,9 @@ class ExpertsRank(Rank):
         engine, builds = make_engine(2), []
         accumulate(engine, ["ab"])
         engine.step(1e-3)
-        engine.save(directory / "saved", {})
+        from quorum.learner.checkpoint_writer import CheckpointWriter
+
+        engine.save(CheckpointWriter(budget_bytes=0), directory / "saved", {})
         AsyncIOBuilder.is_compatible = lambda *_: builds.append("async_io")  # Even this check runs the compiler.
         to_universal(directory / "saved", directory / "converted")
         return builds

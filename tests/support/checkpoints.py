@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import CheckpointSection
-from quorum.learner.checkpoint import clear_staging, hash_share, publish_checkpoint, staging_directory
+from quorum.learner.checkpoint import clear_staging, publish_checkpoint, staging_directory
 from quorum.orchestration.records.checkpoint import (
     Checkpoints,
     LoopState,
@@ -32,7 +32,7 @@ class Learner:
     def finish_save(self, saving: Path) -> None:
         if self.error is not None:
             raise self.error
-        publish_checkpoint(saving, hash_share(staging_directory(saving), 0, 1), {"num_ranks": 1, "zero_stage": 2})
+        publish_checkpoint(saving, {}, {"num_ranks": 1, "zero_stage": 2})
 
 
 def state(step: int) -> LoopState:

@@ -47,7 +47,9 @@ class AveragingRank(Rank):
         return logprobs.tolist()
 
     def save_average(self, directory: str) -> None:
-        self.average.save(Path(directory))
+        from quorum.learner.checkpoint_writer import CheckpointWriter
+
+        self.average.save(CheckpointWriter(budget_bytes=0), Path(directory))
 
     def load_average(self, directory: str) -> None:
         self.average.load(Path(directory))

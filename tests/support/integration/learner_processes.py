@@ -170,8 +170,8 @@ class Ranks:
         """Write a complete checkpoint under `directory`."""
         path = str(directory)
         clear_staging(directory)
-        description = self.all("save", path, client_state or {})[0]
-        hashes = {name: value for part in self.all("hash_saved", path) for name, value in part.items()}
+        description, _ = self.all("save", path, client_state or {})[0]
+        hashes = {name: value for part in self.all("write_saved", path) for name, value in part.items()}
         publish_checkpoint(directory, hashes, description)
 
     def weights(self, directory: Path) -> Any:

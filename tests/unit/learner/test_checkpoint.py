@@ -7,7 +7,7 @@ import pytest
 from quorum.errors import LearnerError
 from quorum.learner.checkpoint import (
     clear_staging,
-    hash_share,
+    hash_file,
     publish_checkpoint,
     read_manifest,
     staging_directory,
@@ -23,7 +23,7 @@ def write(path, text="weights"):
     (staged / "zero").mkdir()
     (staged / "zero" / "rank0.pt").write_text(text)
     (staged / "rng_0.pt").write_text("rng")
-    hashes = {**hash_share(staged, 0, 2), **hash_share(staged, 1, 2)}
+    hashes = {"rng_0.pt": hash_file(staged / "rng_0.pt")}
     return publish_checkpoint(path, hashes, LAYOUT)
 
 

@@ -1,0 +1,39 @@
+"""Tests that a checkpoint holds the state of the moment at which it was captured."""
+
+from types import SimpleNamespace
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from quorum.learner.checkpoint import hash_file  # noqa: E402
+from quorum.learner.checkpoint_writer import CheckpointWriter  # noqa: E402
+
+
+def test_updates_during_the_write_do_not_reach_the_file(tmp_path):
+    weight = torch.arange(6, dtype=torch.bfloat16).view(2, 3)
+    inner = SimpleNamespace(step=torch.tensor(3), groups=[{"lr": 0.1}], empty=torch.empty(0))
+    writer, path = CheckpointWriter(budget_bytes=100), tmp_path / "state.pt"
+    writer.save({"weight": weight, "column": weight[:, 1], "inner": inner}, path)
+    assert not path.exists() and writer.copied_bytes == weight.nbytes + inner.step.nbytes
+
+    weight.zero_()
+    inner.step += 1
+    inner.groups[0]["lr"] = 0.2
+    assert writer.finish() == {path: hash_file(path)}
+
+    saved = torch.load(path, weights_only=False)
+    assert saved["weight"].dtype == torch.bfloat16 and saved["weight"].tolist() == [[0, 1, 2], [3, 4, 5]]
+    assert saved["column"].tolist() == [1, 4]
+    assert saved["column"].untyped_storage() is saved["weight"].untyped_storage()
+    assert (saved["inner"].step, saved["inner"].groups) == (3, [{"lr": 0.1}])
+
+
+def test_file_beyond_the_memory_budget_is_written_at_once(tmp_path):
+    state, first, second = torch.ones(10), tmp_path / "first.pt", tmp_path / "second.pt"
+    writer = CheckpointWriter(budget_bytes=1.5 * state.nbytes)
+    writer.save(state, first)
+    writer.save(state, second)
+    assert list(tmp_path.iterdir()) == [second]
+    assert set(writer.finish()) == {first, second}
+    assert torch.equal(torch.load(first), state) and torch.equal(torch.load(second), state)
