@@ -280,15 +280,15 @@ def learner_config(
 
 
 @contextmanager
-def sample_memory(pid: int) -> Iterator[list[float]]:
+def sample_memory(pid: int, seconds: float = MEMORY_SAMPLE_SECONDS) -> Iterator[list[float]]:
     """Sample the total memory of a process and its descendants while the block runs, and provide the samples in GiB.
 
-    The samples are proportional set sizes, so shared memory counts once.
+    The samples are `seconds` apart. They are proportional set sizes, so shared memory counts once.
     """
     looks, is_over = [0.0], threading.Event()
 
     def watch() -> None:
-        while not is_over.wait(MEMORY_SAMPLE_SECONDS) and root.is_running():
+        while not is_over.wait(seconds) and root.is_running():
             looks.append(sum(map(_proportional_set_size, [root, *root.children(recursive=True)])) / 2**30)
 
     root = psutil.Process(pid)

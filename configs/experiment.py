@@ -16,7 +16,7 @@ from quorum.registry import Registry
 from .aliases import canonical_name
 from .load import find_file, load_config, preset_names, read_tree
 from .schema import DataSource, RunConfig
-from .sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section
+from .sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, StepInterval
 from .validation import check_plugin, describe
 
 EXPERIMENT_DIR = Path(__file__).parent / "experiments"
@@ -95,7 +95,7 @@ class ManifestSection(Section):
     """Sampling temperatures for evaluation, where 0 is greedy decoding. Evaluations during training use the first
     temperature. The other temperatures are used only to evaluate the final models.
     """
-    every_steps: NonNegativeInt = 0
+    every_steps: StepInterval = 0
     """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
     on_warning: bool = False
     """Whether each run also evaluates when the collapse guard warns. This sets `evaluation.on_warning`."""

@@ -36,6 +36,7 @@ from .sections import (
     PositiveFloat,
     PositiveInt,
     Section,
+    StepInterval,
     TopK,
     UserPath,
     changed,
@@ -93,8 +94,10 @@ class EvaluationSection(Section):
 
     data: tuple[DataSource, ...] = ()
     """Held-out data sets. Accuracy is reported for those that have ground-truth answers. Empty disables evaluation."""
-    every_steps: NonNegativeInt = 0
-    """Evaluate every N steps. 0 evaluates only before the first step and after the last."""
+    every_steps: StepInterval = 0
+    """Evaluate every N steps. 0 evaluates only before the first step and after the last. N can have a fraction: 2.5
+    evaluates after steps 3, 5, 8, 10 and so on.
+    """
     max_prompts: NonNegativeInt = 0
     """During training, evaluate a fixed random sample of at most this many prompts of each data set. 0 uses all."""
     on_warning: bool = False
@@ -128,6 +131,10 @@ class EvaluationSection(Section):
     If the collapse guard or a callback may stop the run, any evaluation can be the last, so `first_and_last` acts like
     `always`. With `temperature: 0`, the evaluation is already greedy and this setting has no effect.
     """
+
+    def num_scheduled(self, num_steps: int) -> int:
+        """Return how many of the first `num_steps` steps are followed by an evaluation because of `every_steps`."""
+        return int(num_steps // self.every_steps) if self.every_steps else 0
 
 
 class CheckpointSection(Section):

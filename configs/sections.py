@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, model_validator
 
 PositiveInt = Annotated[int, Field(ge=1)]
 NonNegativeInt = Annotated[int, Field(ge=0)]
@@ -72,6 +72,21 @@ class Plugin(Section):
     def _accept_bare_name(cls, value: Any) -> Any:
         """Accept a plug-in's name alone, so that `rule: majority` means `rule: {name: majority}`."""
         return {"name": value} if isinstance(value, str) else value
+
+
+def _check_interval(steps: float) -> float:
+    """Return a whole number as an integer, which is how stored configurations have it."""
+    if 0 < steps < 1:
+        raise ValueError("must be 0 or at least 1, because it counts steps")
+    return int(steps) if steps == int(steps) else steps
+
+
+StepInterval = Annotated[
+    float,
+    Field(ge=0, allow_inf_nan=False),
+    AfterValidator(_check_interval),
+    PlainSerializer(lambda steps: steps),  # The default would convert an integer back to a float.
+]
 
 
 class Ramp(Section):

@@ -44,6 +44,7 @@ class CacheMonitor:
         if not use.num_passes:
             return {}
         return {
+            "rollout/num_passes": float(use.num_passes),
             "rollout/cache_used_share": use.used / use.num_passes,
             "rollout/cache_limited_share": use.num_limited / use.num_passes,
             "rollout/num_preemptions": float(use.num_preemptions),

@@ -101,19 +101,23 @@ def step_config(root: Path, seed: int, task: Mapping[str, object], overrides: Se
 
 
 def require_cpu(workload: str) -> None:
-    """Raise ConfigError on a machine with a GPU, which the plain script does not support."""
+    """Raise ConfigError on a machine with a GPU, which the baselines of these workloads do not support."""
     if detect_device() != "cpu":
         raise ConfigError(
-            f"The plain script of --workload {workload} runs only on CPUs, but this machine has a GPU. "
+            f"The baseline of --workload {workload} runs only on CPUs, but this machine has a GPU. "
             "Use `quorum bench pipeline --against trl --workload real`."
         )
 
 
-def start_script(config: RunConfig, candidates: Sequence[LoopSettings], skipped: Collection[int] = ()) -> BenchProcess:
-    """Start `serve_plain_script` with the allocator and thread settings of Quorum's learner."""
-    env = ENVIRONMENT | KEPT_MEMORY | FRESH_MEMORY
+def baseline_environment() -> dict[str, str]:
+    """Return the variables that give a baseline Quorum's CPU platform, allocator and thread settings."""
+    env = ENVIRONMENT | KEPT_MEMORY | FRESH_MEMORY | {"ACCELERATE_USE_CPU": "true", "VLLM_NO_USAGE_STATS": "1"}
     enable_thread_spinning(env)
-    return BenchProcess("the plain script", serve_plain_script, config, candidates, skipped, env=env)
+    return env
+
+
+def start_script(config: RunConfig, candidates: Sequence[LoopSettings], skipped: Collection[int] = ()) -> BenchProcess:
+    return BenchProcess("the plain script", serve_plain_script, config, candidates, skipped, env=baseline_environment())
 
 
 def run(root: Path, repeats: int, seed: int, workload: str) -> Figures:

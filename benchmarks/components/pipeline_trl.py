@@ -7,8 +7,7 @@ completion lengths agree. The benchmark first tries several TRL settings and the
 The preset `bench` turns `learner.skip` off, so that Quorum computes every completion, as TRL does. Only the workload
 `pretrained-adaptive` lets Quorum skip work. The pretrained workloads also compare the time to reach the same accuracy.
 
-On a GPU, both trainers generate with a colocated vLLM engine. That case has not been run. On CPUs, TRL generates with
-transformers instead, because its vLLM mode needs a GPU.
+Both trainers generate with vLLM. TRL uses its colocated mode.
 
 Quorum and TRL normally alternate, one step each. With a large model, they do not fit in memory together, so TRL takes
 all its steps before Quorum starts.
@@ -42,7 +41,10 @@ from ..harness import (
 )
 from ..models import SHAPES, prepare, small
 from ..results import Figures, Median
+from .pipeline_natural import WORKLOADS as NATURAL_WORKLOADS
+from .pipeline_natural import baseline_environment
 from .pretrained import Task, greedy_completions, prepare_task
+from .trl_engine import TrlEngine
 from .trl_side import TrlWork, serve_trl
 
 TRY_SECONDS = 1800.0
@@ -106,7 +108,8 @@ def run(root: Path, repeats: int, seed: int, workload: str) -> Figures:
     `workload` is a key of `WORKLOADS`, and selects the model and batch size. Raises ConfigError if it is unknown.
     """
     if workload not in WORKLOADS:
-        raise ConfigError(f"Unknown --workload {workload!r}. Choose one of: {', '.join(WORKLOADS)}.")
+        known = ", ".join([*WORKLOADS, *NATURAL_WORKLOADS])
+        raise ConfigError(f"Unknown --workload {workload!r}. Choose one of: {known}.")
     device = detect_device()
     work = REAL_ON_GPU if workload == "real" and device == "cuda" else WORKLOADS[workload]
     return measure(work, root, device, repeats, seed)
@@ -119,7 +122,7 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
     """
     dtype = "bfloat16" if device == "cuda" or not work.is_large else "float32"
     num_prompts = work.prompts * (repeats + 2)
-    env = {"ACCELERATE_USE_CPU": "true"} if device == "cpu" else {}
+    env = baseline_environment() if device == "cpu" else {}
     if isinstance(work.sizes, str):
         task = prepare_task(work.sizes, root, num_prompts, seed)
         words = list(task.overrides)
@@ -130,7 +133,7 @@ def measure(work: Workload, root: Path, device: str, repeats: int, seed: int) ->
     config = load_run_config("bench", [*quorum_overrides(work, device), *words, f"run.dir={root / 'run'}"])
     data, rate = str(config.data.train[0].path), config.learner.learning_rate
     trl_work = TrlWork(config.model.path, work.prompts, work.k, rate, data, work.max_tokens, device)
-    trl_work = replace(trl_work, seed=seed, temperature=config.rollout.temperature)
+    trl_work = replace(trl_work, seed=seed, temperature=config.rollout.temperature, engine=TrlEngine(config, device))
     extra: Figures = {}
     report_progress("starting TRL and trying its settings to find the fastest")
     trial = trl_work if task is None else replace(trl_work, prompts=max(1, max(work.rows) // work.k))
@@ -247,11 +250,5 @@ def quorum_overrides(work: Workload, device: str) -> list[str]:
 
 def candidates(work: Workload, device: str) -> dict[str, dict[str, Any]]:
     """Return the TRL configurations to try in search of the fastest, as {description: settings}."""
-    if device == "cuda":
-        vllm = {"use_vllm": True, "vllm_mode": "colocate", "vllm_gpu_memory_utilization": 0.3, "bf16": work.is_large}
-        return {f"vllm, {rows} rows": {"rows": rows, **vllm} for rows in work.rows}
-    plain: dict[str, dict[str, Any]] = {f"generate, {rows} rows": {"rows": rows} for rows in work.rows}
-    if work.is_toy:  # With the larger models, continuous batching takes most of the machine's memory.
-        rows = max(work.rows)
-        plain[f"continuous batching, {rows} rows"] = {"rows": rows, "use_transformers_continuous_batching": True}
-    return plain
+    is_half = device == "cuda" and work.is_large
+    return {f"vllm, {rows} rows": {"rows": rows, "bf16": is_half} for rows in work.rows}

@@ -19,6 +19,7 @@ from quorum.voting.extractors.last_number import extract_last_number
 
 from ..harness import PeakMemory, next_request
 from ..models import SyntheticBatch
+from .trl_engine import TrlEngine
 
 ABANDON_RATIO = 3.0
 """How many times slower than the best so far a TRL configuration may be before the benchmark stops trying it.
@@ -44,6 +45,9 @@ class TrlWork:
     """Synthetic completions and rewards to train on. If set, TRL generates nothing."""
     seed: int = 0
     temperature: float = 1.0
+    updates: int = 1
+    """The number of updates among which a rollout's prompts are divided. TRL calls each of them a step."""
+    engine: TrlEngine | None = None
 
 
 def serve_trl(
@@ -58,6 +62,8 @@ def serve_trl(
     import torch
 
     torch.set_num_threads(usable_cores())
+    if work.engine is not None:
+        work.engine.install()
     tried = _try_all(trial or work, candidates) if len(candidates) > 1 else dict.fromkeys(candidates, 0.0)
     able = {name: seconds for name, seconds in tried.items() if isinstance(seconds, float)}
     if not able:
@@ -70,7 +76,10 @@ def serve_trl(
         while prompts := next_request(pipe):
             pipe.send(_greedy_completions(trainer, prompts, work.max_tokens))
 
-    trainer.add_callback(_stepper(wait_for_step, lambda step: pipe.send(step | {"peak_mib": memory.mib()})))
+    def reply(step: dict[str, Any]) -> None:
+        pipe.send(step | {"peak_mib": memory.mib(), "rollout_seconds": work.engine and work.engine.rollout_seconds})
+
+    trainer.add_callback(_stepper(wait_for_step, reply))
     pipe.send((best, tried))
     trainer.train()
 
@@ -132,7 +141,7 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
         use_cpu=work.device == "cpu",
         bf16=False,
         per_device_train_batch_size=rows,
-        gradient_accumulation_steps=num_rows // rows,
+        gradient_accumulation_steps=num_rows // rows // work.updates,
         steps_per_generation=num_rows // rows,
         num_generations=work.k,
         max_completion_length=work.max_tokens,
@@ -147,6 +156,10 @@ def make_trainer(work: TrlWork, settings: Mapping[str, Any], *, max_steps: int) 
         loss_type="dapo",
         scale_rewards="none",
         activation_checkpointing=False,
+        use_vllm=work.engine is not None and work.given is None,
+        vllm_mode="colocate",
+        vllm_gpu_memory_utilization=0.3,
+        vllm_importance_sampling_correction=False,
         shuffle_dataset=False,
         logging_steps=1,
         report_to=[],

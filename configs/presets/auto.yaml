@@ -9,4 +9,4 @@ rollout:
 learner:
   max_update_kl: 0.01
   dither: true
-  skip: {zero_gradient: true}
+  skip: {zero_gradient: true, min_sample: 1}

@@ -97,7 +97,7 @@ class Evaluator:
         section = self._config.evaluation
         if not self._prompts:
             return False
-        is_turn = bool(section.every_steps and step % section.every_steps == 0)
+        is_turn = section.num_scheduled(step) > section.num_scheduled(step - 1)
         return is_turn or is_last or step in (0, self._config.run.num_steps) or (is_suspect and section.on_warning)
 
     def run(

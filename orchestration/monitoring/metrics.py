@@ -57,6 +57,7 @@ rollout/num_quarantined | count | Number of groups dropped because they repeated
 rollout/idle_share | share | Fraction of time that the samplers were idle
 rollout/batch_size_mean | count | Mean number of running completions in a sampler's decode pass
 rollout/batch_fill_share | share | Fraction of a sampler's batch capacity that was in use
+rollout/num_passes | count | Number of forward passes of all samplers
 rollout/cache_used_share | share | Mean fraction of the KV cache that running completions occupied
 rollout/cache_limited_share | share | Fraction of forward passes in which completions waited for the KV cache
 rollout/num_preemptions | count | Number of times that a full KV cache evicted a running completion

@@ -104,9 +104,9 @@ class TrainingTask(Task):
         if steps_done > self.total:
             return 0.0
 
-        def count(every_steps: int) -> int:
-            scheduled = range(steps_done + -steps_done % every_steps, self.total, every_steps) if every_steps else ()
-            return len(scheduled) + 1  # One more follows the last step.
+        def count(every_steps: float) -> int:
+            scheduled = (self.total - 1) // every_steps - (steps_done - 1) // every_steps if every_steps else 0
+            return int(scheduled) + 1  # One more follows the last step.
 
         config = self._config
         num_evaluations = 0 if config.run.mode == "rollout_only" else count(config.evaluation.every_steps)

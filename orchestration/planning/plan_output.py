@@ -15,11 +15,14 @@ from .gpu_budget import HEADROOM, learner_gpu_bytes
 from .memory import checkpoint_bytes, max_checkpoints_on_disk
 from .operations import recomputed_layers
 from .tradeoffs import tradeoff_lines
+from .whole_run import run_seconds
 
 
 def render(plan: Estimate) -> str:
     """Format the plan for a terminal. One GB is 10^9 bytes."""
     lines = [*_model(plan), "", *_learner(plan), "", *_sampler(plan), "", *_steps(plan)]
+    if plan.config.run.mode == "train":
+        lines += ["", *_whole_run(plan)]
     if plan.advice:
         lines += ["", fill(plan.advice, 120)]
     if note := plan.fp8_note:
@@ -121,6 +124,13 @@ def _steps(plan: Estimate) -> Iterator[str]:
         yield f"  with {settings}"
 
 
+def _whole_run(plan: Estimate) -> Iterator[str]:
+    parts, config = run_seconds(plan), plan.config
+    updates = counted(config.run.num_steps * config.learner.updates_per_step, "update")
+    yield f"whole run: {sum(parts) / 60:,.1f} min for {updates} (simulated)"
+    yield "  " + ", ".join(f"{name} {seconds / 60:,.1f} min" for name, seconds in parts._asdict().items())
+
+
 def _step_line(plan: Estimate, name: str, step: Step) -> str:
     hours = plan.gpu_hours(step)
     cost = f"  cost {hours * plan.hardware.price:,.2f}" if plan.hardware.price else ""
@@ -134,7 +144,7 @@ def _step_line(plan: Estimate, name: str, step: Step) -> str:
 
 def as_json(plan: Estimate) -> dict[str, Any]:
     """Return the plan as JSON-compatible values, with sizes in bytes and times in seconds."""
-    sampler, learner = plan.sampler, plan.learner
+    sampler, learner, run = plan.sampler, plan.learner, run_seconds(plan)
     counts = ("kv_bytes_per_token", "cached_tokens", "concurrent_full", "concurrent_mean", "max_sequences")
     return {
         "model": plan.shape.name,
@@ -158,6 +168,7 @@ def as_json(plan: Estimate) -> dict[str, Any]:
         "simulated": True,
         "rates": plan.rates.model_dump(),
         "configured": _step_json(plan, plan.configured),
+        "run_seconds": {**run._asdict(), "total": sum(run)} if plan.config.run.mode == "train" else None,
         "recommended": None if plan.recommended is None else _step_json(plan, plan.recommended),
         "alternatives": [{"settings": settings, **_step_json(plan, step)} for settings, step in plan.alternatives],
         "fastest": plan.fastest and {"settings": plan.fastest[0], **_step_json(plan, plan.fastest[1])},

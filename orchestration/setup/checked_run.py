@@ -11,6 +11,7 @@ from quorum.configs.schema import RunConfig
 from quorum.utils.machine import gc_reduced
 
 from ..records.remote_copy import check_copy_to
+from .machine import Machine
 from .preflight import Preflight, Purpose, preflight
 from .resolve import resolve
 from .resume import resume_notes
@@ -28,6 +29,7 @@ class CheckedRun:
     resumed: Path | None
     """The directory of the resumed run, or None for a new run."""
     resume_notes: list[str]
+    machine: Machine
 
 
 def check_run(
@@ -43,4 +45,5 @@ def check_run(
     notes = resume_notes(run.resumed, run.config, checked.prompts_hash) if run.resumed else []
     if purpose == "train":
         check_copy_to(run.config, new_run=run.resumed is None)
-    return CheckedRun(run.config, run.choices, checked, run.resumed, notes)
+    assert run.machine is not None, "The checks refuse a run whose machine is unknown."
+    return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine)

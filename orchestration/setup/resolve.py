@@ -19,7 +19,13 @@ from ..config_loader import load_run_config
 from .choosers.draft import Draft
 from .choosers.evaluation_schedule import choose_evaluation
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
-from .choosers.memory import choose_checkpointing, choose_cpu_cache, choose_for_unknown_gpus, choose_memory_settings
+from .choosers.memory import (
+    choose_checkpointing,
+    choose_cpu_cache,
+    choose_for_unknown_gpus,
+    choose_larger_cpu_cache,
+    choose_memory_settings,
+)
 from .choosers.speed import choose_fastest_layout
 from .choosers.token_limits import choose_token_limits
 from .choosers.training import (
@@ -29,6 +35,7 @@ from .choosers.training import (
     choose_small_batch,
     choose_strict_extraction,
 )
+from .choosers.updates import choose_updates
 from .machine import Machine, detect_machine
 from .resume import job_choices, resized_layout, resumed_config
 
@@ -46,6 +53,8 @@ CHOOSERS = (
     (choose_cpu_cache, AUTO),
     (choose_memory_settings, AUTO),
     (choose_small_batch, AUTO),
+    (choose_updates, AUTO),
+    (choose_larger_cpu_cache, AUTO),
     (choose_learning_rate, AUTO),
     (choose_equivalence, AUTO),
     (choose_strict_extraction, AUTO),

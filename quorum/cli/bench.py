@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 RUN, TUNE = "run", "run --tune"
 GSM8K = "pipeline --workload gsm8k"
+TRL_NATURAL = "pipeline --against trl --workload"
+NATURAL_WORKLOADS = ("natural", "natural-defaults", "gsm8k", "gsm8k-defaults")
 BENCHES = {
     RUN: ("run", "training speed of your CONFIG for each number of samplers, locally or on a cluster"),
     TUNE: ("tune", "the fastest settings for your CONFIG that leave its training unchanged"),
@@ -33,7 +35,8 @@ BENCHES = {
     GSM8K: ("pipeline_gsm8k", "the same with granite-4.0-350m on GSM8K, from the Hub or from --data"),
     "pipeline --schedule": ("schedule", "synchronous and asynchronous steps with simulated durations"),
     "pipeline --tools": ("slow_tools", "asynchronous training with slow tool calls, compared with instant ones"),
-    "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer"),
+    "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer and vLLM"),
+    TRL_NATURAL: ("pipeline_trl_natural", "the same with the workloads of natural length"),
     "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
     "rollout --calibrate": ("rollout_calibrate", "the cost model's predictions, compared with real generation times"),
     "scale": ("scale", "groups per second and driver CPU time with 1 to 1,024 simulated samplers"),
@@ -58,6 +61,7 @@ OPTIONS: Mapping[str, Mapping[str, object]] = {
     "rollout": {"samplers": [1, 2, 4], "model": "3m-spread"},
     RUN: {"config": None, "overrides": [], "samplers": [], "steps": None, "warm_up": 1, **INPUTS},
     TUNE: {"config": None, "overrides": [], "steps": None, "warm_up": 1, "budget": DEFAULT_MINUTES, **INPUTS},
+    TRL_NATURAL: {"workload": "natural", "data": None},
     GSM8K: {"workload": "gsm8k", "data": None},
 }
 """The options that define each benchmark mode's workload, with their defaults.
@@ -80,7 +84,7 @@ Workload = Annotated[
     typer.Option(
         help="Mode `pipeline`: `natural` or `natural-defaults` (SmolLM2-135M-Instruct on word problems), "
         "`gsm8k` or `gsm8k-defaults` (granite-4.0-350m). "
-        "With `--against trl`: `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B), "
+        "With `--against trl`, also `spread` (3.2M parameters, default), `short` (0.6M), `real` (0.5B), "
         "`pretrained` or `pretrained-adaptive` (both SmolLM2-135M-Instruct)."
     ),
 ]
@@ -392,6 +396,8 @@ bench.__doc__ = f"{bench.__doc__}\n{_list_modes()}\n"
 
 def _with_workload(flags: Mapping[str, bool], name: str, workload: str | None) -> dict[str, bool]:
     """Add the flags by which --workload selects a variant of the pipeline benchmark."""
+    if flags["--against trl"]:
+        return {**flags, "--workload": workload in NATURAL_WORKLOADS}
     selects = name == "pipeline" and workload is not None and not any(flags.values())
     return {**flags, "--workload": selects, "gsm8k": selects and workload in ("gsm8k", "gsm8k-defaults")}
 

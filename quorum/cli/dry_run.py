@@ -12,6 +12,8 @@ from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
 from quorum.orchestration.records.run_dir import as_stored
 from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.choosers.draft import Draft
+from quorum.orchestration.setup.choosers.updates import updates_advice
 from quorum.orchestration.setup.data_summary import data_lines
 from quorum.orchestration.setup.plan_text import note_lines, plan_lines
 from quorum.orchestration.setup.preflight import Preflight
@@ -30,6 +32,8 @@ def print_dry_run(config: str | None, overrides: list[str], resume: str | None, 
     else:
         print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))
     automatic = [f"automatic        {line}" for line in describe_choices([*earlier, *run.choices])]
+    if path is None and (advice := updates_advice(Draft(resolved, run.machine), len(checked.train.prompts))):
+        automatic.append(f"faster           {advice}")
     _print_section("resource plan", [*plan_lines(resolved, checked), *automatic])
     _print_section("summary", _summary_lines(resolved, checked, typed))
     if notes := [*(f"note             {note}" for note in run.resume_notes), *note_lines(resolved, checked)]:

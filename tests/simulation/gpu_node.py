@@ -258,7 +258,7 @@ class SimulatedModels:
         self.num_updates += 1
         return StepSums(1, 0, 1, 0.0, 1.0, 1e-6, 0.0, dict.fromkeys(SUMS, 0.0))
 
-    def save(self, directory, state):
+    def save(self, writer, directory, state):
         self.allocate(with_moments=True)
         directory.mkdir(parents=True, exist_ok=True)
         (directory / f"state-{id(self)}.json").write_text(json.dumps(state))

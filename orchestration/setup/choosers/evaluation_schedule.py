@@ -71,11 +71,12 @@ def _choose_schedule(draft: Draft, prompts: PromptSet) -> None:
     limit = draft.config.evaluation.max_prompts
     num_prompts = sum(min(size, limit or size) for size in sizes)
     count = min(MAX_EVALUATIONS, max(MIN_EVALUATIONS, round(affordable / num_prompts)))
-    every = math.ceil(num_steps / (count - 1))
-    count = math.ceil(num_steps / every) + 1
+    updates = config.learner.updates_per_step
+    every = max(1, math.ceil(num_steps * updates / (count - 1)) / updates)
+    count = int((num_steps - 1) / every) + 2
     work = count * num_prompts * cost
     reason = f"{count} evaluations of {num_prompts:,} prompts take about {work / (work + num_steps):.0%} of the run"
-    draft.propose({"evaluation.every_steps": every}, reason)
+    draft.propose({"evaluation.every_steps": every if every % 1 else int(every)}, reason)
 
 
 def _prompt_cost(config: RunConfig, prompt_tokens: float) -> float:

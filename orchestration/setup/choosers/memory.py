@@ -23,6 +23,9 @@ GPU_COUNTS = (2, 4, 8, 16, 32, 64, 128, 256)
 """The numbers of GPUs that are suggested for full training."""
 MAX_ROUNDS = 4
 """The KV caches are too small for a step if its completions could fill them more often than this."""
+CACHED_SHARE = 0.75
+"""The assumed peak of a step's cached tokens, as a fraction of all its completions at their maximum length."""
+MAX_CPU_CACHE_GIB = 4
 MIN_MICRO_BATCH = 2048
 """Micro-batches of fewer tokens use a device poorly, so gradient checkpointing is tried before them."""
 
@@ -122,7 +125,25 @@ def choose_cpu_cache(draft: Draft) -> None:
     config = draft.config
     if draft.machine.device != "cpu" or draft.limit is None:
         return
-    width = FLOAT if config.rollout.dtype == "float32" else HALF
-    per_token = kv_bytes_per_token(draft.limit.shape, config.rollout.tensor_parallel_size, width)
     reason = f"the KV cache should hold two sequences of {config.max_model_len:,} tokens"
-    draft.propose({"cluster.kv_cache_gib": float(math.ceil(2 * config.max_model_len * per_token / GIB))}, reason)
+    size = _cache_gib(config, draft.limit.shape, 2 * config.max_model_len)
+    draft.propose({"cluster.kv_cache_gib": float(size)}, reason)
+
+
+def choose_larger_cpu_cache(draft: Draft) -> None:
+    """Give spare memory to the KV cache on CPUs, so that it holds the completions of several updates at once."""
+    config, rollout = draft.config, draft.config.rollout
+    if draft.machine.device != "cpu" or config.learner.updates_per_step == 1 or draft.limit is None:
+        return
+    completions = rollout.prompts_per_step * rollout.completions_per_prompt / rollout.num_started
+    wanted = _cache_gib(config, draft.limit.shape, CACHED_SHARE * completions * rollout.max_completion_tokens)
+    for size in range(min(wanted, MAX_CPU_CACHE_GIB), int(config.cluster.kv_cache_gib), -1):
+        values = {"cluster.kv_cache_gib": float(size)}
+        if draft.limit.fits(changed(config, values)):
+            draft.propose(values, "the KV cache should hold a step's completions")
+            return
+
+
+def _cache_gib(config: RunConfig, shape: ModelShape, num_tokens: float) -> int:
+    width = FLOAT if config.rollout.dtype == "float32" else HALF
+    return math.ceil(num_tokens * kv_bytes_per_token(shape, config.rollout.tensor_parallel_size, width) / GIB)

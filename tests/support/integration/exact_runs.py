@@ -32,6 +32,7 @@ OF_THIS_RUN_ALONE = {
     "rollout/batch_size_mean",
     "rollout/batch_fill_share",
     "rollout/length_bias_ratio",
+    "rollout/num_passes",
     "rollout/cache_used_share",
     "rollout/cache_limited_share",
     "rollout/num_preemptions",

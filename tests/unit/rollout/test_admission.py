@@ -64,6 +64,7 @@ def test_a_limiting_cache_is_reported_once(device: Device, fix: str, caplog: pyt
     [message] = caplog.messages
     assert "70%" in message and fix in message
     assert monitor.take_metrics() == {
+        "rollout/num_passes": 2000,
         "rollout/cache_used_share": 0.5,
         "rollout/cache_limited_share": 0.4,
         "rollout/num_preemptions": 9,

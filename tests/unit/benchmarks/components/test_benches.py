@@ -17,7 +17,7 @@ import pytest
 from quorum.benchmarks.components import pipeline_trl
 from quorum.benchmarks.components.elastic import lost_groups
 from quorum.benchmarks.components.learn import CASES
-from quorum.benchmarks.components.pipeline_trl import WORKLOADS, candidates, figures, quorum_overrides
+from quorum.benchmarks.components.pipeline_trl import WORKLOADS, figures, quorum_overrides
 from quorum.benchmarks.components.pretrained import prepare_task
 from quorum.benchmarks.components.rollout import figures as rollout_figures
 from quorum.benchmarks.components.scale import ENGINE, HostedSampler, SamplerHost, sampler_settings
@@ -121,7 +121,6 @@ def test_quorum_and_trl_get_the_same_cores(monkeypatch: pytest.MonkeyPatch, core
         config = load_run_config("bench", [*words, *quorum_overrides(work, "cpu")])
         each = half if name in ("spread", "short") else cores
         assert (config.cluster.cpus_per_sampler, config.cluster.cpus_per_rank) == (each, each)
-        assert all(settings["use_vllm"] for settings in candidates(work, "cuda").values())
 
 
 def test_steps_are_compared_in_pairs_and_only_at_equal_lengths() -> None:
