@@ -31,6 +31,7 @@ from quorum.orchestration.driver.reporting.utilization import count_devices
 from quorum.orchestration.planning.estimate import busy_rate, measured_cost
 from quorum.orchestration.planning.fit_suggestions import format_overrides
 from quorum.orchestration.planning.measured_steps import sample_run
+from quorum.orchestration.planning.tradeoffs import STEP_SIZE
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.resolve import resolve
@@ -53,7 +54,7 @@ WITHOUT_SIDE_EFFECTS = (
     "learner.schedule=constant",  # A benchmark can take more steps than the schedule covers.
 )
 """Overrides that turn off work between steps, writes to outside services, and automatic scaling."""
-WORKLOAD = ("rollout.prompts_per_step", "rollout.completions_per_prompt", "learner.lora.rank")
+WORKLOAD = (*STEP_SIZE, "rollout.completions_per_prompt", "learner.lora.rank")
 """Settings that `run.auto` must not choose differently for a smaller layout."""
 POLL_SECONDS = 0.05
 

@@ -134,7 +134,7 @@ class EvaluationSection(Section):
 
     def num_scheduled(self, num_steps: int) -> int:
         """Return how many of the first `num_steps` steps are followed by an evaluation because of `every_steps`."""
-        return int(num_steps // self.every_steps) if self.every_steps else 0
+        return int(round(num_steps / self.every_steps, 9)) if self.every_steps else 0
 
 
 class CheckpointSection(Section):

@@ -25,7 +25,7 @@ MEMORY_SHARE = 0.5
 """The fraction of a node's available memory that the copies of all its ranks may take."""
 
 
-def copy_budget(device: torch.device) -> float:
+def copy_budget(device: str) -> float:
     """Return the bytes of host memory that this rank's copy may take. This is a collective call."""
     _, available = memory_bytes()
     nodes = torch.zeros(dist.get_world_size(), dtype=torch.int64, device=device)

@@ -426,7 +426,7 @@ class Rank:
             "rate_factor": updater.rate_factor,
         }
         self._restore_offloaded()
-        self._writer = CheckpointWriter(copy_budget(self._models.engine.device))
+        self._writer = CheckpointWriter(copy_budget(self.settings.device))
         with weight_write_errors(staged):
             base_hash = self._models.save(self._writer, staged, {"client_state": client_state, **counted})
         trim_heap_if_short(self.settings.device)
@@ -447,7 +447,8 @@ class Rank:
         staged = staging_directory(Path(path))
         with weight_write_errors(staged):
             hashes = self._writer.finish()
-        trim_heap_if_short(self.settings.device)
+        if self._writer.copied_bytes:
+            trim_heap()  # The allocator would keep the copies' memory, which would shrink the next budget.
         return {str(file.relative_to(staged)): value for file, value in hashes.items()}
 
     def load(self, path: str) -> dict[str, Any]:

@@ -79,7 +79,7 @@ class PendingSave(NamedTuple):
     """One Ray future per rank, which resolves to the hashes of that rank's share of the checkpoint files.
 
     Do not pass these futures as arguments to an actor method. Ray would delay that call, and all later calls to the
-    actor, until hashing has finished.
+    actor, until writing has finished.
     """
 
 
@@ -363,8 +363,8 @@ class LearnerRanks:
         hashes = [one.write_saved.options(concurrency_group="storage").remote(path) for one in self.actors]
         return PendingSave(path, descriptions[0], num_bytes, hashes)
 
-    def has_hashed(self, saving: PendingSave) -> bool:
-        """Return whether all ranks have hashed the checkpoint's files, so that `finish_save` will not block on them."""
+    def has_written(self, saving: PendingSave) -> bool:
+        """Return whether all ranks have written their files, so that `finish_save` will not block on them."""
         import ray
 
         return not ray.wait(saving.hashes, num_returns=len(saving.hashes), timeout=0)[1]

@@ -112,6 +112,7 @@ def require_cpu(workload: str) -> None:
 def baseline_environment() -> dict[str, str]:
     """Return the variables that give a baseline Quorum's CPU platform, allocator and thread settings."""
     env = ENVIRONMENT | KEPT_MEMORY | FRESH_MEMORY | {"ACCELERATE_USE_CPU": "true", "VLLM_NO_USAGE_STATS": "1"}
+    env["GLIBC_TUNABLES"] = "glibc.malloc.hugetlb=1"
     enable_thread_spinning(env)
     return env
 

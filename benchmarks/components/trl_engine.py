@@ -20,7 +20,7 @@ class TrlEngine:
         if device == "cpu":
             cache_bytes = int(rollout.num_samplers * config.cluster.kv_cache_gib * 2**30)
             self._options |= DEVICE_DEFAULTS["cpu"] | {"kv_cache_memory_bytes": cache_bytes}
-            self._options["max_num_seqs"] = rollout.prompts_per_step * rollout.completions_per_prompt
+        self._options["max_num_seqs"] = rollout.prompts_per_step * rollout.completions_per_prompt
         self._seeds = [seed + index for seed in seeds for index in range(rollout.completions_per_prompt)]
         self._llm: Any = None
         self.rollout_seconds = 0.0

@@ -30,6 +30,8 @@ MAX_MINI_BATCHES = 4
 """The most mini-batches per rollout that are advised. Further ones save little and train on ever older completions."""
 STALENESSES = (1, 2, 4)
 """The values of `rollout.max_off_policy_steps` that are tried."""
+STEP_SIZE = ("rollout.prompts_per_step", "learner.updates_per_step", "run.num_steps", "checkpoint.every_steps")
+"""The settings that `run.auto` chooses together. Advice that sets or depends on one of them must set all."""
 
 Share = Annotated[float, Field(ge=0, le=1)]
 
@@ -90,10 +92,12 @@ def more_updates(config: RunConfig, num_prompts: int | None = None) -> Iterator[
     if factor < 2 or config.run.mode != "train" or built_in_name("loss", learner.loss.name) == "policy_gradient":
         return
     updates = factor * learner.updates_per_step
-    wanted = {"rollout.prompts_per_step": factor * prompts, "learner.updates_per_step": updates}
-    for name in ("run.num_steps", "evaluation.every_steps", "checkpoint.every_steps"):
+    wanted: dict[str, float] = {"rollout.prompts_per_step": factor * prompts, "learner.updates_per_step": updates}
+    for name in ("run.num_steps", "checkpoint.every_steps"):
         if (steps := attrgetter(name)(config)) > 1:
             wanted[name] = max(1, steps // factor)
+    if (steps := config.evaluation.every_steps) > 1:
+        wanted["evaluation.every_steps"] = max(1, round(steps / factor, 2) if steps % factor else steps // factor)
     recompute: dict[str, Any] = {"learner.old_logprobs": "recompute"}
     if learner.importance.mode != "off":  # Setting old_logprobs turns off the default mode of quantized samplers.
         recompute["learner.importance.mode"] = learner.importance.mode
@@ -114,6 +118,8 @@ def more_staleness(config: RunConfig) -> Iterator[Change]:
         needed = {"cluster.colocate": False, "sync.kv_cache": "keep"}
         needed |= {"sync.backend": "auto"} if config.sync.backend == "ipc" else {}
         costs = " Some continue on the KV cache of older weights. The run is not bitwise reproducible."
+    if config.run.auto and config.learner.updates_per_step > 1:
+        needed |= {name: attrgetter(name)(config) for name in STEP_SIZE}
     for staleness in (one for one in STALENESSES if one > current):
         wanted = {"rollout.max_off_policy_steps": staleness, **needed}
         if values := _first_valid(config, wanted, [{}, {"learner.importance.mode": "truncate"}]):

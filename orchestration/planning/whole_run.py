@@ -46,7 +46,7 @@ def run_seconds(plan: Estimate) -> RunSeconds:
         start=START_SECONDS,
         steps=num_steps * plan.configured.seconds,
         evaluations=(num_between + 2) * _evaluation_seconds(plan),
-        # Training waits for every copy, but only for the last write.
+        # Each write but the last is assumed to end before the next checkpoint is due.
         checkpoints=num_saves * shard / COPY_BYTES_PER_SECOND + shard / WRITE_BYTES_PER_SECOND,
         export=HALF * shape.num_parameters / WRITE_BYTES_PER_SECOND,
     )

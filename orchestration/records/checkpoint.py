@@ -149,18 +149,18 @@ class Checkpoints:
             self._pending = _PendingCheckpoint(saving, final, values.get(self._section.best_metric))
 
     def poll(self) -> None:
-        """Finish the checkpoint that is being saved, if the learner ranks are done hashing its files. Otherwise return.
+        """Finish the checkpoint that is being saved, if the learner ranks are done writing its files. Otherwise return.
 
         Raise StorageError or LearnerError if the checkpoint cannot be completed.
         """
         saving = None if self._pending is None else self._pending.saving
-        if self._learner is None or saving is None or self._learner.has_hashed(saving):
+        if self._learner is None or saving is None or self._learner.has_written(saving):
             self.finish_pending()
 
     def finish_pending_after_failure(self, *, wait: bool) -> None:
         """Try to complete a partly saved checkpoint after the run has failed. Further errors are ignored.
 
-        With `wait`, the call waits for the learner ranks to finish hashing the files. Set it only if the ranks are
+        With `wait`, the call waits for the learner ranks to finish writing the files. Set it only if the ranks are
         alive.
         """
         with contextlib.suppress(QuorumError):  # The caller reports the original failure instead.

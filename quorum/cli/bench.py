@@ -387,7 +387,8 @@ def _list_modes() -> str:
     """Return the list of benchmark modes for `--help`, indented so that it can be appended to `bench.__doc__`."""
     lines = ["\b", "Modes:"]
     for mode, (_, description) in BENCHES.items():
-        lines += wrap(f"{mode:<25}  {description}", 78, initial_indent="  ", subsequent_indent=" " * 29)
+        if mode != TRL_NATURAL:  # The help of --workload covers this variant.
+            lines += wrap(f"{mode:<25}  {description}", 78, initial_indent="  ", subsequent_indent=" " * 29)
     return "\n".join(f"    {line}" for line in lines)
 
 

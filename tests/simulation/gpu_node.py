@@ -418,6 +418,7 @@ class GpuNode:
             "quorum.orchestration.planning.capacity.read_shape": lambda model: self.shape,
             "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
             "quorum.learner.model.policy.score_groups": score_groups,
+            "quorum.learner.checkpoint_writer.copy_budget": lambda device: 0,
             "quorum.learner.rank.Connection": SimulatedConnection,
             "quorum.rollout.sampler.WorkerLog": lambda *_: None,  # In one process, it would repeat the driver's log.
             "quorum.rollout.sampler.gpus_of": gpus_of,

@@ -26,7 +26,7 @@ class Learner:
         (staging_directory(Path(path)) / "rank0.pt").write_text(f"weights of step {client_state['step']}")
         return Path(path)
 
-    def has_hashed(self, saving: Path) -> bool:
+    def has_written(self, saving: Path) -> bool:
         return self.is_done
 
     def finish_save(self, saving: Path) -> None:

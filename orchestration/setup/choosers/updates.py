@@ -63,6 +63,7 @@ def _merged_steps(config: RunConfig, count: int) -> dict[str, Any]:
         "rollout.prompts_per_step": count * config.rollout.prompts_per_step,
         "run.num_steps": config.run.num_steps // count,
         "checkpoint.every_steps": math.ceil(config.checkpoint.every_steps / count),
+        "guard.patience_steps": config.guard.patience_steps // count,
     }
 
 
@@ -79,4 +80,5 @@ def updates_advice(draft: Draft, num_prompts: int) -> str | None:
         planner = Planner(limit.shape, limit.hardware)
         speedup = count * planner.step(config).seconds / planner.step(changed(config, change.values)).seconds
         gain = f"train {speedup:.1f} times as fast (simulated)"
-    return f"{change.title} would {gain}. Set {' '.join(change.overrides)}"
+    total = count * change.values["run.num_steps"]
+    return f"{change.title} would {gain}. For {total} updates, set {' '.join(change.overrides)}"

@@ -67,7 +67,7 @@ def test_rollout_takes_no_prompt_twice(words, rows, updates):
 def test_dry_run_gives_the_gain_and_settings_that_work(words, capsys):
     train("auto", [*words, "run.num_steps=40"], dry_run=True)
     [line] = [line for line in capsys.readouterr().out.splitlines() if "4 updates per rollout would train" in line]
-    config = resolve("auto", [*words, *line.partition(" Set ")[2].split()]).config
+    config = resolve("auto", [*words, *line.partition("For 40 updates, set ")[2].split()]).config
     assert (config.run.num_steps, config.learner.updates_per_step, config.rollout.prompts_per_step) == (10, 4, 64)
 
 
