@@ -30,7 +30,13 @@ MAX_MINI_BATCHES = 4
 """The most mini-batches per rollout that are advised. Further ones save little and train on ever older completions."""
 STALENESSES = (1, 2, 4)
 """The values of `rollout.max_off_policy_steps` that are tried."""
-STEP_SIZE = ("rollout.prompts_per_step", "learner.updates_per_step", "run.num_steps", "checkpoint.every_steps")
+STEP_SIZE = (
+    "rollout.prompts_per_step",
+    "learner.updates_per_step",
+    "run.num_steps",
+    "checkpoint.every_steps",
+    "guard.patience_steps",
+)
 """The settings that `run.auto` chooses together. Advice that sets or depends on one of them must set all."""
 
 Share = Annotated[float, Field(ge=0, le=1)]

@@ -168,7 +168,7 @@ def auto(tmp_path: Path) -> list[str]:
 
 @pytest.mark.all
 def test_printed_layouts_use_all_gpus_on_top_of_auto(auto: list[str]) -> None:
-    printed = plan(*auto)
+    printed = plan(*auto, "run.num_steps=100")  # With one update per rollout, the plan has advice to give.
     assert "Set:" in printed and "  with " in printed and re.search("has set .*tensor_parallel_size=4", printed)
     for words in re.findall(r"^ +(?:with|Set:) (.*)", printed, re.MULTILINE):
         assert num_gpus(load_config("auto", [*auto[1:], *words.split()])) == 8, words

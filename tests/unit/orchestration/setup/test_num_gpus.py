@@ -43,7 +43,8 @@ def on(tmp_path_factory, monkeypatch):
 )
 def test_layout_and_batch_follow_from_the_number_of_gpus(on, gpus, given, prompts):
     config = resolve("auto", [*on(h100s(256), SMALL), f"cluster.num_gpus={gpus}", *given]).config
-    assert (num_gpus(config), config.rollout.prompts_per_step, config.cluster.colocate) == (gpus, prompts, not given)
+    per_update = config.rollout.prompts_per_step / config.learner.updates_per_step
+    assert (num_gpus(config), per_update, config.cluster.colocate) == (gpus, prompts, not given)
 
 
 @pytest.mark.all
