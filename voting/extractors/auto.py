@@ -8,6 +8,7 @@ gives no answer unless the completion also marks one explicitly.
 from __future__ import annotations
 
 import re
+from functools import partial
 
 from quorum.registry import Options
 
@@ -29,6 +30,7 @@ from .sentence import (
     read_clause,
     stated_name,
     stated_quantity,
+    with_short_scale,
 )
 from .stated import ChoiceOptions, extract_choice, read_value, statement_at
 from .structure import Structure, closing_bracket, find_structures
@@ -309,7 +311,7 @@ def _try_solution_tags(text: str, is_strict: bool) -> str | None:
         return _try_formats(text, is_strict)
     for part in (text[tags[-1].end() :], content):
         if any(read(part) is not None for read in (_read_box, _read_gsm8k_line, _read_stated)):
-            return _try_formats(part)
+            return _try_formats(part, is_strict)
     is_worked = "\n" in content or (" " in content and content.endswith("."))
     return (_try_formats(content, is_strict) if is_worked else None) or _clean_answer(_tag_content(content))
 
@@ -327,12 +329,13 @@ def _try_formats(text: str, is_strict: bool = False) -> str | None:
         _read_around_structures,
         _read_gsm8k_line,
         _read_final_letter,
-        _read_stated,
+        partial(_read_stated, is_strict=is_strict),
         _read_choice,
         _read_yes_no,
         extract_conclusion,
         _read_whole_text,
     )
+    text = with_short_scale(text)
     for form in forms:
         if (answer := form(text)) is not None:
             if form is extract_conclusion and not version_7.is_active():
@@ -452,7 +455,7 @@ def _read_gsm8k_line(text: str) -> str | None:
     return letter[1].upper() if (letter := _LETTER.fullmatch(value)) else stated_quantity(to_halfwidth(value)) or None
 
 
-def _read_stated(text: str) -> str | None:
+def _read_stated(text: str, is_strict: bool = False) -> str | None:
     """Return the value after the last "answer is", "Answer:" or answer heading."""
     marker = last_match(_STATED, text)
     if marker and not text[marker.end() :].strip(" *_:\n"):  # The text was cut off while repeating the answer.
@@ -463,7 +466,7 @@ def _read_stated(text: str) -> str | None:
         return symbols[1] if len(symbols[1]) < MIN_LOOP_CHARACTERS else ""
     if (back := _TAKEN_BACK.search(text, marker.end())) and (instead := extract_conclusion(text[back.end() :])):
         return instead
-    return _read_bold_letter(text, marker.end()) or _read_statement(text, marker.end())
+    return _read_bold_letter(text, marker.end()) or _read_statement(text, marker.end(), is_strict)
 
 
 def _read_bold_letter(text: str, start: int) -> str | None:
@@ -472,7 +475,7 @@ def _read_bold_letter(text: str, start: int) -> str | None:
     return found[1] if found else None
 
 
-def _read_statement(text: str, start: int) -> str | None:
+def _read_statement(text: str, start: int, is_strict: bool) -> str | None:
     """Return the value that follows a phrase such as "the answer is", which ends at the position `start`."""
     is_near = len(text) - start < _WINDOW_CHARACTERS
     if is_near and (block := _BLOCK.match(text, start)) and (told := extract_conclusion(block[1])):
@@ -490,7 +493,9 @@ def _read_statement(text: str, start: int) -> str | None:
     if not value or value.endswith("="):
         return None
     answer = _shorten_value(value, text)
-    return answer if answer in ("", value) or version_7.is_active() else check_claim(statement, answer)
+    if answer in ("", value) or version_7.is_active():
+        return answer
+    return check_claim(statement, answer, is_marked=not is_strict)
 
 
 def _read_answer_heading(text: str) -> str | None:

@@ -26,7 +26,7 @@ _PREDICATE = re.compile(r"\S* [^\W\d]\S* \S")
 _GIVES_RESULT = re.compile(rf"(?i)\b(?:{phrase('answer_is')}|{phrase('answer_elsewhere_is')}) \Z")
 
 
-def check_claim(text: str, answer: str, *, is_strict: bool = False) -> str:
+def check_claim(text: str, answer: str, *, is_strict: bool = False, is_marked: bool = False) -> str:
     """Return `answer` if `text` gives it as a result. Otherwise return the text's opening yes or no, or else "".
 
     Args:
@@ -34,6 +34,7 @@ def check_claim(text: str, answer: str, *, is_strict: bool = False) -> str:
         answer: The number or name that was read.
         is_strict: Whether to doubt every number that opens its clause or shares it with a negation. This needs no
             list of verbs, but also loses right answers, as in "12 pupils did not come".
+        is_marked: Whether to accept the subject of a positive claim, as in "Answer: 17 is prime".
 
     Example:
         >>> [check_claim(text, "91") for text in ("91 is the sum.", "91 is prime.", "Nein, 91 ist nicht prim.")]
@@ -59,6 +60,7 @@ def check_claim(text: str, answer: str, *, is_strict: bool = False) -> str:
         return instead
     is_measure = answer.endswith("%") or f"${answer}" in text.replace(f"${answer}$", "")
     is_result = is_measure or _IDENTIFIES.search(after) or (_COMPARES.search(after) and not (verdict or is_strict))
+    is_result = is_result or (is_marked and not verdict)
     if (_IS.match(after) and not is_result) or (verdict and verdict["no"] and not _GIVES_RESULT.search(before)):
         return answer if answer in whole.results else instead
     is_first = _OPENING.fullmatch(before) and _PREDICATE.match(after) and not is_result

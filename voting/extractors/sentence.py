@@ -100,6 +100,9 @@ _WHOLE_QUANTITY = re.compile(
 """Also matches the scale words of other languages. An abbreviated or inflected one is matched without being read."""
 _SHORT_WORD = re.compile(r"[^A-Za-z]+[A-Za-z]{3,4}")
 _ENGLISH = re.compile(r"(?i)\b(?:the|she|there|they|it|and)\b")
+_BILLION = re.compile(r"(?i)(?<=[0-9*] )bill?ions?\b(?![^{}<>]{0,40}[}<])")
+"""Matches "billion" after a number, except in a box or in tags."""
+_LONG_SCALE = phrases("long_scale")
 _CURRENCY = re.compile(r"\\?[$€£¥₹]\s?")
 _SMALL = (
     "zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen "
@@ -255,6 +258,13 @@ class Clause:
     def index(self, place: int) -> int:
         """Return how many of the clause's numbers come before the character position `place`."""
         return self.pattern.count(MARK, 0, place)
+
+
+def with_short_scale(text: str) -> str:
+    """Replace "billion" with "trillion" if a text is in a language where that word means 10^12, such as German."""
+    if "lion" not in text or version_7.is_active() or _ENGLISH.search(text) or not _LONG_SCALE.search(text):
+        return text
+    return _BILLION.sub("trillion", text)
 
 
 def read_clause(text: str) -> Clause:

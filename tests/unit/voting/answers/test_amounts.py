@@ -33,6 +33,11 @@ READINGS = {
     "उत्तर है 2 लाख रुपये": "200000",
     "คำตอบคือ 2 ล้านบาท": "2000000",
     "She needs 5 bin bags.": "5",
+    "Die Antwort ist 1 Billion.": "1000000000000",
+    "Antwort: 2,5 Billion Euro": "2500000000000",
+    "La réponse est 2 billions.": "2000000000000",
+    "It is 2 billions.": "2000000000",
+    "Answer: $1 Billion": "1000000000",
     "It takes 5 min.": "5",
     "It costs $2B.": "2B",
 }

@@ -25,10 +25,10 @@ CLAIMS = [
     "The year **1900** is %sa leap year.",
     "So $91$ is %sprime.",
     "91 is %sdivisible by 7.",
-    "Answer: 1900 is %sa leap year.",
     "We test the small factors.\n\nTherefore, 91 is %sa prime number.",
 ]
 OPPOSITES = [
+    ("Answer: 1900 is a leap year.", "Answer: 1900 is not a leap year."),
     ("Die Antwort ist 12.", "Die Antwort ist nicht 12."),
     ("Antwort: Ja, 91 ist eine Primzahl.", "Antwort: Nein, 91 ist keine Primzahl."),
     ("Dana is taller than Lee.", "Dana is not taller than Lee."),
@@ -85,7 +85,9 @@ def test_result_is_still_read(text):
     assert AUTO(text) == STRICT(text) == "87"
 
 
-@pytest.mark.parametrize("text", ["12 eggs are not enough.", "12 is smaller than 15.", "Taip, 12 yra lyginis."])
+@pytest.mark.parametrize(
+    "text", ["12 eggs are not enough.", "12 is smaller than 15.", "Taip, 12 yra lyginis.", "Answer: 12 is even"]
+)
 def test_only_the_strict_option_doubts_a_number_that_may_be_the_result(text):
     assert (AUTO(text), STRICT(text)) == ("12", None)
 
