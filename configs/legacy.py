@@ -27,7 +27,8 @@ Each run stores this number in run.json, so that it behaves the same after Quoru
 - Version 7 adds a question's choices, passage and input to its prompt, and holds out one copy of a repeated question.
   It also recognizes the same reasoning markers everywhere, and gives reward functions TRL's messages.
 - Version 8 reads whole amounts and answers around a `<reasoning>` block, and takes no number from a claim about it. It
-  also keeps `voting.columns` out of prompts, and omits generated problems whose answer is wrong.
+  also keeps `voting.columns` out of prompts, and omits generated problems whose answer is wrong. Its tokenizers keep
+  the prompt's text and Mistral's chat template.
 """
 WHOLE_AMOUNT_VERSION = 8
 """Runs with an older `EXTRACTION_VERSION` keep their prompts, and their way to read, compare and grade answers."""
@@ -80,7 +81,7 @@ def with_legacy_names(config: RunConfig, readers: int, overrides: Sequence[str] 
         config = changed(config, {"voting": config.voting.hiding_stop(None)})
     if readers < WHOLE_AMOUNT_VERSION:
         config = changed(config, {"voting": config.voting.before_version_8()})
-    config = _with_legacy_sources(config, readers)
+    config = _with_legacy_inputs(config, readers)
     named = [text.partition("=")[0].strip() for text in overrides]
     kept = {field for field in ("voting.extractor", "voting.equivalence") if any(n.startswith(field) for n in named)}
     return _renamed(config, readers, lambda name, known: f"{name}_1" if name in known else name, kept)
@@ -91,7 +92,7 @@ def without_legacy_names(config: RunConfig, readers: int) -> RunConfig:
 
     A run stores its configuration without these suffixes. `readers` is the run's `EXTRACTION_VERSION`.
     """
-    config = _with_legacy_sources(config, EXTRACTION_VERSION)
+    config = _with_legacy_inputs(config, EXTRACTION_VERSION)
     return _renamed(config, readers, lambda name, known: one if (one := name.removesuffix("_1")) in known else name)
 
 
@@ -105,12 +106,13 @@ def without_solution_tags(plugin: Plugin) -> Plugin:
     return plugin
 
 
-def _with_legacy_sources(config: RunConfig, readers: int) -> RunConfig:
+def _with_legacy_inputs(config: RunConfig, readers: int) -> RunConfig:
     def convert(source: DataSource) -> DataSource:
         source = source.with_legacy_reading(readers < WHOLE_QUESTION_VERSION)
         return source.before_version_8(readers < WHOLE_AMOUNT_VERSION).hiding(config.voting.columns)
 
-    return config.with_sources(convert)
+    model = config.model.before_version_8(readers < WHOLE_AMOUNT_VERSION)
+    return changed(config.with_sources(convert), {"model": model})
 
 
 def _renamed(

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, get_args
 
 from pydantic import (
     Field,
+    PrivateAttr,
     ValidationInfo,
     field_validator,
     model_validator,
@@ -52,6 +53,23 @@ class ModelSection(Section):
     """Branch, tag or commit on the Hub. None uses the default branch."""
     trust_remote_code: bool = False
     """Whether to run custom Python code that ships with the model."""
+    _predates_version_8: bool = PrivateAttr(default=False)
+
+    @property
+    def predates_version_8(self) -> bool:
+        """Whether a stored run keeps its old tokenizer, and skips the checks of the model that were added since."""
+        return self._predates_version_8
+
+    def before_version_8(self, is_earlier: bool = True) -> ModelSection:
+        """Return a copy of these settings with the given value of `predates_version_8`."""
+        copy = self.model_copy()
+        copy._predates_version_8 = is_earlier
+        return copy
+
+    def with_path(self, path: str) -> ModelSection:
+        """Return the settings for another model of the same run, such as its teacher."""
+        other = ModelSection(path=path, trust_remote_code=self.trust_remote_code)
+        return other.before_version_8(self._predates_version_8)
 
 
 class SyncSection(Section):

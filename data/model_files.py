@@ -1,4 +1,4 @@
-"""Loads and validates a base model's files, and adds the run's prompt format to an exported model."""
+"""Loads and validates a base model's files."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
-from quorum.configs.schema import DataSection, ModelSection, RunConfig
+from quorum.configs.schema import ModelSection
 from quorum.configs.trust import PLACEHOLDER, check_name
 from quorum.errors import DataError, join_names, one_line
 from quorum.utils.deadline import run_within
+from quorum.utils.tokenizer import find_model_file, open_tokenizer
 
-from .ground_truth.answer_forms import MARKS, compatible_suffix
 from .prepare.hints import how_to_make
-from .prompts.render import EXPORT_MARKER, ChatTemplate, Instructions, Renderer, custom_template, uses_chat_template
 
 WEIGHT_PATTERNS = {"*.safetensors": "model.safetensors", "pytorch_model*.bin": "pytorch_model.bin"}
 """Maps a glob for a model's weight files to the file name that is used if the weights are not sharded.
@@ -59,14 +58,11 @@ class ModelFacts:
 def load_tokenizer(model: ModelSection) -> Any:
     """Load the model's tokenizer. Raises DataError if the model or its tokenizer is missing or unreadable."""
     require_model_path(model)
-    if Path(model.path).is_dir():
-        _require_tokenizer_files(Path(model.path))
-    from transformers import AutoTokenizer
+    _require_tokenizer_files(model)
+    import transformers  # noqa: F401 - a missing package must not be reported as a damaged tokenizer
 
     try:
-        return AutoTokenizer.from_pretrained(
-            model.path, revision=model.revision, trust_remote_code=model.trust_remote_code
-        )
+        return open_tokenizer(model.path, model.revision, model.trust_remote_code, model.predates_version_8)
     except Exception as exc:  # tokenizers raises bare Exception for a damaged file.
         raise DataError(
             f"{model.path}: the tokenizer cannot be loaded ({one_line(exc)}). Copy the model's tokenizer files again."
@@ -83,7 +79,7 @@ def check_model_dir(model: ModelSection) -> ModelFacts:
     config, directory = _config(model), Path(model.path)
     num_parameters = None
     if directory.is_dir():
-        _require_tokenizer_files(directory)
+        _require_tokenizer_files(model)
         num_parameters = _count_parameters(directory)
     text = _text_part(config)
     positions = text.get("max_position_embeddings", text.get("n_positions"))
@@ -128,8 +124,13 @@ def check_trainable(model: ModelSection) -> None:
     if not quantization:
         return
     kind = quantization.get("quant_method") if isinstance(quantization, dict) else None
-    raise DataError(
-        f"{model.path}: its weights are quantized ({kind or 'quantization_config in its config.json'}) and cannot be "
+    raise quantized_error(model, kind or "quantization_config in its config.json")
+
+
+def quantized_error(model: ModelSection, evidence: str) -> DataError:
+    """Return the error that refuses to train a quantized model."""
+    return DataError(
+        f"{model.path}: its weights are quantized ({evidence}) and cannot be "
         f"trained. Use a bfloat16 copy, {bfloat16_copy(model.path) or 'if its authors publish one'}"
     )
 
@@ -240,19 +241,32 @@ def _export_hint(path: Path) -> str | None:
     return None
 
 
-def _require_tokenizer_files(directory: Path) -> None:
-    if not any((directory / name).is_file() for name in TOKENIZER_FILES):
+def _require_tokenizer_files(model: ModelSection) -> None:
+    def has(name: str) -> bool:
+        return find_model_file(model.path, model.revision, name) is not None
+
+    if not model.predates_version_8 and not has("tokenizer.json") and has("tekken.json"):
         raise DataError(
-            f"{directory}: no tokenizer in the model directory (looked for {', '.join(TOKENIZER_FILES)}); "
+            f"{model.path}: its only tokenizer is tekken.json, which has no chat template. Use a copy of the model "
+            "that also has tokenizer.json, tokenizer_config.json and the chat template in Hugging Face's format."
+        )
+    if Path(model.path).is_dir() and not any(map(has, TOKENIZER_FILES)):
+        raise DataError(
+            f"{model.path}: no tokenizer in the model directory (looked for {', '.join(TOKENIZER_FILES)}); "
             "copy the base model's tokenizer files into it"
         )
 
 
 def _count_parameters(directory: Path) -> int | None:
-    """Count the parameters in the safetensors files that the model loads. Return None for other weight formats.
+    """Count the parameters in the safetensors files that the model loads. Return None for other weight formats."""
+    files = weight_files(directory)
+    if any(file.suffix != ".safetensors" for file in files):
+        return None
+    return sum(math.prod(entry["shape"]) for file in files for entry in read_safetensors_header(file).values())
 
-    Raises DataError if there are no weights, a shard is missing, or a file is truncated.
-    """
+
+def weight_files(directory: Path) -> list[Path]:
+    """Return the weight files that a model loads. Raise DataError if there are none or a shard is missing."""
     there = ((sorted(directory.glob(pattern)), name) for pattern, name in WEIGHT_PATTERNS.items())
     files, name = next((one for one in there if one[0]), ([], ""))
     if not files:
@@ -269,11 +283,11 @@ def _count_parameters(directory: Path) -> int | None:
             )
     else:
         files = [file for file in files if file.name == name] or files
-    return sum(map(_count_safetensors, files)) if name.endswith(".safetensors") else None
+    return files
 
 
-def _count_safetensors(file: Path) -> int:
-    """Count the tensor elements in a safetensors file from its header (an 8-byte length, then JSON with shapes)."""
+def read_safetensors_header(file: Path) -> dict[str, Any]:
+    """Return the header entry of each tensor in a safetensors file. Raise DataError if the file is truncated."""
     size = file.stat().st_size
     with file.open("rb") as stream:
         header_size = int.from_bytes(stream.read(8), "little")
@@ -283,13 +297,13 @@ def _count_safetensors(file: Path) -> int:
             header = json.loads(stream.read(header_size))
         except ValueError as exc:
             raise DataError(f"{file}: not a safetensors file: its header is not JSON. Copy it again.") from exc
-    tensors = [entry for name, entry in header.items() if name != "__metadata__"]
-    wanted = 8 + header_size + max((entry["data_offsets"][1] for entry in tensors), default=0)
+    tensors = {name: entry for name, entry in header.items() if name != "__metadata__"}
+    wanted = 8 + header_size + max((entry["data_offsets"][1] for entry in tensors.values()), default=0)
     if size < wanted:
         raise DataError(
             f"{file}: truncated to {size:,} bytes, but its header describes a file of {wanted:,} bytes. Copy it again."
         )
-    return sum(math.prod(entry["shape"]) for entry in tensors)
+    return tensors
 
 
 def require_hub(model: ModelSection) -> None:
@@ -338,166 +352,3 @@ def _send_head_request(url: str) -> None:
         urlopen(Request(url, method="HEAD"), timeout=HUB_SECONDS).close()
     except HTTPError as exc:
         exc.close()
-
-
-# ---- Saving the training prompt format with an exported model: chat template, stop tokens and model card
-
-_TURNS = """\
-{{%- set asked = namespace(turns=[], adds_suffix=add_prompt_suffix | default(true)) -%}}
-{{%- if {system} and add_system_prompt | default(true) and messages[0]['role'] != 'system' -%}}
-{{%- set asked.turns = [{{'role': 'system', 'content': {system}}}] -%}}
-{{%- endif -%}}
-{{%- for turn in messages -%}}
-{{%- if {suffix} and asked.adds_suffix and loop.last and turn['role'] == 'user' -%}}
-{{%- set parts = [{{'text': turn['content']}}] if turn['content'] is string else turn['content'] -%}}
-{{%- set text = parts[-1]['text'] | default('') -%}}
-{{%- set asked.extra = {suffix} -%}}
-{{%- for mark in {marks} if mark in text -%}}{{%- set asked.extra = {fitting} -%}}{{%- endfor -%}}
-{{%- set is_there = text.rstrip().endswith({suffix}.strip()) or text.rstrip().endswith(asked.extra.strip()) -%}}
-{{%- set whole = text if is_there else text + asked.extra -%}}
-{{%- set before = parts[:-1] if text else parts -%}}
-{{%- set content = whole if turn['content'] is string else before + [{{'type': 'text', 'text': whole}}] -%}}
-{{%- set asked.turns = asked.turns + [{{'role': 'user', 'content': content}}] -%}}
-{{%- else -%}}
-{{%- set asked.turns = asked.turns + [turn] -%}}
-{{%- endif -%}}
-{{%- endfor -%}}
-{{%- set messages = asked.turns -%}}
-"""
-"""Jinja code that adds a run's system prompt and prompt suffix to `messages`, ahead of the model's own template.
-
-The template arguments `add_system_prompt=false` and `add_prompt_suffix=false` switch the additions off. A turn's
-content may be a string or a list of parts, which is how vLLM passes it to models with a vision tower.
-"""
-_PLAIN = (
-    "{%- for turn in messages -%}{{ turn['content'] }}{%- if not loop.last -%}{{ '\\n\\n' }}{%- endif -%}{%- endfor -%}"
-)
-"""Chat template for a model that was trained without one. It joins the turns with blank lines."""
-_CARD = """\
----
-base_model: {base}
-tags: [quorum, self-rewarded-training]
----
-Quorum trained this model from {base} without labels, by majority vote over its own answers. {format}
-
-```
-vllm serve {path}
-curl localhost:8000/v1/chat/completions -H "Content-Type: application/json" \\
-  -d '{{"model": "{path}", "temperature": {temperature}, "messages": [{{"role": "user", "content": "..."}}]}}'
-```
-
-```python
-from transformers import pipeline
-
-ask = pipeline("text-generation", "{path}")
-print(ask([{{"role": "user", "content": "..."}}], max_new_tokens={tokens})[0]["generated_text"][-1]["content"])
-```
-"""
-_SAME_FORMAT = "The chat template\napplies the prompt format used in training, so send only the question:"
-_DIFFERENT_FORMATS = """The data sources were
-prompted differently, so the chat template does not add the following texts. Add those of the source that matches your
-task: append a `prompt_suffix` to the question, and send a `system_prompt` as the system message.
-
-```json
-{}
-```
-
-Then send the request:"""
-
-
-def has_training_template(model: str) -> bool:
-    """Return whether the directory `model` holds a Quorum export with a modified chat template.
-
-    A modified template adds the system prompt, prompt suffix and template arguments that were used in training.
-    """
-    template = Path(model) / "chat_template.jinja"
-    return template.is_file() and template.read_text(encoding="utf-8").startswith(EXPORT_MARKER)
-
-
-def write_prompt_format(
-    directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None
-) -> None:
-    """Write the chat template, stop tokens and model card of an exported model, so that it is prompted as in training.
-
-    Args:
-        directory: The directory that holds the exported model now.
-        config: The configuration of the run that trained the model.
-        path: The model's final location, which the model card shows. None uses `directory`.
-        extractor: Name of the run's answer extractor. If given, the template avoids asking for a second answer format
-            in a prompt that already asks for one.
-
-    Raises:
-        DataError: The tokenizer or chat template cannot be read.
-        OSError: The files cannot be written.
-    """
-    tokenizer = load_tokenizer(config.model.model_copy(update={"path": str(directory), "revision": None}))
-    if (template := _build_export_template(tokenizer, config.data, extractor)) is not None:
-        (directory / "chat_template.jinja").write_text(template, encoding="utf-8")
-        for file in directory.glob("additional_chat_templates/*.jinja"):  # such as tool_use, for requests with tools
-            named = _build_export_template(tokenizer, config.data, extractor, file.read_text(encoding="utf-8"))
-            file.write_text(named or template, encoding="utf-8")
-    sampled = {"temperature": f"{config.rollout.temperature:g}", "tokens": config.rollout.max_completion_tokens}
-    card = _CARD.format(base=config.model.path, path=path or directory, format=_describe_format(config.data), **sampled)
-    (directory / "README.md").write_text(card, encoding="utf-8")
-    ends = Renderer(tokenizer, config.data, config.rollout.stop).end_token_ids
-    file = directory / "generation_config.json"
-    if not ends:
-        return
-    values = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
-    named = values.get("eos_token_id", tokenizer.eos_token_id)
-    own = [named] if isinstance(named, int) else list(named or ())
-    values["eos_token_id"] = list(dict.fromkeys([*own, *ends]))
-    file.write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
-
-
-def _describe_format(section: DataSection) -> str:
-    """Return the paragraph of the model card that explains how to prompt the model.
-
-    If the training data sets used different system prompts or suffixes, the paragraph lists them.
-    """
-    each = [Instructions.of(section, source) for source in section.train]
-    columns = zip(("prompt_suffix", "system_prompt"), zip(*each, strict=True), strict=True)
-    differing = {name: texts for name, texts in columns if len({text or "" for text in texts}) > 1}
-    listed = [
-        {"data": Path(source.path).name} | {name: texts[index] or "" for name, texts in differing.items()}
-        for index, source in enumerate(section.train)
-    ]
-    return _DIFFERENT_FORMATS.format(json.dumps(listed, indent=2, ensure_ascii=False)) if differing else _SAME_FORMAT
-
-
-def _shared_instructions(section: DataSection) -> Instructions:
-    """Return the prompt suffix and system prompt of the training data. Each is "" if the data sets differ in it."""
-    each = [Instructions.of(section, source) for source in section.train]
-    return Instructions(*(texts[0] if len(set(texts)) == 1 else "" for texts in zip(*each, strict=True)))
-
-
-def _build_export_template(
-    tokenizer: Any, section: DataSection, extractor: str | None, named: str | None = None
-) -> str | None:
-    """Build a chat template for an exported model that formats prompts as the run did during training.
-
-    The template adds a system prompt or suffix only if all training data sets used the same one. It extends the
-    tokenizer's default template, or the template text in `named` if that is given. Return None if the tokenizer's
-    template needs no change.
-    """
-    shared = _shared_instructions(section)
-    suffix, system = (text or "" for text in shared)
-    is_plain = not uses_chat_template(tokenizer, section)
-    if is_plain:
-        ids = tokenizer(["x"])["input_ids"][0]
-        has_beginning = bool(ids) and ids[0] == getattr(tokenizer, "bos_token_id", None)
-        template = "{{- bos_token -}}" * has_beginning + _PLAIN
-    else:
-        template = named if named and section.is_template_named else ChatTemplate(tokenizer, section).text
-    head = []
-    if suffix or system:
-        readers = {source.extractor or extractor for source in section.train}
-        reader = readers.pop() if extractor is not None and len(readers) == 1 else extractor
-        fitting = suffix if reader is None else compatible_suffix(suffix, MARKS[0] + "7", reader)
-        asked = {"suffix": suffix, "system": system, "fitting": fitting, "marks": MARKS}
-        head.append(_TURNS.format(**{name: json.dumps(value, ensure_ascii=False) for name, value in asked.items()}))
-    for name, value in ({} if is_plain else section.chat_template_kwargs).items():
-        head.append(f"{{%- set {name} = {name} if {name} is defined else {json.dumps(value)} -%}}\n")
-    if template.startswith(EXPORT_MARKER):  # The base model is an export too. This run's texts replace its texts.
-        head += [f"{{%- set {name} = false -%}}\n" for name in shared.switches()]
-    return EXPORT_MARKER + "".join(head) + template.removeprefix(EXPORT_MARKER) if head else custom_template(section)

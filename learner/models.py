@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from quorum.configs.schema import LearnerSection, ModelSection, RunConfig
+from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.errors import LearnerError
 from quorum.utils.storage import cleaning_up, remove_directory
 
@@ -332,7 +332,7 @@ def build_models(
         """Load the model at `path`, or the run's own model if `path` is None."""
         own, use_reentrant = config.model, section.stage == 3
         model = load_policy_model(
-            own if path is None else ModelSection(path=path, trust_remote_code=own.trust_remote_code),
+            own if path is None else own.with_path(path),
             dtype,
             context_length=config.max_model_len,
             transformers_backend=forces_transformers_backend(config),

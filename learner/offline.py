@@ -22,12 +22,13 @@ import transformers
 from datasets import Dataset, disable_progress_bars
 from torch import Tensor
 from torch.nn import functional
-from transformers import AutoModelForCausalLM, AutoTokenizer, PrinterCallback, TrainerCallback
+from transformers import AutoModelForCausalLM, PrinterCallback, TrainerCallback
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 from trl.trainer.dpo_trainer import DataCollatorForPreference
 
 from quorum.configs.schema import ModelSection
 from quorum.utils.progress import Heartbeat, Task
+from quorum.utils.tokenizer import open_tokenizer
 
 from .model.lora import name_of
 from .model.sampler_parity import match_sampler
@@ -105,9 +106,7 @@ def train_offline(
     transformers.utils.logging.disable_progress_bar()
     disable_progress_bars()
     section = settings.model
-    tokenizer = AutoTokenizer.from_pretrained(
-        section.path, revision=section.revision, trust_remote_code=section.trust_remote_code
-    )
+    tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code, section.predates_version_8)
     with tempfile.TemporaryDirectory(prefix="quorum-distill-") as scratch:
         trainer = _trainer(settings, columns, tokenizer, scratch)
         began = time.monotonic()

@@ -23,6 +23,7 @@ from quorum.types import (
     VersionSpan,
     WeightBackend,
 )
+from quorum.utils.tokenizer import open_tokenizer
 
 from .tools.interface import ToolSettings
 
@@ -47,6 +48,8 @@ class SamplerSettings:
     """The engine's context length in tokens, for prompt and completion together."""
     revision: str | None = None
     trust_remote_code: bool = False
+    predates_version_8: bool = False
+    """Whether to use the tokenizer of an older stored run."""
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
     tensor_parallel_size: int = 1
     """The number of tensor-parallel worker processes in the engine. Each worker receives weight transfers itself."""
@@ -242,6 +245,11 @@ def version_spans(spans: Iterable[VersionSpan]) -> tuple[VersionSpan, ...]:
         (VersionSpan(version=4, start=0), VersionSpan(version=5, start=9))
     """
     return tuple(next(same) for _, same in groupby(spans, key=attrgetter("version")))
+
+
+def tokenizer_of(settings: SamplerSettings) -> Any:
+    """Load the tokenizer with which the sampler's prompts were encoded."""
+    return open_tokenizer(settings.model, settings.revision, settings.trust_remote_code, settings.predates_version_8)
 
 
 def group_of(request: GroupRequest, completions: Sequence[Completion]) -> RolloutGroup:

@@ -39,7 +39,7 @@ from quorum.utils.machine import gc_paused
 from quorum.utils.worker_log import Message, WorkerLog
 
 from . import watchdog
-from .engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings
+from .engine import NO_VERSION, Engine, EngineProbe, SamplerInfo, SamplerSettings, tokenizer_of
 from .engines import ENGINES
 from .episodes import Episodes
 from .packed_request import unpacked_request
@@ -125,12 +125,7 @@ class Sampler:
         return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
 
     async def _start_tools(self, tools: ToolSettings, engine: Engine) -> None:
-        from transformers import AutoTokenizer
-
-        settings = self._settings
-        tokenizer = AutoTokenizer.from_pretrained(
-            settings.model, revision=settings.revision, trust_remote_code=settings.trust_remote_code
-        )
+        tokenizer = tokenizer_of(self._settings)
         self._tools = ToolRunner(tools)
         await self._tools.start()
         self._episodes = Episodes(engine, make_format(tools, tokenizer), self._tools.run, tools.calls.max_turns)

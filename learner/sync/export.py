@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -24,6 +25,7 @@ from quorum.errors import DataError
 from quorum.sync.messages import AdapterMerge, TensorMeta
 from quorum.sync.wire import adapter_names
 from quorum.utils.storage import remove_directory
+from quorum.utils.tokenizer import find_model_file, open_tokenizer
 
 from ..checkpoint import temporary_path, weight_write_errors
 from ..model.lora import Weight, base_name, name_of, published_weights, write_adapter
@@ -227,7 +229,7 @@ def with_older_tokenizer(config: Mapping[str, Any], named: str | None) -> dict[s
 
     Args:
         config: the configuration that transformers 5 wrote.
-        named: the tokenizer class in the base model's configuration, if it names one.
+        named: the tokenizer class to declare, or None to keep the one that was written.
     """
     values = dict(config)
     if named is not None:
@@ -261,13 +263,26 @@ def _scaling(rope: Mapping[str, Any], kind: str) -> dict[str, Any] | None:
 
 GATHER_BYTES = 1 << 28
 """The number of bytes of sharded parameters that a model export gathers at a time under ZeRO-3."""
-PROCESSOR_FILES = (
-    "processor_config.json",
-    "preprocessor_config.json",
-    "video_preprocessor_config.json",
+BASE_FILES = (
+    "*processor_config.json",
     "chat_template.json",
+    "*.model",
+    "*.tiktoken",
+    "vocab.*",
+    "merges.txt",
+    "added_tokens.json",
+    "*.py",
+    "LICENSE*",
+    "NOTICE*",
+    "USE_POLICY*",
 )
-"""The files that describe how a multimodal model's inputs are prepared. vLLM cannot load such a model without them."""
+"""Patterns for the base model's files that an export keeps.
+
+tekken.json is left out, because transformers would prefer it and then ignore the exported chat template.
+"""
+_MTP_COUNTS = ("num_nextn_predict_layers", "num_mtp_layers", "num_mtp_modules", "mtp_num_hidden_layers")
+"""The configuration keys that count multi-token prediction (MTP) layers, which transformers does not load."""
+_MTP_WEIGHT = re.compile("mtp|nextn|eh_proj")
 
 
 def collect_state(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:
@@ -304,9 +319,6 @@ def write_model(
     Raises:
         StorageError: a file could not be written.
     """
-    from transformers import AutoTokenizer
-    from transformers.models.auto.tokenization_auto import get_tokenizer_config
-
     staged = temporary_path(path)
     with weight_write_errors(path):
         remove_directory(staged)
@@ -319,17 +331,12 @@ def write_model(
             model.config.architectures = names
             model.config.save_pretrained(staged)
         _rewrite(staged / "config.json", lambda values: with_older_rope({**values, "dtype": dtype}))
-        tokenizer = AutoTokenizer.from_pretrained(
-            section.path, revision=section.revision, trust_remote_code=section.trust_remote_code
-        )
-        tokenizer.save_pretrained(staged)
-        named = get_tokenizer_config(section.path, revision=section.revision).get("tokenizer_class")
-        _rewrite(staged / "tokenizer_config.json", lambda values: with_older_tokenizer(values, named))
-        copy_processor_files(section, staged, tokenizer.chat_template)
+        if not any(_MTP_WEIGHT.search(name) for name, _ in model.named_parameters()):
+            _rewrite(staged / "config.json", _without_mtp_layers)
+        tokenizer = _write_tokenizer(section, staged)
+        _copy_base_files(section, staged, tokenizer.chat_template)
         if adapter:
-            write_adapter(model, adapter, section.path, staged / "adapter")
-        for code in Path(section.path).glob("*.py"):
-            shutil.copy(code, staged)
+            write_adapter(model, _with_checkpoint_names(model, adapter), section.path, staged / "adapter")
         for weights in staged.rglob("*.safetensors"):  # safetensors ignores the umask and lets only the owner read.
             with suppress(OSError):  # Some mounted stores have no permissions.
                 shutil.copymode(staged / "config.json", weights)
@@ -337,23 +344,60 @@ def write_model(
         staged.rename(path)
 
 
-def copy_processor_files(section: ModelSection, directory: Path, chat_template: object) -> None:
-    """Copy a multimodal base model's preprocessing files, such as preprocessor_config.json, into `directory`.
+def _without_mtp_layers(config: dict[str, Any]) -> dict[str, Any]:
+    """Return a model configuration that declares no multi-token prediction layer."""
+    nested = {name: _without_mtp_layers(value) for name, value in config.items() if isinstance(value, dict)}
+    return config | nested | {name: 0 for name in _MTP_COUNTS if config.get(name)}
+
+
+def _with_checkpoint_names(model: Any, adapter: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return LoRA matrices under two names each, if transformers took the model out of a multimodal checkpoint.
+
+    peft looks for a layer's name in memory, and vLLM for its name in the checkpoint. Each skips the other name.
+    """
+    probe = {"model.probe": torch.empty(0)}
+    if "model.language_model.probe" not in _as_saved(model, probe):
+        return adapter
+    prefix = "base_model.model.model."
+    return adapter | {name.replace(prefix, f"{prefix}language_model."): one.clone() for name, one in adapter.items()}
+
+
+def _write_tokenizer(section: ModelSection, directory: Path) -> Any:
+    """Save the tokenizer that training used, and return it."""
+    from transformers.models.auto.tokenization_auto import get_tokenizer_config
+
+    tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code, section.predates_version_8)
+    if type(tokenizer).__name__ == "MistralCommonBackend":  # An older run prompted with a BOS token and plain text.
+        tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code)
+        tokenizer.chat_template, tokenizer.add_bos_token = None, True
+    tokenizer.save_pretrained(directory)
+    named = get_tokenizer_config(section.path, revision=section.revision).get("tokenizer_class")
+    is_misnamed = named and named.removesuffix("Fast") != type(tokenizer).__name__.removesuffix("Fast")
+    if is_misnamed and tokenizer.is_fast:
+        named = "PreTrainedTokenizerFast"  # This class follows the saved tokenizer.json exactly.
+    _rewrite(directory / "tokenizer_config.json", lambda values: with_older_tokenizer(values, named))
+    return tokenizer
+
+
+def _copy_base_files(section: ModelSection, directory: Path, chat_template: object) -> None:
+    """Copy those `BASE_FILES` of the base model that `directory` lacks.
 
     The file chat_template.json is skipped if it only repeats `chat_template`, the tokenizer's template. It would
     otherwise override the exported template, which includes the run's prompt format.
     """
-    from transformers.utils import cached_file
+    from huggingface_hub import snapshot_download
 
-    for name in PROCESSOR_FILES:
-        try:
-            found = cached_file(section.path, name, revision=section.revision)
-        except OSError:  # The base model has no such file, or the file is not cached and the Hub is unreachable.
+    base = Path(section.path)
+    if not base.is_dir():
+        with suppress(Exception):  # No failure of the Hub may cost the trained model. The cached files are then used.
+            snapshot_download(section.path, revision=section.revision, allow_patterns=list(BASE_FILES))
+        if config := find_model_file(section.path, section.revision, "config.json"):
+            base = config.parent
+    for file in (file for pattern in BASE_FILES for file in base.glob(pattern) if file.is_file()):
+        if file.name == "chat_template.json" and json.loads(file.read_bytes()).get("chat_template") == chat_template:
             continue
-        if found is None:
-            continue
-        if name != "chat_template.json" or json.loads(Path(found).read_bytes()).get("chat_template") != chat_template:
-            shutil.copyfile(found, directory / name)
+        if not (directory / file.name).exists():
+            shutil.copyfile(file, directory / file.name)
 
 
 def keep_valid_defaults(model: Any) -> None:

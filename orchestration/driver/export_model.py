@@ -11,7 +11,8 @@ from pathlib import Path
 from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import changed
-from quorum.data.model_files import check_model_dir, write_prompt_format
+from quorum.data.exported_format import write_prompt_format
+from quorum.data.model_files import check_model_dir
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
 from quorum.utils.signals import StopSignals

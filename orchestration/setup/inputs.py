@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from quorum.configs.legacy import LATEX_REPAIR_VERSION
-from quorum.configs.schema import DataSource, ModelSection, RunConfig
+from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.references import load_agreements
 from quorum.data.model_files import check_model_dir, load_tokenizer
@@ -24,8 +24,9 @@ from ..cluster.resources import Teacher, teacher_of
 from ..records.guard_record import GuardRecord
 from ..records.run_config import stored_config, suffix_reader
 from ..records.run_dir import readers_of
-from .checks.model_checks import check_fit, check_same_rope
+from .checks.model_checks import check_fit, check_round_trip, check_same_rope
 from .checks.tool_checks import check_tools, prompt_tools
+from .checks.weight_checks import check_no_adapter
 from .labels import check_pairs, needs_pairs
 from .stored_groups import GroupSource, find_groups
 
@@ -122,11 +123,13 @@ def with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher 
     """
     if teacher is None or teacher.model == config.model.path:
         return teacher
-    section = ModelSection(path=teacher.model, trust_remote_code=config.model.trust_remote_code)
+    section = config.model.with_path(teacher.model)
     check_fit(config.model_copy(update={"model": section}), check_model_dir(section))
+    check_no_adapter(section)
     tokenizer = load_tokenizer(section)
     check_tools(config, tokenizer)
     prompts = load_run_prompts(config, config.data.train, tokenizer)
+    check_round_trip(prompts, section, tokenizer)
     return replace(teacher, prompts={prompt.prompt_id: prompt for prompt in prompts.prompts})
 
 

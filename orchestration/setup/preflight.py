@@ -44,7 +44,14 @@ from .checks.balance_checks import check_balance
 from .checks.database_checks import check_databases, sql_notes
 from .checks.engine_checks import check_sampling, early_stop_notes
 from .checks.lora_checks import check_lora
-from .checks.model_checks import check_fit, check_sampler_parity, check_tokens, check_torchvision, check_weights
+from .checks.model_checks import (
+    check_fit,
+    check_round_trip,
+    check_sampler_parity,
+    check_tokens,
+    check_torchvision,
+    check_weights,
+)
 from .checks.notes import answer_notes, setting_notes, unwatched_notes
 from .checks.prompt_notes import check_formats, prompt_notes
 from .checks.reward_trial import reward_notes
@@ -161,6 +168,8 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
     notes = _run_notes(config, train, evaluation)
+    notes += attempt(check_round_trip, None if source else train, config.model, tokenizer) or []
+    notes += attempt(check_round_trip, evaluation, config.model, tokenizer) or []
     notes += thinking_notes(config, train, tokenizer) + (attempt(_check_answer_columns, config, mode) or [])
     notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
     if with_learner and model is not None:

@@ -65,7 +65,7 @@ def evaluate(
     temperatures = temperature or []
     if wrong := [value for value in temperatures if not 0 <= value <= 2]:
         raise ConfigError(f"--temperature must be between 0 (greedy) and 2, got {wrong[0]:g}.")
-    from quorum.data.model_files import has_training_template
+    from quorum.data.exported_format import has_training_template
     from quorum.orchestration.monitoring.audit.audit_scores import score_table
     from quorum.orchestration.monitoring.tool_metrics import describe_tool_use
 

@@ -24,6 +24,7 @@ from quorum.data.model_files import check_model_dir, check_trainable
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.step_ranges import steps_text
+from quorum.orchestration.setup.checks.weight_checks import check_tensors
 
 from ..errors import ConfigError, DataError, ResourceError
 from ..utils.storage import storage_errors, write_atomic
@@ -131,6 +132,7 @@ def distill(
     section = _model(config, options)
     check_model_dir(section)
     check_trainable(section)
+    check_tensors(section)
     found, selection = _examples(path, options)
     weights = [one.weight for one in found if isinstance(one, Pair)]
     columns: dict[str, list[Any]] = {

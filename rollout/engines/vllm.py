@@ -44,7 +44,7 @@ from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup, VersionSpan
 from quorum.utils.machine import end_openmp_threads
 
-from ..engine import Engine, EngineProbe, SamplerSettings, group_of, version_spans
+from ..engine import Engine, EngineProbe, SamplerSettings, group_of, tokenizer_of, version_spans
 from ..transfer import register
 from ..transfer.progress import ProgressFile
 from .engine_host import HostedEngine
@@ -163,6 +163,13 @@ def _create_in_host(settings: SamplerSettings, options: Options) -> Engine:
     return VllmEngine(settings, options, forks=True)
 
 
+def _share_tokenizer(llm: Any, tokenizer: Any) -> Any:
+    """Make vLLM find stop strings with `tokenizer` if it is a fast one. Return the tokenizer that vLLM then uses."""
+    if hasattr(tokenizer, "backend_tokenizer"):
+        llm.output_processor.tokenizer = tokenizer
+    return llm.output_processor.tokenizer
+
+
 def _skip_logprob_decoding(processor: Any) -> None:
     """Keep vLLM's `OutputProcessor` from decoding each token a second time, for its log-probability.
 
@@ -242,7 +249,7 @@ class VllmEngine:
                 self._llm = llm = AsyncLLM.from_vllm_config(
                     config, enable_log_requests=args.enable_log_requests, disable_log_stats=args.disable_log_stats
                 )
-                self._tokenizer = llm.get_tokenizer()
+                self._tokenizer = _share_tokenizer(llm, tokenizer_of(self._settings))
                 _skip_logprob_decoding(llm.output_processor)
                 await self._answer(llm.update_weight_version(self.stamp), _REPLY_SECONDS)
                 await self._answer(llm.collective_rpc("quorum_empty_cache"), _REPLY_SECONDS)

@@ -97,6 +97,7 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
             del environ[name]
     environ["VLLM_LOGGING_LEVEL"] = "ERROR"
     environ["VLLM_NO_USAGE_STATS"] = "1"
+    environ["VLLM_MAX_STOP_STRINGS"] = str(sys.maxsize)  # By default, vLLM refuses a request with more than four.
     environ["PYTHONFAULTHANDLER"] = "1"  # A crash of vLLM's processes then leaves a report, unlike a kill.
     if settings.is_batch_invariant:
         environ["VLLM_BATCH_INVARIANT"] = "1"

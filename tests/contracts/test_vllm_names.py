@@ -29,14 +29,14 @@ USED = {
         "vllm.logprobs.FlatLogprobs": "token_ids logprobs",
         "vllm.v1.engine.exceptions": "EngineDeadError",
         "vllm.v1.engine.async_llm.AsyncLLM": """
-            from_vllm_config(vllm_config, enable_log_requests, disable_log_stats, ...) get_tokenizer() shutdown(...)
+            from_vllm_config(vllm_config, enable_log_requests, disable_log_stats, ...) shutdown(...)
             generate(prompt, sampling_params, request_id, ...) abort(request_id, ...) errored output_processor
             collective_rpc(method, timeout, args, kwargs, ...) pause_generation(mode, clear_cache, ...)
             resume_generation() reset_prefix_cache(reset_running_requests, ...) sleep(level, ...) wake_up(tags)
             start_weight_update() finish_weight_update(weight_version) update_weight_version(new_version)
         """,
         "vllm.v1.engine.output_processor.OutputProcessor": """
-            request_states add_request(request, ...) update_scheduler_stats(scheduler_stats)
+            request_states tokenizer add_request(request, ...) update_scheduler_stats(scheduler_stats)
         """,
         "vllm.v1.engine.output_processor.RequestState": "detokenizer logprobs_processor",
         "vllm.v1.engine.detokenizer.IncrementalDetokenizer": "num_output_tokens()",

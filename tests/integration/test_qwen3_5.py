@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-from importlib.util import find_spec
-
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -17,7 +14,7 @@ from quorum.configs.schema import ModelSection  # noqa: E402
 from quorum.learner.model.policy import load_policy_model  # noqa: E402
 from quorum.orchestration.monitoring.metrics import read_metrics  # noqa: E402
 from quorum.sync.wire import checksum, raw_bytes  # noqa: E402
-from tests.support.families import save_qwen3_5  # noqa: E402
+from tests.support.families import environment_with_torchvision, save_qwen3_5  # noqa: E402
 from tests.support.integration.learner_batches import batches, distance  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
 from tests.support.integration.run_helpers import quorum  # noqa: E402
@@ -26,28 +23,6 @@ pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1200)]
 
 SHARDED = {"zero_optimization": {"stage3_param_persistence_threshold": 3000}}
 """Makes ZeRO-3 shard the tiny model's matrices. The convolution stays gathered, as it does at full size."""
-EMPTY_TORCHVISION = '''
-"""Lets vLLM import its Qwen3.5 code, which names torchvision's functions but calls them only for images."""
-import sys
-from importlib.machinery import ModuleSpec
-from unittest import mock
-
-__version__ = "0.28.0"
-
-
-class Finder:
-    def find_spec(self, name, path, target=None):
-        return ModuleSpec(name, self, is_package=True) if name.startswith("torchvision.") else None
-
-    def create_module(self, spec):
-        return mock.MagicMock(__path__=[], __spec__=spec)
-
-    def exec_module(self, module):
-        pass
-
-
-sys.meta_path.insert(0, Finder())
-'''
 
 
 def loaded_weights(directory):
@@ -79,18 +54,12 @@ def test_sharded_micro_batches_train_like_single_sequences_and_keep_the_checkpoi
 def train(model, run, *overrides):
     """Train three large steps with real vLLM, and return each step's gap between vLLM's and the learner's scores."""
     write_prompts(run.parent / "prompts.jsonl", 12, seed=0)
-    environment = dict(os.environ)
-    if find_spec("torchvision") is None:
-        (run.parent / "packages/torchvision").mkdir(parents=True, exist_ok=True)
-        (run.parent / "packages/torchvision/__init__.py").write_text(EMPTY_TORCHVISION)
-        paths = (str(run.parent / "packages"), os.environ.get("PYTHONPATH"))
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     done = quorum(
         *("train", "bench", f"model.path={model}", f"data.train.0.path={run.parent / 'prompts.jsonl'}"),
         *(f"run.dir={run}", "run.num_steps=3", "rollout.num_samplers=1", "rollout.dtype=bfloat16"),
         *("rollout.prompts_per_step=4", "rollout.completions_per_prompt=8", "rollout.max_completion_tokens=24"),
         *("learner.num_ranks=1", "learner.learning_rate=1e-2", "sync.verify_every=1", *overrides),
-        env=environment,
+        env=environment_with_torchvision(run.parent),
     )
     assert done.code == 0, done.output[-3000:]
     steps = [row for row in read_metrics(run).to_pylist() if row.get("learn/num_updates")]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -127,7 +129,7 @@ _TOWER = {"depth": 1, "hidden_size": 64, "intermediate_size": 64, "num_heads": 2
 _IMAGE_TOKENS = {"image_token_id": 92, "video_token_id": 93, "vision_start_token_id": 94, "vision_end_token_id": 95}
 
 
-def save_qwen3_5(directory: Path, *, has_experts: bool = False) -> Path:
+def save_qwen3_5(directory: Path, *, has_experts: bool = False, **sizes: Any) -> Path:
     """Save a Qwen3.5 model with one linear-attention layer and one full-attention layer, and return `directory`.
 
     The layout is that of a vision-language checkpoint. The language model's tensors are named `model.language_model.*`
@@ -141,7 +143,7 @@ def save_qwen3_5(directory: Path, *, has_experts: bool = False) -> Path:
     experts = {**_EXPERTS, "num_experts": 4, "shared_expert_intermediate_size": 32} if has_experts else {}
     config = AutoConfig.for_model(
         "qwen3_5_moe" if has_experts else "qwen3_5",
-        text_config={**_ALL, **_HYBRID, **experts, "tie_word_embeddings": not has_experts},
+        text_config={**_ALL, **_HYBRID, **experts, **sizes, "tie_word_embeddings": not has_experts},
         vision_config={**_TOWER, "out_hidden_size": _ALL["hidden_size"], "patch_size": 4},
         tie_word_embeddings=not has_experts,
         **_IMAGE_TOKENS,
@@ -156,3 +158,38 @@ def save_qwen3_5(directory: Path, *, has_experts: bool = False) -> Path:
     model.save_pretrained(directory, save_original_format=False)  # A layer's experts stay in one tensor.
     save_tokenizer(directory, size=_HYBRID["vocab_size"])
     return directory
+
+
+_EMPTY_TORCHVISION = '''
+"""Lets vLLM import its Qwen3.5 code, which names torchvision's functions but calls them only for images."""
+import sys
+from importlib.machinery import ModuleSpec
+from unittest import mock
+
+__version__ = "0.28.0"
+
+
+class Finder:
+    def find_spec(self, name, path, target=None):
+        return ModuleSpec(name, self, is_package=True) if name.startswith("torchvision.") else None
+
+    def create_module(self, spec):
+        return mock.MagicMock(__path__=[], __spec__=spec)
+
+    def exec_module(self, module):
+        pass
+
+
+sys.meta_path.insert(0, Finder())
+'''
+
+
+def environment_with_torchvision(folder: Path) -> dict[str, str]:
+    """Return the environment for a process that runs Qwen3.5. A missing torchvision gets a substitute in `folder`."""
+    environment = dict(os.environ)
+    if find_spec("torchvision") is None:
+        (folder / "packages/torchvision").mkdir(parents=True, exist_ok=True)
+        (folder / "packages/torchvision/__init__.py").write_text(_EMPTY_TORCHVISION)
+        paths = (str(folder / "packages"), os.environ.get("PYTHONPATH"))
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    return environment

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import random
 from collections.abc import Iterator, Sequence
+from os.path import commonprefix
 from typing import Any
 
 from quorum.configs.schema import ModelSection, RunConfig
@@ -13,30 +15,33 @@ from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.learner.batching import needs_reference
 from quorum.learner.model.sampler_parity import PHIMOE_NAME, forces_transformers_backend, long_rope_threshold
 from quorum.rollout.engines import vision
+from quorum.utils.tokenizer import keeps_text
 
 from ...planning.shape import read_model_config
+from .weight_checks import check_no_adapter, check_tensors
+
+_NUM_DECODED = 64
+"""The number of prompts of each set that are decoded to test the tokenizer."""
 
 
 def check_weights(config: RunConfig, mode: str) -> None:
-    """Raise `DataError` if a model that the learner must load is quantized.
+    """Raise `DataError` if the learner or the samplers would misread a model's weights.
 
-    `mode` is the run mode. Nothing is checked for "rollout_only", which has no learner.
+    `mode` is the run mode. "rollout_only" has no learner, so it accepts all weights that vLLM can load.
     """
+    check_no_adapter(config.model)
     if mode == "rollout_only":
         return
     for model in _learner_models(config):
         check_trainable(model)
+        check_tensors(model, needs_head=model is config.model or model.path != config.learner.critic.model)
 
 
 def _learner_models(config: RunConfig) -> list[ModelSection]:
     """Return the policy's model, and the models of the KL reference and the critic if they are different ones."""
     learner = config.learner
     paths = (learner.kl.reference if needs_reference(learner.kl) else None, learner.critic.model)
-    return [config.model] + [
-        ModelSection(path=path, trust_remote_code=config.model.trust_remote_code)
-        for path in paths
-        if path not in (None, "base", "average")
-    ]
+    return [config.model] + [config.model.with_path(path) for path in paths if path not in (None, "base", "average")]
 
 
 def _architectures(models: Sequence[ModelSection]) -> Iterator[tuple[str, Any]]:
@@ -108,6 +113,33 @@ def check_tokens(sets: Sequence[PromptSet | None], model: ModelFacts, tokenizer:
             f"has embeddings for only {model.vocab_size:,} tokens. Call `resize_token_embeddings` on the model and "
             "save it again."
         )
+
+
+def check_round_trip(prompts: PromptSet | None, model: ModelSection, tokenizer: Any) -> list[str]:
+    """Decode a sample of the prompts, and return a warning if some have lost text, such as a rare character.
+
+    Raises:
+        DataError: most prompts have lost text. An older stored run gets the warning instead.
+    """
+    if prompts is None or not prompts.prompts:
+        return []
+    places = random.Random(0).sample(range(len(prompts.prompts)), min(len(prompts.prompts), _NUM_DECODED))
+    sample = [prompts.prompts[place] for place in sorted(places)]
+    damaged = [one for one in sample if not keeps_text(tokenizer, one.text, one.token_ids.tolist())]
+    if not damaged:
+        return []
+    text, decoded = damaged[0].text, tokenizer.decode(damaged[0].token_ids.tolist())
+    start = max(0, len(commonprefix([text, decoded])) - 20)
+    problem = (
+        f"The tokenizer of {model.path} loses text in {len(damaged)} of {len(sample)} checked prompts. For example, "
+        f"{text[start:][:80]!r} becomes {decoded[start:][:80]!r}."
+    )
+    if model.predates_version_8:
+        return [f"{problem} This run keeps the tokenizer of its original release."]
+    problem += " Restore the model's original tokenizer files, or remove the characters that its vocabulary lacks."
+    if 2 * len(damaged) > len(sample):
+        raise DataError(problem)
+    return [problem]
 
 
 def check_fit(config: RunConfig, model: ModelFacts) -> None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import shlex
 
 import pytest
 
 pytest.importorskip("transformers")
 
 from quorum.configs.load import load_config  # noqa: E402
-from quorum.data.model_files import load_tokenizer, write_prompt_format  # noqa: E402
+from quorum.data.exported_format import write_prompt_format  # noqa: E402
+from quorum.data.model_files import load_tokenizer  # noqa: E402
 from quorum.data.prompts.render import Renderer  # noqa: E402
 from quorum.data.sources.conversation import ParsedPrompt  # noqa: E402
 from tests.support.renderings import made_up_tokenizer  # noqa: E402
@@ -82,3 +84,27 @@ def test_exported_template_reproduces_the_training_prompts(tmp_path, data, quest
 
 def test_a_run_of_the_first_release_changes_nothing(tmp_path):
     assert ends(tmp_path, "data.chat_template=auto_1", named=3)[0] == made_up_tokenizer().convert_ids_to_tokens(3)
+
+
+@pytest.mark.parametrize(("template", "setting"), [(None, "auto"), (CHATML, "never")])
+def test_plain_export_serves_chat_clients_but_stays_plain_for_quorum(tmp_path, template, setting):
+    from transformers import AutoTokenizer
+
+    assert ends(tmp_path, f"data.chat_template={setting}", template=template)[1] is None
+    turns = [{"role": "user", "content": PLAIN}]
+    assert AutoTokenizer.from_pretrained(tmp_path).apply_chat_template(turns, tokenize=False) == PLAIN
+
+
+@pytest.mark.parametrize(("base", "declared"), [("Qwen/Qwen3-8B", "Qwen/Qwen3-8B"), ("data/demo", None), ("/a", None)])
+def test_card_declares_only_a_hub_model_and_requests_the_stop_strings(tmp_path, base, declared):
+    from huggingface_hub import ModelCard
+
+    stop = ["\nQuestion:", "That's all", "a", "b", "c"]
+    ends(tmp_path, f"model.path={base}", f"rollout.stop={json.dumps(stop)}")
+    card = ModelCard.load(tmp_path / "README.md")
+    words = shlex.split(card.text.split("```")[1])
+    assert (card.data.base_model, words[0], json.loads(words[-1])["stop"]) == (
+        declared,
+        "VLLM_MAX_STOP_STRINGS=5",
+        stop,
+    )

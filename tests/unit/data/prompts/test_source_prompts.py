@@ -11,7 +11,8 @@ pytest.importorskip("transformers")
 from quorum.configs.identity import config_identity, result_fields  # noqa: E402
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.configs.schema import DataSection, DataSource, ModelSection  # noqa: E402
-from quorum.data.model_files import load_tokenizer, write_prompt_format  # noqa: E402
+from quorum.data.exported_format import write_prompt_format  # noqa: E402
+from quorum.data.model_files import load_tokenizer  # noqa: E402
 from quorum.data.prompts.loading import load_prompts  # noqa: E402
 from quorum.data.prompts.render import EXPORT_MARKER, ChatTemplate  # noqa: E402
 from quorum.errors import DataError  # noqa: E402

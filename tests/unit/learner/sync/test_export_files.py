@@ -22,6 +22,7 @@ def test_export_keeps_processor_files_and_custom_code(tmp_path, processor_templa
     model.save_pretrained(base)
     made_up_tokenizer(CHATML).save_pretrained(base)
     kept = {"processor_config.json": '{"a": 1}', "preprocessor_config.json": '{"b": 2}', "modeling_own.py": "x = 1"}
+    kept |= {"LICENSE.txt": "Terms", "tokenizer.model": "pieces", "merges.txt": ""}
     for name, text in (kept | {"chat_template.json": json.dumps({"chat_template": processor_template})}).items():
         (base / name).write_text(text)
     write_model(model, None, ModelSection(path=str(base)), "float32", out)
