@@ -8,6 +8,7 @@ layout on disk, so this module undoes the changes for the weights that are sent 
 from __future__ import annotations
 
 import json
+import logging
 import math
 import re
 import shutil
@@ -21,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from quorum.configs.schema import ModelSection
-from quorum.errors import DataError
+from quorum.errors import DataError, one_line
 from quorum.sync.messages import AdapterMerge, TensorMeta
 from quorum.sync.wire import adapter_names
 from quorum.utils.storage import remove_directory
@@ -31,6 +32,8 @@ from ..checkpoint import temporary_path, weight_write_errors
 from ..model.lora import Weight, base_name, name_of, published_weights, write_adapter
 from ..model.sampler_parity import PHIMOE_NAME
 from ..zero import ZeroEngine, shape_of
+
+_LOG = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, eq=False)
@@ -389,8 +392,10 @@ def _copy_base_files(section: ModelSection, directory: Path, chat_template: obje
 
     base = Path(section.path)
     if not base.is_dir():
-        with suppress(Exception):  # No failure of the Hub may cost the trained model. The cached files are then used.
+        try:
             snapshot_download(section.path, revision=section.revision, allow_patterns=list(BASE_FILES))
+        except Exception as error:  # noqa: BLE001 - no failure of the Hub may cost the trained model.
+            _LOG.warning("The export gets only the cached files of %s: %s", section.path, one_line(error))
         if config := find_model_file(section.path, section.revision, "config.json"):
             base = config.parent
     for file in (file for pattern in BASE_FILES for file in base.glob(pattern) if file.is_file()):

@@ -178,6 +178,8 @@ def test_a_model_that_states_no_limits_is_accepted(
     settings = json.loads((free / "config.json").read_text())
     del settings["max_position_embeddings"], settings["num_attention_heads"]
     (free / "config.json").write_text(json.dumps(settings))
+    (free / "model.safetensors").unlink()  # These weights do not fit the new configuration.
+    (free / "pytorch_model.bin").touch()
     with pytest.raises(SystemExit) as ended:
         run(train(tmp_path, prompts, f"model.path={free}"))
     assert not ended.value.code, capsys.readouterr().err

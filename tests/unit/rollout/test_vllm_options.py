@@ -42,7 +42,7 @@ def test_engine_omits_a_vision_tower_that_the_learner_omits(tmp_path: Path, fami
 def test_gpu_environment_keeps_vllm_defaults() -> None:
     environ: dict[str, str] = {}
     set_environment(settings(device="cuda"), environ)
-    assert set(environ) == {"PYTHONFAULTHANDLER", "VLLM_LOGGING_LEVEL", "VLLM_NO_USAGE_STATS"}
+    assert set(environ) == {"PYTHONFAULTHANDLER", "VLLM_LOGGING_LEVEL", "VLLM_MAX_STOP_STRINGS", "VLLM_NO_USAGE_STATS"}
 
 
 @pytest.mark.parametrize(

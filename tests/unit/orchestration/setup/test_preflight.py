@@ -141,8 +141,9 @@ SIZES = {
 
 
 @pytest.fixture
-def model(tmp_path: Path) -> Path:
-    """Create a model directory whose weights use no disk space."""
+def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Create a model directory whose weights use no disk space. They form one tensor, whose name is not checked."""
+    monkeypatch.setattr("quorum.orchestration.setup.checks.model_checks.check_tensors", lambda *_, **__: None)
     directory, num_bytes = shutil.copytree("data/demo/base", tmp_path / "model"), 2 * PARAMETERS
     (directory / "config.json").write_text(json.dumps(SIZES))
     entry = {"dtype": "BF16", "shape": [PARAMETERS], "data_offsets": [0, num_bytes]}
