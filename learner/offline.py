@@ -259,7 +259,11 @@ def _trainer(settings: OfflineSettings, columns: Mapping[str, Sequence[Any]], to
 def _load(settings: OfflineSettings, dtype: torch.dtype = torch.float32) -> Any:
     section = settings.model
     model = AutoModelForCausalLM.from_pretrained(
-        section.path, revision=section.revision, trust_remote_code=section.trust_remote_code, dtype=dtype
+        section.path,
+        revision=section.revision,
+        trust_remote_code=section.trust_remote_code,
+        dtype=dtype,
+        use_kernels=False,
     )
     match_sampler(model, settings.context_length, transformers_backend=settings.transformers_backend)
     return model

@@ -365,6 +365,7 @@ def load_policy_model(
             revision=section.revision,
             trust_remote_code=section.trust_remote_code,
             dtype=dtype,
+            use_kernels=False,  # By default, transformers downloads kernels from the Hub, even in safe mode.
         )
     except (OSError, ValueError, KeyError) as error:
         raise DataError(

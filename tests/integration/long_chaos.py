@@ -2,13 +2,16 @@
 
 Usage: `python -m tests.integration.long_chaos [MINUTES [SEED]]`
 
-A 40-minute run gets at least 50 faults, of which at least 15 hit samplers or engines and one hits a learner rank. Both
-runs must have the same ledger and weights. No group may be dropped, and no process or shared memory may leak. The last
-line of output is the RESULT line.
+A 40-minute run gets at least 50 faults, of which at least 15 hit samplers or engines and one hits a learner rank. The
+rank and the driver are killed while a checkpoint is being saved.
+
+Both runs must have the same ledger and weights. No group may be dropped, and no process or shared memory may leak. The
+last line of output is the RESULT line.
 """
 
 from __future__ import annotations
 
+import glob
 import os
 import signal
 import subprocess
@@ -38,7 +41,7 @@ SETTINGS = (
     "rollout.restart.max_backoff_seconds=5",
     "deadlines.rollout_seconds=30",
     "deadlines.probe_seconds=5",
-    "checkpoint.every_steps=10",
+    "checkpoint.every_steps=4",
 )
 PAUSE = (SECONDS_PER_BLOW / 4, SECONDS_PER_BLOW)
 MOST_FACTOR = 3.0
@@ -71,16 +74,29 @@ class Disturbed:
         while len(blows.done) < self.most // 2:
             assert process.poll() is None, finish(process, self.began).output[-3000:]
             if time.monotonic() > rank_at and (ranks := processes(process.pid, "rank")):
+                self._wait_for_checkpoint_write(process)
                 ranks[0].kill()
                 self.blows.append("rank")
                 rank_at = float("inf")
             self._look(process)
         blows.stop()
+        self._wait_for_checkpoint_write(process)
         for pid in (process.pid, *descendants(process.pid)):
             if psutil.pid_exists(pid):
                 os.kill(pid, signal.SIGKILL)
         process.communicate(timeout=60)
         self.blows += ["driver", *blows.done]
+
+    def _wait_for_checkpoint_write(self, process: subprocess.Popen[str]) -> None:
+        """Wait until the ranks have captured the next checkpoint, which DeepSpeed marks with the file `latest`."""
+
+        def captured() -> set[str]:
+            return {*glob.glob(f"{self.run}/checkpoints/.step-*.tmp/learner.partial/latest")}
+
+        earlier = captured()
+        while not captured() - earlier:
+            assert process.poll() is None, finish(process, self.began).output[-3000:]
+            time.sleep(0.01)
 
     def to_the_end(self) -> str:
         """Resume the run, finish the second half and return its output."""

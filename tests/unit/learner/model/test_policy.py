@@ -15,6 +15,7 @@ from quorum.learner.model.policy import Forward, Policy, load_policy_model, scor
 from quorum.learner.models import ValueModel
 from tests.support.builders import make_group, make_prompt
 from tests.support.families import save_qwen3_5
+from tests.support.integration.run_helpers import ROOT  # noqa: E402
 from tests.support.learner.tiny_policy import BATCH, IDS, tiny_model
 
 torch = pytest.importorskip("torch")
@@ -190,3 +191,7 @@ def test_prompt_sharing_on_a_gpu_requires_half_precision():
     assert not policy.shares_prompts(cuda)
     policy.autocast = torch.bfloat16
     assert policy.shares_prompts(cuda)
+
+
+def test_policy_uses_no_kernels_from_the_hub():
+    assert not load_policy_model(ModelSection(path=str(ROOT / "data/demo/base")), torch.float32).use_kernels
