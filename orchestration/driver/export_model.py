@@ -98,6 +98,8 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     if final.exists():
         raise ConfigError(f"{final} already exists. Choose a new output directory.")
     selection = select_model(path, config) if step is None and checkpoint_steps(path) else None
+    if selection is not None:
+        _warn_of_newer_checkpoint(path, selection)
     is_base = selection is not None and selection.step == 0
     if selection is not None and not is_base:
         step = selection.step
@@ -117,6 +119,17 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
             learner.load(str(checkpoint))
         write_model(learner, final, config, selection)
     return replace(state, step=0, next_group_id=0, version=0, num_updates=0) if is_base else state
+
+
+def _warn_of_newer_checkpoint(run_path: Path, selection: Selection) -> None:
+    newest = checkpoint_steps(run_path)[-1]
+    if newest > selection.step:
+        best = f"the checkpoint of step {selection.step}" if selection.step else "the untrained base model"
+        reason = "was not selected" if newest in selection.candidates else "has not been evaluated"
+        _LOG.warning(
+            f"Exporting {best}, which is the run's best evaluated model. The newer checkpoint of step {newest} "
+            f"{reason}. To export that one, add --step {newest}."
+        )
 
 
 def _fitted_to_machine(stored: RunConfig, overrides: Sequence[str]) -> RunConfig:

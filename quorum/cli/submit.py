@@ -232,6 +232,7 @@ def stop(
     and the stop request remains in effect.
     """
     from quorum.orchestration.jobs.client import Jobs
+    from quorum.orchestration.records.checkpoint import checkpoint_steps
 
     jobs = Jobs(address)
     job = jobs.submissions_named(name)[-1]
@@ -251,8 +252,11 @@ def stop(
     print_escaped(
         f"Run {name} {job.end} after {time.monotonic() - began:.1f} s. Continue it with `quorum resume {name}`."
     )
-    if steps_done(job.run) or not os.path.isdir(job.run):  # This machine may not mount the run directory.
-        print_escaped(f"To get the model of its last checkpoint, run `quorum export {shell_quote(job.run)} OUT`.")
+    saved = checkpoint_steps(Path(job.run))
+    if saved or not os.path.isdir(job.run):  # This machine may not mount the run directory.
+        last = f"--step {saved[-1]}" if saved else "checkpoint.export=last"
+        command = f"quorum export {shell_quote(job.run)} OUT {last}"
+        print_escaped(f"To get the model of its last checkpoint, run `{command}`.")
 
 
 def status(

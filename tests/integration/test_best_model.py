@@ -13,6 +13,7 @@ from quorum.analysis.report.report import story
 from quorum.api import train
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError, Interrupted, NothingToLearn
+from quorum.orchestration.driver.export_model import export
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.types import Role
@@ -117,6 +118,17 @@ def test_the_selection_survives_a_stop_and_an_extension(run):
         assert (result.num_steps, (result.model / "origin").read_text()) == (num_steps, "step-000001")
     last = run(improves_then_collapses, "guard.on_alarm=[]", "checkpoint.export=last", "run.num_steps=5")
     assert (last.model / "origin").read_text() != "step-000001" and "model/ holds" not in summary(last)
+
+
+@pytest.mark.all
+def test_an_export_says_when_it_passes_over_a_newer_checkpoint(run, tmp_path, caplog):
+    with pytest.raises(Interrupted):
+        run(improves_then_collapses, "evaluation.every_steps=4", stop_at=1)
+    for step, options in ((0, {}), (1, {"step": 1}), (1, {"overrides": ["checkpoint.export=last"]})):
+        caplog.clear()
+        with node_of(SMALL, "h100", 1).running():
+            assert export(str(tmp_path / "run"), tmp_path / "-".join(["out", *options]), **options).step == step
+        assert ("has not been evaluated. To export that one, add --step 1." in caplog.text) == (step == 0)
 
 
 @pytest.mark.all

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -116,14 +115,17 @@ def test_ended_run_is_neither_scaled_nor_stopped(ray: FakeRay, jobs: Jobs, state
     assert stopped.exit_code == 0 and f"Nothing to stop: run a {words}" in stopped.output
 
 
-@pytest.mark.parametrize("has_trained", [False, True])
-def test_stop_offers_an_export_only_after_the_first_step(ray, jobs, folder, has_trained):
-    jobs.submit(replace(WANTED, run=str(folder)))
+@pytest.mark.parametrize(
+    ("name", "advice"), [("new", ""), ("trained", "--step 40`."), ("not mounted", "checkpoint.export=last`.")]
+)
+def test_stop_offers_an_export_of_the_last_checkpoint(ray, jobs, folder, name, advice):
+    jobs.submit(replace(WANTED, run=str(folder / name)))
     ray.stop_job = lambda job_id: ray.end(job_id, "STOPPED")
-    row = {"step": 0, "branch": 0, "incarnation": 0, "time/step_seconds" if has_trained else "eval/health": 1.0}
-    (folder / "metrics.jsonl").write_text(json.dumps(row) + "\n")
+    for path in ("new", "trained/checkpoints/step-000020", "trained/checkpoints/step-000040"):
+        (folder / path).mkdir(parents=True)
+    (folder / "trained/checkpoints/latest").write_text("step-000040")
     stopped = quorum("stop", "a")
-    assert stopped.exit_code == 0 and ("quorum export" in stopped.output) == has_trained
+    assert stopped.exit_code == 0 and stopped.output.partition(" OUT ")[2].strip() == advice
 
 
 def test_status_shows_steps_only_for_the_last_submission(ray: FakeRay, jobs: Jobs, folder: Path) -> None:
