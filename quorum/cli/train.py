@@ -57,7 +57,7 @@ def train(
     """Train a model on unlabeled prompts by rewarding the completions that agree with the majority answer.
 
     The run directory (run.dir) receives the rollouts as Parquet, metrics, checkpoints, any scores against ground truth
-    (audit/), the trained model (model/) and report.html. The output ends with a summary and a line with the word RESULT
+    (audit/), the trained model (model/) and report.html. The output ends with a verdict and a line with the word RESULT
     followed by JSON. Ctrl-C and SIGTERM save a checkpoint before exiting. With --model or --data, run.dir defaults to
     runs/NAME-TIME.
     """
@@ -85,12 +85,12 @@ def train(
     with exit_on_signal():
         from quorum.orchestration.records.start_times import StartTimes
 
-        from ..analysis.report.report import story
+        from ..analysis.report.summary import closing
         from ..api import train as run_training
 
     uploaded = None if resume is None else _finish_upload(config, words, resume)
     result = uploaded or run_training(config, words, resume=resume, times=StartTimes.of_process())
-    print_escaped(story(result.path))
+    print_escaped(closing(result.path))
     print_result_line("train", result.figures(), seed=result.seed)
 
 

@@ -100,7 +100,7 @@ class Transitions:
         if self.expected_by_chance is None:
             return ["The number of changes that sampling noise alone would cause is unknown."]
         count = f"{self.expected_by_chance:,.1f}".removesuffix(".0")
-        lines = [f"Without training, sampling noise would turn about {count} of these prompts right and {count} wrong."]
+        lines = [f"Other seeds alone would turn about {count} prompts right and equally many wrong, for no net gain."]
         if self.unanswered_share >= _MANY_UNANSWERED:
             reason = f"{self.unanswered_share:.0%} of the earlier completions had no answer"
             return [*lines, f"That estimate is probably too low, because {reason}."]

@@ -13,6 +13,16 @@ from ..evaluation import model_name
 _MEASURES = {ACCURACY: "accuracy on the held-out answers", HEALTH: "label-free estimate of accuracy"}
 
 
+def selection_outcome(run: RunReader) -> list[str]:
+    """Say briefly which model the run has exported, and whether it ended early."""
+    if (selection := run.selection) is None:
+        return []
+    said = [f"model/ holds {model_name(selection.step)}."]
+    if selection.stop_reason:
+        said.append(f"A sign of collapse ended training after {counted(selection.candidates[-1], 'step')}.")
+    return said
+
+
 def describe_selection(run: RunReader) -> list[str]:
     """Return the opening sentences of the summary, or none if the run did not select a model."""
     if (selection := run.selection) is None:

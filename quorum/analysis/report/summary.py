@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import textwrap
 from collections import defaultdict
 from pathlib import Path
@@ -20,9 +21,12 @@ from ..charts import number, share
 from ..evaluation import Between
 from .rewards import describe_rewards, label_warnings
 from .run_view import RunView, SamplePrompt
-from .selected_model import describe_selection
-from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, Verdict, describe_change, verdict
+from .selected_model import describe_selection, selection_outcome
+from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, WARNINGS, Verdict, describe_change, verdict
 
+WIDTH = 100
+MAX_CLOSING_LINES = 19
+"""With the RESULT line, a run's last output has at most 20 lines."""
 COLLAPSE_SHARE = 0.5
 """The summary warns of a collapse if the same answer wins the vote on more than this fraction of the prompts.
 
@@ -220,20 +224,52 @@ def story(run_dir: str | Path, between: Between = None) -> str:
     return "\n".join(lines)
 
 
-def _paragraph(parts: list[str]) -> list[str]:
+def closing(run_dir: str | Path) -> str:
+    """Return the lines that end a run: the verdict, any warnings, the main figures, the model and the next command."""
+    view = RunView(run_dir)
+    found = verdict(view)
+    footer = [f"model:   {view.path / 'model'}"] if (view.path / "model").exists() else []
+    footer.append(f"details: quorum report {shell_quote(view.path)}")
+    footer.append(f"next:    {found.next_command or f'quorum inspect {shell_quote(view.path)}'}")
+    table = _table_lines([row for row in found.rows if row[3] and not row[0].startswith(" ")])
+    below = ["", *table, "", *footer] if table else ["", *footer]
+
+    outcome = [_describe_training(view)] if view.config.run.mode == "rollout_only" else selection_outcome(view)
+    said = [*outcome, *found.sentences]
+    said += [one for one in (*sentences(view), *found.notes) if one.startswith("Warning")]
+    return "\n".join([TITLE, *_shortened(said, MAX_CLOSING_LINES - 1 - len(below)), *below])
+
+
+def _shortened(said: list[str], max_lines: int) -> list[str]:
+    """Wrap sentences for the terminal. Leave out the last ones if they do not fit, and count the warnings among them."""
+    width = min(WIDTH, max(80, shutil.get_terminal_size((WIDTH, 0)).columns))
+    lines = _paragraph(said, width)
+    num_kept = len(said)
+    while len(lines) > max_lines:
+        num_kept -= 1
+        num_warnings = sum(one.startswith(WARNINGS) for one in said[num_kept:])
+        more = counted(num_warnings, "more warning") if num_warnings else "more"
+        lines = _paragraph([*said[:num_kept], f"The report has {more}."], width)
+    return lines
+
+
+def _paragraph(parts: list[str], width: int = WIDTH) -> list[str]:
     """Join sentences and wrap them into indented lines. A command in backticks stays on one line, for copying."""
     text = re.sub("`[^`]*`", lambda command: command[0].replace(" ", "\0"), " ".join(parts))
     return [
         "  " + line.replace("\0", " ")
-        for line in textwrap.wrap(text, 98, break_long_words=False, break_on_hyphens=False)
+        for line in textwrap.wrap(text, width - 2, break_long_words=False, break_on_hyphens=False)
     ]
 
 
-def _verdict_lines(found: Verdict) -> list[str]:
-    rows = [TABLE_HEAD, *found.rows] if found.rows else []
+def _table_lines(rows: list[tuple[str, str, str, str]]) -> list[str]:
+    rows = [TABLE_HEAD, *rows] if rows else []
     width = max((len(row[0]) for row in rows), default=0)
-    table = [f"  {title:{width}}  {before:>6}  {after:>6}  {change}".rstrip() for title, before, after, change in rows]
-    blocks = (_paragraph(found.sentences), table, _paragraph(found.notes))
+    return [f"  {title:{width}}  {before:>6}  {after:>6}  {change}".rstrip() for title, before, after, change in rows]
+
+
+def _verdict_lines(found: Verdict) -> list[str]:
+    blocks = (_paragraph(found.sentences), _table_lines(found.rows), _paragraph(found.notes))
     return [line for block in blocks if block for line in ("", *block)][1:]
 
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
+from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 
 from ...registry import built_in_name
@@ -56,6 +57,8 @@ class Verdict(NamedTuple):
     """The rows of a table with the columns of TABLE_HEAD."""
     notes: list[str]
     """Sentences that follow the table: its limits, and the command to run next."""
+    next_command: str = ""
+    """The command that the notes advise, if any."""
 
 
 def verdict(view: RunView, between: Between = None) -> Verdict:
@@ -68,15 +71,17 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     if found is not None and view.selection is not None and view.selection.step != found.last.step:
         opening.append(f"This section describes {found.last.model_name}, which was not exported.")
     review = describe_review(view.path)
+    command = ""
     if not view.evaluations:
         said = review or ["Accuracy is unknown because no evaluation was scored against ground truth."]
         if is_trained and not review:
             said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
             prompts = "" if view.config.evaluation.data else " --prompts FILE"
-            advice = f"To find out whether training helped, run `quorum review {shell_quote(view.path)}{prompts}`."
+            command = f"quorum review {shell_quote(view.path)}{prompts}"
+            advice = f"To find out whether training helped, run `{command}`."
             notes += [advice, "FILE must hold prompts that were not trained on."] if prompts else [advice]
         said += [] if found is None else [*_describe_changed_answers(found), *_describe_same_answer(found)]
-        return Verdict(opening + said, rows, notes)
+        return Verdict(opening + said, rows, notes, command)
     if found is None or (average := found.change("average")) is None:
         said = [_describe_single_evaluation(view)]
     else:
@@ -90,12 +95,16 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
         )
     notes += left_out_notes(view.evaluations[-1].get("num_unusable_references", 0))
     is_control = built_in_name("rule", view.config.voting.rule.name) in CONTROLS.values()
-    if is_trained and view.config.run.mode == "train" and not is_control:
+    newest = max(checkpoint_steps(view.path), default=0)
+    if found is None and newest > view.evaluations[-1]["step"]:
+        command = f"quorum export {shell_quote(view.path)} OUT --step {newest}"
+        notes.append(f"To judge the last checkpoint, run `{command}` and then `quorum eval` on OUT.")
+    elif is_trained and view.config.run.mode == "train" and not is_control:
+        command = f"quorum controls {shell_quote(view.path / 'config.yaml')}"
         notes.append(
-            "To see what training achieves without the vote, with format-only or random rewards, run "
-            f"`quorum controls {shell_quote(view.path / 'config.yaml')}`."
+            f"To see what training achieves without the vote, with format-only or random rewards, run `{command}`."
         )
-    return Verdict(opening + said + review, rows, notes)
+    return Verdict(opening + said + review, rows, notes, command)
 
 
 def describe_change(before: float, after: float, *, is_clear: bool = True) -> str:

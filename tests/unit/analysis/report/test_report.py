@@ -125,7 +125,7 @@ def test_summary_shows_results_output_files_and_three_sample_prompts(finished: P
     flat = " ".join(text.split())
     assert "Sampled accuracy went from 50% to 75%, which is within noise" in flat, "the sample is tiny"
     assert "Majority-vote accuracy (maj@4) 66.7% 66.7% +0.0" in flat
-    assert "sampling noise would turn about 0.6 of these prompts right and 0.6 wrong." in flat
+    assert "Other seeds alone would turn about 0.6 prompts right and equally many wrong" in flat
     assert "collapse" not in flat, "the absence of a collapse would read as a success"
     assert "Agreement with the majority answer rose from" in flat
     assert "Majority answers of 3 prompts, compared after 0 steps and after 4 steps" in flat

@@ -13,6 +13,7 @@ import pytest
 
 from quorum.analysis.report.report import story, write_report
 from quorum.analysis.report.run_view import RunView
+from quorum.analysis.report.summary import closing
 from quorum.analysis.report.verdict import verdict
 from quorum.api import RunResult
 from quorum.configs.schema import RunConfig
@@ -310,3 +311,30 @@ def test_stored_frozen_model_shows_changes_but_no_gain(tmp_path: Path) -> None:
     observed = (len(found.wrong_to_right) + len(found.right_to_wrong)) / 2
     assert observed > 25 and found.expected_by_chance == pytest.approx(observed, rel=0.25)
     assert "There is no clear change in accuracy." in summary(config)
+
+
+@pytest.mark.parametrize("has_warnings", [False, True])
+def test_a_run_closes_with_its_verdict_model_and_next_command(tmp_path: Path, monkeypatch, has_warnings) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    config = new_run(tmp_path)
+    path = config.run_path
+    (path / "model").mkdir()
+    evaluate(config, 0, ["Rwc-"] * NUM_PROMPTS, right(8, "-"))
+    evaluate(config, 4, repeated(right(30)), right(30))
+    if has_warnings:
+        signs = {"vote/modal_answer_share": 1.0, "sync/logprob_gap_mean": 9.0, "vote/no_label_share": 0.9}
+        signs["rollout/tool_call_share"] = 0.0
+        append_rows(path / "metrics.jsonl", [{"step": 3, "branch": 0, "incarnation": 0, **signs}])
+    lines = closing(path).splitlines()
+    text = " ".join(" ".join(lines).split())
+    assert len(lines) < 20 and "Greedy accuracy rose from 20% to 75%" in text and "Greedy accuracy 20% 75% +55" in text
+    assert text.endswith(f"model: {path}/model details: quorum report {path} next: quorum controls {path}/config.yaml")
+    assert ("Warning: no training completion" in text) == ("more warning" in text) == has_warnings
+
+
+def test_a_stopped_run_is_advised_to_evaluate_its_checkpoint(tmp_path: Path) -> None:
+    config = new_run(tmp_path)
+    evaluate(config, 0, HALF, right(20))
+    (config.run_path / "checkpoints/step-000004").mkdir(parents=True)
+    (config.run_path / "checkpoints/latest").write_text("step-000004")
+    assert "OUT --step 4` and then `quorum eval`" in summary(config) and "quorum controls" not in summary(config)
