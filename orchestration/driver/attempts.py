@@ -25,7 +25,7 @@ from quorum.utils.terminal import counted
 from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
 from ..cluster.scaling import Scaling
 from ..monitoring.audit.audit import AuditProcess
-from ..monitoring.display import Display
+from ..monitoring.display import LOG_ONLY, Display
 from ..monitoring.run_status import StatusExporter
 from ..records.checkpoint import checkpoint_of_step, checkpoint_steps
 from ..records.guard_record import GuardRecord
@@ -161,7 +161,7 @@ class Attempts:
             _LOG.warning(f"{problem}. Restarting all workers with unchanged settings.")
         else:
             count = f"restart {situation.num_learner_restarts + 1} of at most {situation.config.learner.max_restarts}"
-            _LOG.info(f"{problem}. Restarting the learner ({count}).")
+            _LOG.warning(f"{problem}. Restarting the learner ({count}).")
         if self._run is not None and isinstance(error, RESTARTABLE):
             self.display.phase("restart", "learner ranks")
             self.run_dir.begin_incarnation()
@@ -193,10 +193,10 @@ class Attempts:
     def _start_actors(self) -> Run:
         config, run_dir, plan = self.settings.config, self.run_dir, self.settings.make_plan()
         counts = {"sampler": plan.num_samplers, "learner rank": plan.num_ranks, "voting worker": plan.num_replicas}
-        self.display.phase(
-            "start",
-            f"Ray, {', '.join(counted(count, noun) for noun, count in counts.items())} "
-            f"(takes a minute or two, longer for a large model; timeout {config.deadlines.start_seconds:.0f} s)",
+        self.display.phase("start", "workers")
+        _LOG.info(
+            f"Starting Ray, {', '.join(counted(count, noun) for noun, count in counts.items())} "
+            f"(takes a minute or two, longer for a large model; timeout {config.deadlines.start_seconds:.0f} s)"
         )
         namespace = run_dir.info.namespace
         checkpoint = checkpoint_to_load(run_dir)
@@ -216,7 +216,9 @@ class Attempts:
         run_dir.set_address(actors.cluster.address)
         if run_dir.info.incarnation:
             actors.cluster.inherit_request()
-        _LOG.info("started: " + ", ".join(f"{k} {v:.0f} s" for k, v in sorted(self.times.parts.items())))
+        _LOG.info(
+            "started: " + ", ".join(f"{k} {v:.0f} s" for k, v in sorted(self.times.parts.items())), extra=LOG_ONLY
+        )
         audit = AuditProcess.start(run_dir.path) if config.report.audit else None
         if audit is not None:
             self._cleanup.callback(_end_audit, audit, config.deadlines.stop_seconds)
@@ -250,4 +252,4 @@ def _end_audit(audit: AuditProcess, seconds: float) -> None:
     audit.show_warnings()
     if not has_finished:
         why = (audit.failure or "The audit ended before it had scored all groups").rstrip(".")
-        _LOG.info(f"{why}. Run {audit.command} to compare the remaining groups with the ground truth.")
+        _LOG.warning(f"{why}. Run {audit.command} to compare the remaining groups with the ground truth.")

@@ -194,7 +194,7 @@ class GuardActions:
         done_here = dict.fromkeys(action for one in known for action in one.actions)
         actions = [action for action in done_here if action != "stop" or may_stop]
         done = ", ".join(actions) or f"none (see guard.on_{kind})"
-        _LOG.info(
+        _LOG.warning(
             f"guard: {kind} after {step} steps (collapse score {row.score:.2f} out of 1): "
             f"{row.reason.rstrip('.')}. Actions: {done}."
         )

@@ -25,18 +25,18 @@ from quorum.errors import (
 )
 from quorum.utils.signals import StopSignals, signals_postponed
 from quorum.utils.storage import write_atomic
+from quorum.utils.terminal import counted
 
 from ..cluster.actors import OpenActors
 from ..cluster.diagnostics import has_bfloat16_units
-from ..monitoring.display import Display
+from ..monitoring.display import LASTING, LOG_FILE, LOG_ONLY, Display
 from ..records.choice_files import append_choices
 from ..records.copy_process import background_copy
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.selection_record import write_selection
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
 from ..setup.checked_run import CheckedRun, check_run
-from ..setup.data_summary import data_lines
-from ..setup.plan_text import dtype_notes, mode_notes
+from ..setup.plan_text import dtype_notes, mode_notes, summary_lines
 from .attempts import Attempts
 from .callbacks import Callbacks
 from .export_model import select_model, write_model
@@ -95,6 +95,7 @@ def run_training(
             Display(resolved, run_dir.path, live=live) as display,
             background_copy(resolved, run_dir.path, display.phase),
         ):
+            display.show_notices_of(signals)
             with run_dir.recording_end(), signals.translate_errors():
                 append_choices(run_dir.path, run.choices)
                 _announce(run, run_dir.path)
@@ -107,18 +108,19 @@ def run_training(
 def _announce(run: CheckedRun, path: Path) -> None:
     """Log the run's data, automatic choices and warnings, and store its first prompt in the run directory `path`."""
     config, checked = run.config, run.checked
-    lines = [
-        *data_lines(config, checked),
-        *run.resume_notes,
-        *describe_choices(choices_in_force(config, path)),
-        *checked.notes,
-        *mode_notes(config, checked),
-        *safe_mode_notes(config),
-        *dtype_notes(config, checked.plan.device, has_units=has_bfloat16_units()),
-    ]
+    choices = choices_in_force(config, path)
+    summary = list(summary_lines(config, checked))
+    if choices:
+        summary.append(f"automatic        {counted(len(choices), 'setting')}, listed with reasons in {LOG_FILE}")
+    notes = [*run.resume_notes, *mode_notes(config, checked), *safe_mode_notes(config)]
+    warnings = [*checked.notes, *dtype_notes(config, checked.plan.device, has_units=has_bfloat16_units())]
     with signals_postponed():  # A logging handler would catch and discard `Interrupted`.
-        for line in lines:
-            _LOG.info(line)
+        for line in (*summary, *notes):
+            _LOG.info(line, extra=LASTING)
+        for line in describe_choices(choices):
+            _LOG.info(line, extra=LOG_ONLY)
+        for line in warnings:
+            _LOG.warning(f"warning: {line}")
     if checked.sample is not None:
         write_atomic(path / SAMPLE_FILE, TypeAdapter(PromptSample).dump_json(checked.sample, indent=2).decode())
 

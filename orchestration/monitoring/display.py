@@ -16,6 +16,8 @@ from typing import IO, TYPE_CHECKING, Any
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, StoppedByGuard, first_line
 from quorum.utils.progress import Heartbeat, describe_tasks, format_duration, format_elapsed, open_tasks
+from quorum.utils.ray_job import is_ray_job
+from quorum.utils.signals import StopSignals
 from quorum.utils.terminal import escape_control_characters
 from quorum.utils.worker_log import relaying_once
 from quorum.voting.rewards import reward_output
@@ -47,7 +49,7 @@ SHOWN = {
     "rollout/truncated_share": "truncated",
     "rollout/tool_call_share": "called a tool",
     "rollout/tool_failure_share": "failed calls",
-    "rollout/tokens_per_second": "tokens/s",
+    "rollout/tokens_per_second": "rollout tokens/s",
     "time/step_seconds": "step seconds",
 }
 """Maps each metric in the live table to its label. The rewards come before these metrics."""
@@ -57,6 +59,10 @@ PLAIN = (
     *("rollout/completion_tokens_mean", "rollout/tokens_per_second", "time/step_seconds"),
 )
 """The metrics in each step's progress line when the output is plain text instead of a live panel."""
+LASTING = {"is_lasting": True}
+"""The `extra` of a log message that stays on the screen, as every warning does."""
+LOG_ONLY = {"is_log_only": True}
+"""The `extra` of a log message that goes only to `run.log`."""
 EVENTS_SHOWN = 6
 REFRESHES_PER_SECOND = 4
 LOG_SECONDS = 30.0
@@ -72,7 +78,7 @@ class Display(Heartbeat):
 
     Example:
         with Display(config, run_path) as display:
-            display.phase("rollout", "step 3")
+            display.phase("rollout", "step 4")
             display.step(3, {"vote/agreement_mean": 0.7})
             display.event("checkpoint step-4")
     """
@@ -214,18 +220,25 @@ class Display(Heartbeat):
         if not self._is_live:
             self._write_line(text)
 
-    def lasting_event(self, text: str) -> None:
+    def show_notices_of(self, signals: StopSignals) -> None:
+        """Show the notice of a stop inside a live panel. Text that is written below the panel would tear it."""
+        if self._is_live:
+            signals.notify = self.event
+
+    def lasting_event(self, text: str, style: str | None = None) -> None:
         """Show a message above the live panel, where later events do not replace it."""
         if self._live is None:
             self.event(text)
             return
         with self._ignore_output_errors():
-            self._live.console.out(escape_control_characters(text), highlight=False)
+            self._live.console.out(escape_control_characters(text), style=style, highlight=False)
 
     def _write_line(self, text: str) -> None:
         self._shown_at = time.monotonic()
+        # A job's log spans restarts and is read beside the cluster's logs, so it needs the time of day.
+        stamp = time.strftime("%H:%M:%S") if is_ray_job() else format_elapsed(self._shown_at - self._began)
         with self._ignore_output_errors():
-            self._stream.write(f"[{format_elapsed(time.monotonic() - self._began)}] {text}\n")
+            self._stream.write(f"[{stamp}] {text}\n")
             self._stream.flush()
 
     @contextmanager
@@ -269,12 +282,14 @@ class Display(Heartbeat):
             parts.append(self._table())
         if self._events:
             parts.append(Text("\n".join(self._events), style="dim"))
-        return Panel(
+        panel = Panel(
             Group(*parts),
             title=Text(escape_control_characters(f"quorum  {self._run_path}")),
             title_align="left",
             border_style="dim",
         )
+        # The terminal echoes "^C" at the cursor. After a full line, that would wrap and shift the next redraw.
+        return Group(panel, Text())
 
     def _table(self) -> RenderableType:
         before, newest = self._values
@@ -304,8 +319,12 @@ class _DisplayHandler(logging.Handler):
         self._display = display
 
     def emit(self, record: logging.LogRecord) -> None:
-        is_lasting = record.levelno >= logging.WARNING or record.name == reward_output.__name__
-        (self._display.lasting_event if is_lasting else self._display.event)(record.getMessage())
+        if record.levelno >= logging.WARNING:
+            self._display.lasting_event(record.getMessage(), style="yellow")
+        elif hasattr(record, "is_lasting") or record.name == reward_output.__name__:
+            self._display.lasting_event(record.getMessage())
+        elif not hasattr(record, "is_log_only"):
+            self._display.event(record.getMessage())
 
 
 def _open_log_handler(run_path: Path) -> logging.Handler:

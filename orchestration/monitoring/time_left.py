@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
-from quorum.utils.progress import Task
+from quorum.utils.progress import Task, open_tasks
 
 from ..records.jsonl import supersession
 
@@ -66,7 +66,10 @@ class TrainingTask(Task):
         if self._forecast is None:
             return None
         next_step_ends, later_seconds = self._forecast
-        return max(0.0, next_step_ends - time.monotonic()) + later_seconds
+        left = max(0.0, next_step_ends - time.monotonic()) + later_seconds
+        tasks = open_tasks()
+        phases = tasks[tasks.index(self) + 1 :] if self in tasks else []
+        return max([left, *(phase.seconds_left() or 0.0 for phase in phases)])
 
     def _measure(self, values: Mapping[str, float]) -> None:
         if "time/step_seconds" not in values:

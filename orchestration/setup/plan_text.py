@@ -10,6 +10,7 @@ from quorum.utils.terminal import counted, escape_control_characters
 
 from ..planning.capacity import disk_lines
 from .checks.reward_trial import trial_notes
+from .data_summary import data_lines
 from .preflight import Preflight
 
 
@@ -31,6 +32,20 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
     passes = "1 pass" if often == "1" else f"{often} passes"
     yield f"total            {counted(steps, 'step')}, or {passes} over the data"
+
+
+def summary_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
+    """Yield the few facts that both a run and its dry run show: the model, the data, the reward and the batch."""
+    rollout, terms = config.rollout, config.voting.rewards
+    lora = f", with LoRA of rank {config.learner.lora.rank}" if config.learner.lora.rank else ""
+    yield f"run directory    {config.run.dir}"
+    yield f"model            {config.model.path}, on {checked.plan.device}{lora}"
+    yield from (f"data             {line}" for line in data_lines(config, checked))
+    yield f"reward           {' + '.join(f'{term.weight:g} x {term.key}' for term in terms) or 'vote'}"
+    yield (
+        f"training         {counted(config.run.num_steps, 'step')} of {rollout.prompts_per_step} prompts x "
+        f"{rollout.completions_per_prompt} completions, at learning rate {config.learner.learning_rate:g}"
+    )
 
 
 def note_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:

@@ -12,12 +12,11 @@ from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
 from quorum.orchestration.records.run_dir import as_stored
 from quorum.orchestration.setup.checked_run import check_run
-from quorum.orchestration.setup.data_summary import data_lines
-from quorum.orchestration.setup.plan_text import note_lines, plan_lines
+from quorum.orchestration.setup.plan_text import note_lines, plan_lines, summary_lines
 from quorum.orchestration.setup.preflight import Preflight
 
 from ..errors import DataError
-from ..utils.terminal import counted, print_escaped
+from ..utils.terminal import print_escaped
 
 
 def print_dry_run(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
@@ -45,16 +44,8 @@ def _print_section(title: str, entries: Iterable[str]) -> None:
 
 def _summary_lines(config: RunConfig, checked: Preflight, overrides: Sequence[str]) -> Iterator[str]:
     """Yield the summary of a dry run. `overrides` holds the settings that the user typed."""
-    rollout, terms = config.rollout, config.voting.rewards
-    yield f"run directory    {config.run.dir}"
-    yield f"model            {config.model.path}, on {checked.plan.device}"
-    yield from (f"data             {line}" for line in data_lines(config, checked))
+    yield from summary_lines(config, checked)
     yield f"verdict          {_describe_verdict(config, checked)}"
-    yield f"reward           {' + '.join(f'{term.weight:g} x {term.key}' for term in terms) or 'vote'}"
-    yield (
-        f"training         {counted(config.run.num_steps, 'step')} of {rollout.prompts_per_step} prompts x "
-        f"{rollout.completions_per_prompt} completions, at learning rate {config.learner.learning_rate:g}"
-    )
     if overrides:
         yield f"your overrides   {' '.join(' '.join(overrides).split())}"
 

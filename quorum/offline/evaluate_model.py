@@ -98,7 +98,7 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         cleanup.enter_context(signals.translate_errors())
         display = cleanup.enter_context(Display(config, run_dir.path, live=live))
         for note in (*describe_choices(run.choices if config.run.auto else ()), *checked.notes):
-            _LOG.info(note)
+            _LOG.warning(note)
         display.phase("start", "samplers and voting workers")
         request = ActorsRequest(effective_config(config, run_dir.path), checked.plan, run_dir.info.namespace)
         actors = cleanup.enter_context(open_run_actors(request, signals))

@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from types import FrameType, TracebackType
 from typing import Any
@@ -18,9 +18,7 @@ from ..errors import Interrupted
 
 HANDLED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STOPPED_MESSAGE = "quorum: stopped by {}\n"
-_STOPPING_MESSAGE = (
-    b"\nquorum: stopping at the next safe point to save a checkpoint; a second signal stops now without saving\n"
-)
+_STOPPING_MESSAGE = "stopping at the next safe point to save a checkpoint; a second signal stops now without saving"
 
 
 @contextmanager
@@ -116,6 +114,8 @@ class StopSignals:
 
     def __init__(self) -> None:
         self.signum: int | None = None
+        self.notify: Callable[[str], object] = lambda text: os.write(2, f"\nquorum: {text}\n".encode())
+        """Tells the user that a stop is postponed. It runs in the signal handler, where sys.stderr is unsafe."""
         self._deferring = False
         # Whether the last signal raised `Interrupted` immediately, instead of being postponed until `check`.
         self._was_raised = False
@@ -167,9 +167,7 @@ class StopSignals:
         if self._was_raised:
             raise Interrupted(signum)
         with contextlib.suppress(OSError):
-            os.write(
-                2, _STOPPING_MESSAGE
-            )  # sys.stderr is not reentrant, and the signal may have interrupted a write to it
+            self.notify(_STOPPING_MESSAGE)
 
     def _resend_if_discarded(self, discarded: sys.UnraisableHookArgs) -> None:
         """Send the last signal again if it arrived inside a finalizer, where Python discards exceptions."""

@@ -179,9 +179,11 @@ def test_out_of_memory_halves_the_micro_batch_and_a_resume_keeps_it(root: Path) 
     assert done.code == 5, done.output[-3000:]
     assert "max_tokens_per_micro_batch=1024, because" in done.output and "(restart 1 of at most 3)" in done.output
     assert "The micro-batch budget was already halved, to 1024 tokens. Lower learner.max_tokens" in error_of(done)
+    log = run / "run.log"
+    earlier = log.read_text()
     resumed = quorum("train", "--resume", str(run), env=env)
     assert resumed.code == 0, resumed.output[-3000:]
-    assert "=1024, because the learner ran out of memory with the value 2048" in resumed.output
+    assert "=1024, because the learner ran out of memory with the value 2048" in log.read_text().removeprefix(earlier)
 
 
 @pytest.mark.all

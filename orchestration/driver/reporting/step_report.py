@@ -125,7 +125,7 @@ class StepReporter:
         values["vote/num_rounds"] = float(vote.num_rounds)
         values["vote/num_replicas"] = float(self._run.actors.voting.num_replicas)
         for sentence in sentences:
-            _LOG.info(f"alarm: {sentence}")
+            _LOG.warning(f"alarm: {sentence}")
         self._warn_of_many_answers(step, vote)
         self._constant_terms.check(vote.tallies)
         self._label_check.check(vote.tallies, vote.resolutions)
@@ -145,7 +145,7 @@ class StepReporter:
             place = self._branch, self._incarnation
             found = audit.wait_for(step, Role.EVAL, self._config.deadlines.vote_seconds, place)
             if audit.failure:
-                _LOG.info(audit.failure)
+                _LOG.warning(audit.failure)
         values = {**(found or {}), **values}  # Prefer the driver's values, which also cover unlabeled prompts.
         self.write(step, values)
         _LOG.info(format_evaluation(step, values, found))

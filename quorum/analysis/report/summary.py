@@ -241,7 +241,7 @@ def closing(run_dir: str | Path) -> str:
 
 
 def _shortened(said: list[str], max_lines: int) -> list[str]:
-    """Wrap sentences for the terminal. Leave out the last ones if they do not fit, and count the warnings among them."""
+    """Wrap sentences for the terminal. Drop the last ones if they do not fit, and count the warnings among them."""
     width = min(WIDTH, max(80, shutil.get_terminal_size((WIDTH, 0)).columns))
     lines = _paragraph(said, width)
     num_kept = len(said)

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from quorum.errors import Interrupted, RolloutError
-from quorum.orchestration.monitoring.display import PLAIN, SHOWN, Display, format_value
+from quorum.orchestration.monitoring.display import LASTING, LOG_ONLY, PLAIN, SHOWN, Display, format_value
 from quorum.orchestration.monitoring.metrics import METRICS
+from quorum.utils.signals import StopSignals
 from tests.support.builders import run_config
 
 CONFIG = run_config(run={"num_steps": 4})
@@ -42,7 +43,7 @@ def test_without_a_terminal_there_is_one_plain_line_per_step_and_event() -> None
     lines = [re.sub(r"^\[\d\d:\d\d\] ", "", line) for line in stream.getvalue().splitlines()]
     assert lines == [
         "start: two samplers",
-        "step 1/4: agreement 50.0%, tokens/s 12,346",
+        "step 1/4: agreement 50.0%, rollout tokens/s 12,346",
         "step 2/4: agreement 75.0%",
         "evaluation after 2 steps [not markup]",
         "evaluate: after 2 steps",
@@ -120,3 +121,24 @@ def test_later_events_do_not_replace_a_warning_in_a_terminal() -> None:
         for number in range(10):
             display.event(f"checkpoint {number}")
     assert stream.getvalue().count("look [/here]") == 1
+
+
+def test_the_summary_stays_on_the_screen_and_reasons_go_only_to_the_log(tmp_path: Path) -> None:
+    stream, log = Terminal(), logging.getLogger("quorum.test")
+    with Display(CONFIG, tmp_path, stream=stream, live=True) as display:
+        log.info("576 prompts", extra=LASTING)
+        for number in range(10):
+            display.event(f"checkpoint {number}")
+        log.info("because", extra=LOG_ONLY)
+    assert stream.getvalue().count("576 prompts") == 1 and "because" not in stream.getvalue()
+    assert "because" in (tmp_path / "run.log").read_text()
+
+
+def test_ctrl_c_is_acknowledged_inside_the_panel(capfd: pytest.CaptureFixture[str]) -> None:
+    stream = Terminal()
+    display = Display(CONFIG, Path("runs/x"), stream=stream, live=True)
+    with pytest.raises(Interrupted), StopSignals() as signals, display, signals.deferred():
+        display.show_notices_of(signals)
+        signal.raise_signal(signal.SIGINT)
+        signals.check()
+    assert "stopping at the next" in stream.getvalue() and not capfd.readouterr().err

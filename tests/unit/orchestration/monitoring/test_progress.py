@@ -182,3 +182,12 @@ def test_update_counts_this_steps_micro_batches_by_their_cost(clock, monkeypatch
     clock.now += 10
     learner._count_micro_batches(task, _micro_batch_costs(plan, CONFIG))
     assert task.describe() == "1/2 micro-batches, about 30 s left"
+
+
+def test_a_run_never_has_less_time_left_than_its_current_phase(clock):
+    with TrainingTask(CONFIG) as run, Task(10, "completions") as phase:
+        run.finish_step(100, step(evaluation=150))
+        clock.now += 100
+        assert run.seconds_left() == 50
+        phase.update(1)
+        assert run.seconds_left() == pytest.approx(900)
