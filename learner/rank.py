@@ -270,7 +270,7 @@ class Rank:
         from .memory import translate_out_of_memory
 
         try:
-            with translate_out_of_memory(self.settings.rank, f"the update of step {orders.step}"):
+            with translate_out_of_memory(self.settings.rank, f"the update of step {orders.step + 1}"):
                 sums = self._step(orders, groups)
         except LearnerOutOfMemory as error:
             error.has_kept_layers = self._recomputation is not None and self._recomputation.num_kept > 1

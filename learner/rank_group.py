@@ -209,7 +209,7 @@ class LearnerRanks:
             actor.update.remote(replace(orders, groups=_references(batch, orders), factors=self.factors))
             for actor, orders in zip(self.actors, planned, strict=True)
         ]
-        phase = f"the update of step {batch.step}"
+        phase = f"the update of step {batch.step + 1}"
         costs = _micro_batch_costs(planned[0], self.config)
         with Task(len(costs), "micro-batches") as task:
             limit = self._update_timeout()._replace(progress=partial(self._count_micro_batches, task, costs))

@@ -154,7 +154,7 @@ class TrainingLoop:
         """
         step = self.state.step
         groups, receipts = tuple(group.ref for group in vote.kept), tuple(vote.receipts)
-        self.run.display.phase("learn", f"step {step}: {len(groups)} groups")
+        self.run.display.phase("learn", f"step {step + 1}: {len(groups)} groups")
         with self.clock.phase("learn"):
             self.run.handover.to_learner(self.weights, self.run.signals.check)
             self.can_checkpoint = False
@@ -180,7 +180,7 @@ class TrainingLoop:
 
     def _sync_weights(self, stats: UpdateStats) -> dict[str, float]:
         """Make the samplers ready to generate with the weights after this step. Return the sync metrics."""
-        self.run.display.phase("sync", f"step {self.state.step}")
+        self.run.display.phase("sync", f"step {self.state.step + 1}")
         with self.clock.phase("sync"):
             version = self.weights.version + 1 if stats.num_updates else self.weights.version
             return self.run.handover.to_samplers(self.weights, version)

@@ -40,7 +40,7 @@ def test_pages_render_in_a_browser_and_untrusted_text_is_not_executed(server: In
     listed = chromium(tmp_path, "--dump-dom", f"{server.url}?verdict=wrong")
     assert listed.count("<tr><td>") == 3 and "3 of 4 groups" in listed
     group = chromium(tmp_path, "--dump-dom", server.url + GROUP)
-    assert "<title>Step 1, group 0</title>" in group and "&lt;script&gt;" in group and "<img" not in group
+    assert "<title>Step 2, group 0</title>" in group and "&lt;script&gt;" in group and "<img" not in group
     assert group.count('class="cluster"') == 3
     pair = chromium(tmp_path, "--dump-dom", server.url + PAIR)
     compared = chromium(tmp_path, "--dump-dom", server.url + COMPARISON)

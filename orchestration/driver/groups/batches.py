@@ -72,7 +72,7 @@ class Batches:
                 break
             vote.num_rounds += 1
             with clock.phase("rollout"):
-                self._run.display.phase("rollout", f"step {step}")
+                self._run.display.phase("rollout", f"step {step + 1}")
                 groups = self.scheduler.next_groups(missing, step)
             generated = [group for group in groups if group.is_generated]
             skipped = [group for group in groups if group.end_state is EndState.SKIPPED]

@@ -226,7 +226,7 @@ class StepReporter:
         if num_answers > MAX_COMPARED and not self._has_warned:
             self._has_warned = True
             _LOG.warning(
-                f"A group in step {step} has {num_answers:,} different answers. Only the {MAX_COMPARED:,} most "
+                f"A group in step {step + 1} has {num_answers:,} different answers. Only the {MAX_COMPARED:,} most "
                 "frequent are checked for equivalence. Check that voting.extractor extracts only the final answer."
             )
 

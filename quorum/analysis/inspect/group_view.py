@@ -217,7 +217,7 @@ class _Group:
     def __init__(self, index: RoleIndex, step: int, group_id: int) -> None:
         place = index.find(step, group_id)
         if place is None:
-            raise DataError(f"Step {step} has no group {group_id}. Choose a group from the list.")
+            raise DataError(f"This step has no group {group_id}. Choose a group from the list.")
         self.row: dict[str, Any] = index.table.slice(place, 1).to_pylist()[0]
         """The summary values, such as agreement and label, that the list page shows for this prompt."""
         stored = read_file(index.files[step].path, row=self.row["row"])

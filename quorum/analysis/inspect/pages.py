@@ -23,6 +23,7 @@ from ...utils.terminal import counted
 from ..report.report_page import html_table, page
 from .group_view import group_part, group_url, share
 from .index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
+from .step_numbers import FORM_MARK, shown_steps
 
 STYLE_URL = "/style.css"
 _VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}
@@ -101,7 +102,8 @@ def list_page(run: RunIndex, selection: Selection) -> str:
     start = (selection.page - 1) * PAGE_SIZE
     notes = "".join(f'<p class="warning">{escape(text)}</p>' for text in index.problems.values())
     if index.open_steps:
-        notes += f'<p class="note">Step {index.open_steps[-1]} has not finished. Reload later to see its groups.</p>'
+        step = shown_steps(index.open_steps[-1], index.role)
+        notes += f'<p class="note">Step {step} has not finished. Reload later to see its groups.</p>'
     body = (
         f'<h1>{escape(run.run.name)}</h1><p class="sub" id="count">{len(places):,} of {len(index.table):,} groups '
         f"in {counted(len(index.files), 'step')}</p>{notes}"
@@ -121,7 +123,7 @@ def _group_rows(index: RoleIndex, places: np.ndarray) -> Iterable[tuple[str, ...
         prompts |= {(step, number): text for number, text in zip(numbers, index.prompts(step, numbers), strict=True)}
     for row in rows:
         yield (
-            str(row["step"]),
+            shown_steps(row["step"], index.role),
             _link(group_url(index.role, row), row["group_id"]),
             escape(prompts[row["step"], row["row"]]),
             escape(row["data_source"] or ""),
@@ -140,8 +142,9 @@ def _filters(run: RunIndex, chosen: Selection, index: RoleIndex) -> str:
     sources = sorted(set(index.table["data_source"].unique().to_pylist()) - {None})
     return (
         '<form method="get" action="/">'
+        + FORM_MARK
         + _select("role", [role.value for role in run.roles] or ["train"], chosen.role.value)
-        + _field("steps", 7, chosen.steps)
+        + _field("steps", 7, shown_steps(chosen.steps, chosen.role))
         + _field("low", 4, chosen.low)
         + _field("high", 4, chosen.high)
         + _select("verdict", ["", *VERDICTS], chosen.verdict)
@@ -175,7 +178,7 @@ def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, f
         _render_occurrences(run.of(role), number, prompt_id, _group_identifier(0, role, here))
         for number, run in enumerate(runs)
     )
-    title = f"Step {step}, group {group_id}"
+    title = f"Step {shown_steps(step, role)}, group {group_id}"
     body = f"<p>{' &middot; '.join(links)}</p><h1>{title}</h1>{part}<h2>Other occurrences</h2><ul>{visits}</ul>"
     return document(title, body)
 
@@ -186,7 +189,8 @@ def _render_occurrences(index: RoleIndex, number: int, prompt_id: str, here: str
     for row in index.table.take(np.flatnonzero(ids == prompt_id)).to_pylist():
         if (other := _group_identifier(number, index.role, row)) != here:
             label = escape(row["label"] or "no label")
-            made += f"<li>{escape(index.run.name)}, step {row['step']}: {label}, agreement {share(row['agreement'])} "
+            step = shown_steps(row["step"], index.role)
+            made += f"<li>{escape(index.run.name)}, step {step}: {label}, agreement {share(row['agreement'])} "
             made += f"{_side_by_side_link(here, other)}</li>"
     return made or f"<li>{escape(index.run.name)}: none</li>"
 
@@ -204,7 +208,7 @@ def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
             part, _ = group_part(run.of(Role(role)), int(step), int(group))
         except (ValueError, IndexError) as error:
             raise DataError(f"Expected a group as RUN:ROLE:STEP:GROUP, such as 0:train:3:17, got {name!r}.") from error
-        sides += f"<div><h2>{escape(run.run.name)}, step {int(step)}</h2>{part}</div>"
+        sides += f"<div><h2>{escape(run.run.name)}, step {shown_steps(int(step), Role(role))}</h2>{part}</div>"
     return document("Side by side", f'<p>{_ALL_GROUPS_LINK}</p><div class="sides">{sides}</div>')
 
 
@@ -251,11 +255,14 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
     both = sorted((prompt_id for prompt_id in left.rows if prompt_id in right.rows), key=change)
     start = (chosen.page - 1) * PAGE_SIZE
     roles = [role.value for role in Role if role is chosen.role or any(role in run.roles for run in runs)]
+    fields = "".join(
+        _field(name, 10, shown_steps(side, chosen.role) if ":" in side else side) for name, side in named.items()
+    )
     runs_named = "; ".join(f"{number} is {escape(run.run.name)}" for number, run in enumerate(runs))
     body = (
         f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>"
         f"{_summary(left, right, both)}"
-        f'<form method="get" action="/compare">{"".join(_field(name, 10, value) for name, value in named.items())}'
+        f'<form method="get" action="/compare">{FORM_MARK}{fields}'
         f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>"
         '<p class="note">Enter each side as RUN:STEPS, such as 0:7 or 0:10..20 (steps 10 to 19). '
         f"Run numbers: {runs_named}.</p>"
@@ -277,7 +284,7 @@ def _side(runs: Sequence[RunIndex], role: Role, name: str) -> _Side:
     visits = np.flatnonzero((numbers >= wanted.start) & (numbers < wanted.stop))
     last = dict(zip(index.table["prompt_id"].take(visits).to_pylist(), visits.tolist(), strict=True))
     rows = index.table.take(np.array([*last.values()], dtype=np.int64)).to_pylist()
-    shown = f"{'step' if steps.isdigit() else 'steps'} {steps}" if steps else "all steps"
+    shown = f"{'step' if steps.isdigit() else 'steps'} {shown_steps(steps, role)}" if steps else "all steps"
     return _Side(int(number), f"{index.run.name}, {shown}", index, dict(zip(last, rows, strict=True)))
 
 

@@ -20,6 +20,7 @@ from ..report.report_page import style
 from .group_view import group_json
 from .index import RunIndex, Selection
 from .pages import STYLE_URL, compare_page, document, group_page, list_page, pair_page
+from .step_numbers import with_stored_steps
 
 _WAIT_SECONDS = 120.0
 """The longest time that a request waits while another page is being rendered."""
@@ -94,7 +95,7 @@ class InspectServer(LocalServer):
             parts = urlsplit(target)
         except ValueError as error:
             raise DataError(f"Expected a URL path with an optional query, got {target!r}.") from error
-        query = dict(parse_qsl(parts.query, keep_blank_values=True))
+        query = with_stored_steps(dict(parse_qsl(parts.query, keep_blank_values=True)))
         if parts.path == "/":
             roles = self.runs[0].roles or [Role.TRAIN]
             return list_page(self.runs[0], Selection.parse({"role": roles[0].value, **query}))

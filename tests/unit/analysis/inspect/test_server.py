@@ -98,7 +98,7 @@ def test_client_disconnect_is_not_reported_as_an_error(
 
 def test_step_comparison_lists_changed_labels_first(server: InspectServer) -> None:
     code, text = ask(server, "/compare?a=0:0&b=0:1")
-    assert code == 200 and "2 prompts in both" in text and "step 0 &rarr;" in text
+    assert code == 200 and "2 prompts in both" in text and "step 1 &rarr;" in text
     changed, kept = text.split("<tbody>")[2].split("</tr>")[:2]
     assert "<code>7</code> &rarr; <code>3</code>" in changed and "right</b> &rarr; <b" in changed
     assert "<code>1</code></td>" in kept and "75.0% &rarr; 100.0%" in kept
@@ -197,3 +197,11 @@ def test_pagination_links_keep_the_filters(server: InspectServer, monkeypatch: p
     monkeypatch.setattr("quorum.analysis.inspect.pages.PAGE_SIZE", 1)
     _, text = ask(server, "/?verdict=wrong&page=2")
     assert 'href="/?verdict=wrong">previous' in text and 'href="/?verdict=wrong&amp;page=3">next' in text
+
+
+def test_pages_and_forms_count_training_steps_from_one(server: InspectServer) -> None:
+    linked = ask(server, "/?role=train&steps=0")[1]
+    assert 'name="steps" size="7" value="1"' in linked and 'name="numbers" value="shown"' in linked
+    assert ask(server, "/?role=train&steps=1&numbers=shown")[1] == linked
+    assert ask(server, "/compare?role=train&a=0:1&b=1:2..&numbers=shown") == ask(server, "/compare?a=0:0&b=1:1..")
+    assert "<h1>Step 1, group 0" in ask(server, "/group?role=train&step=0&group=0")[1]
