@@ -479,8 +479,8 @@ class LearnerSection(Section):
             )
         if self.offload == "all" and self.zero_stage != 3:
             yield (
-                f"learner.offload=all needs learner.zero_stage 3, got {self.zero_stage}; set zero_stage=3 or "
-                "offload=optimizer"
+                f"learner.offload=all needs learner.zero_stage 3, got {self.zero_stage}; set "
+                "learner.zero_stage=3 or learner.offload=optimizer"
             )
         if self.offload == "optimizer" and self.zero_stage == 0:
             yield "learner.offload=optimizer needs learner.zero_stage 1 or more, got 0"

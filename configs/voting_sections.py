@@ -448,7 +448,7 @@ class VotingSection(Section):
         if batch.unlabeled == "zero_reward" and (batch.no_signal == "drop" or batch.max_rounds > 1):
             yield (
                 "voting.batch.unlabeled=zero_reward keeps groups without a label, which no_signal=drop and "
-                "max_rounds would drop and replace; use unlabeled=drop with those settings"
+                "max_rounds would drop and replace; use voting.batch.unlabeled=drop with those settings"
             )
         if service.max_replicas is not None and service.max_replicas < service.num_replicas:
             yield f"voting.service.max_replicas {service.max_replicas} is below num_replicas {service.num_replicas}"
@@ -461,8 +461,8 @@ class VotingSection(Section):
         if flips is not None and flips.skip_share and flips.skip_at_most < 1 and batch.max_rounds > 1:
             yield (
                 "voting.prompts.flips.skip_at_most keeps skipped groups from shrinking the batch too much, but "
-                "voting.batch.max_rounds already replaces skipped groups; set skip_at_most=1 to remove the limit, or "
-                "skip_share=0 to skip no groups"
+                "voting.batch.max_rounds already replaces skipped groups; set voting.prompts.flips.skip_at_most=1 to "
+                "remove the limit, or voting.prompts.flips.skip_share=0 to skip no groups"
             )
         yield from self.gate.problems()
         yield from self._stop_problems(k) if stop_decided else ()
@@ -504,7 +504,7 @@ class VotingSection(Section):
             ): self.train.entropy_iqr is not None,
             (
                 f"voting.labels={self.labels.name} takes labels from an external source, so the group's vote does not "
-                "decide them; use labels=vote"
+                "decide them; use voting.labels=vote"
             ): self.labels.name != "vote",
             (
                 "voting.rewards and voting.verifier score all completions, but early stopping aborts some depending "
@@ -515,4 +515,6 @@ class VotingSection(Section):
                 "stopping does not have; list the definitions in voting.extractor.options.tools"
             ): reading.get("parser") == "transformers" and reading.get("tools", "tools") in self.columns,
         }
-        return [f"rollout.stop_decided: {why}, or set stop_decided=false" for why, is_so in unfit.items() if is_so]
+        return [
+            f"rollout.stop_decided: {why}, or set rollout.stop_decided=false" for why, is_so in unfit.items() if is_so
+        ]

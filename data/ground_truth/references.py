@@ -321,7 +321,7 @@ def _answer_source(source: DataSource) -> DataSource:
     if source.columns.id is None:
         raise DataError(
             f"{source.path}: columns.id is not set, but the separate references file {source.references} is joined to "
-            "the prompts by ID. Set columns.id to the ID column that both files share."
+            "the prompts by ID. Set columns.id=COLUMN with the ID column that both files share."
         )
     columns = source.columns.model_copy(update={"answer": source.columns.answer or ANSWER_COLUMN})
     return DataSource(path=source.references, columns=columns).with_legacy_reading(source.is_legacy)

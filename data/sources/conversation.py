@@ -126,7 +126,7 @@ def read_prompt(
     if not isinstance(value, (list, tuple)):
         raise DataError(
             f"{where}: the prompt must be a string or a list of {{role, content}}, got {type(value).__name__}. Correct "
-            "this row, or set columns.prompt to the column that holds the question."
+            "this row, or set columns.prompt=COLUMN with the column that holds the question."
         )
     value = _only_chat(value, where)
     is_record = is_record or any(isinstance(turn, Mapping) and "from" in turn for turn in value)
@@ -139,7 +139,7 @@ def read_prompt(
     if not any(message.content.strip() for message in kept):
         raise DataError(
             f"{where}: the prompt is empty. "
-            "Remove this row, or set columns.prompt to the column that holds the question."
+            "Remove this row, or set columns.prompt=COLUMN with the column that holds the question."
         )
     if kept[-1].role == "assistant":
         raise DataError(

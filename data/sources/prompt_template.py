@@ -43,7 +43,7 @@ def check_template(source: DataSource, rows: Sequence[Row], *, has_choices: bool
     if source.columns.paraphrase and fold(source.columns.prompt) not in map(fold, names):
         raise DataError(
             f"{source.path}: a paraphrase replaces the column {source.columns.prompt!r}, which prompt_template does "
-            "not name. Set columns.prompt to the column that is paraphrased."
+            "not name. Set columns.prompt=COLUMN with the column that is paraphrased."
         )
     for name in names:
         if not (name == "choices" and has_choices) and all(_field(row, name) is MISSING for row in rows):

@@ -514,7 +514,7 @@ def source_format(source: DataSource) -> str:
         return known
     if path.exists() or glob.has_magic(source.path):
         raise DataError(
-            f"{source.path}: cannot tell the format from the name. Set format to jsonl, csv, parquet or datasets. For "
+            f"{source.path}: cannot tell the format from the name. Set format=jsonl (or csv, parquet, datasets). For "
             "a plain-text list of prompts, add the header line `prompt` to make it a CSV file."
         )
     if is_hub_name(source.path):
@@ -608,7 +608,7 @@ def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) ->
     if kind == "parquet":
         raise DataError(
             f"{path}: not a readable Parquet file: its content is in another format. "
-            "Set `format` of this data set to the file's real format."
+            "Set format=FORMAT with the file's real format."
         )
     named = top_level([source.columns.prompt, *template_fields(source.prompt_template)])
     header = wanted or frozenset()
@@ -676,7 +676,7 @@ def _load_saved(path: str, split: str) -> Any:
             "written by `save_to_disk`."
         ) from exc
     if isinstance(loaded, datasets.DatasetDict) and split not in loaded:
-        raise DataError(f"{path}: no split {split!r}; it has {', '.join(loaded)}. Set `split` to one of these.")
+        raise DataError(f"{path}: no split {split!r}; it has {', '.join(loaded)}. Set split=NAME with one of these.")
     return loaded[split] if isinstance(loaded, datasets.DatasetDict) else loaded
 
 

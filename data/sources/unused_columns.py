@@ -55,9 +55,9 @@ def _texts(value: Any, *, only_names: bool) -> Iterator[str]:
 
 def unused_column_note(path: str, column: str, count: int) -> str:
     """Return a warning that the model does not see the content of `column` in `count` prompts of a data set."""
-    fix = "If the model needs it, name it in the prompt_template of this data source."
+    fix = "If the model needs it, set prompt_template=TEXT with a template that names it."
     if fold(column) in _TOOL_COLUMNS:
-        fix = f"To pass the tools to the chat template, set columns.tools={column} for this data source."
+        fix = f"To pass the tools to the chat template, set columns.tools={column}."
     return f"{path}: in {count:,} prompts, the model does not see the content of the column {column!r}. {fix}"
 
 
@@ -104,8 +104,8 @@ def other_column_notes(source: DataSource, known: Sequence[str], *, is_text: boo
     spelling = {fold(name): name for name in there}
     names = ", ".join(repr(spelling.get(name, name)) for name in sorted(missing))
     return [
-        f"{source.path}: the model does not see these text columns: {names}. If it needs one, name it in the "
-        "prompt_template of this data source."
+        f"{source.path}: the model does not see these text columns: {names}. If it needs one, set "
+        "prompt_template=TEXT with a template that names it."
     ]
 
 

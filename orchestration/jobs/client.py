@@ -392,8 +392,8 @@ def _resolve_address(given: str | None) -> str:
     found = given or next((value for name in ADDRESS_VARIABLES if (value := os.environ.get(name))), "")
     if not found:
         raise ConfigError(
-            "No cluster address was given. Pass --address http://HEAD:8265 or set RAY_ADDRESS. To train on this "
-            "machine, use `quorum train`."
+            "No cluster address was given. Pass --address http://HEAD:8265 or set RAY_ADDRESS. For a run on this "
+            "machine, use `quorum train`, `quorum top RUN` or `quorum train --resume RUN`."
         )
     return found if "://" in found or found == "auto" or not given else f"http://{found}"
 

@@ -45,9 +45,10 @@ from .checks.database_checks import check_databases, sql_notes
 from .checks.engine_checks import check_sampling, early_stop_notes
 from .checks.lora_checks import check_lora
 from .checks.model_checks import check_fit, check_sampler_parity, check_tokens, check_torchvision, check_weights
-from .checks.notes import answer_notes, setting_notes, unwatched_notes
+from .checks.notes import answer_notes, setting_notes, size_notes, unwatched_notes
 from .checks.prompt_notes import check_formats, prompt_notes
 from .checks.reward_trial import reward_notes
+from .checks.source_advice import with_full_names
 from .checks.tool_checks import check_tools, tool_notes
 from .choosers.token_limits import thinking_notes
 from .evaluation_passes import evaluated_prompts, evaluation_sources
@@ -173,11 +174,12 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
         memory, memory_notes = attempt(check_memory, corrected, plan, model, longest, gpus) or ([], [])
         notes += memory_notes
     if found := problems.machine + problems.others:
-        raise _combine_errors(found)
+        raise _combine_errors([_with_full_names(error, config) for error in found])
     assert plan is not None and model is not None
     plan = with_gpu_budget(config, plan, gpus)
     sample, unread = _sample(config, train, evaluation, tokenizer)
-    told = (*notes, *unread, *reward_notes(config.voting), *tool_notes(config, tokenizer, [train, evaluation]))
+    notes += [*unread, *reward_notes(config.voting), *tool_notes(config, tokenizer, [train, evaluation])]
+    told = tuple(with_full_names(note, config) for note in notes)
     return Preflight(
         plan, model, train, evaluation, dispenser, teacher, source, base, told, tuple(memory), sample, gpus
     )
@@ -211,6 +213,7 @@ def _check_settings_and_machine(
 def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None) -> list[str]:
     """Return the warnings about the prompts and the settings."""
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
+    notes += size_notes(config, len(train.prompts), len(evaluated_prompts(config, evaluation)))
     return notes + (unwatched_notes(config) if train.prompts else [])
 
 
@@ -266,6 +269,12 @@ def _sample(
             first = checks[0]
             sample = replace(sample, asks_for=first.formats, is_read=first.is_read, extractor_setting=first.setting)
     return sample, list(dict.fromkeys(notes))
+
+
+def _with_full_names(error: QuorumError, config: RunConfig) -> QuorumError:
+    if type(error) is DataError:
+        error.args = (with_full_names(str(error), config),)
+    return error
 
 
 def _combine_errors(problems: list[QuorumError]) -> QuorumError:

@@ -68,8 +68,9 @@ def train(
     typed = words
     if model is not None or data or gpus:
         with exit_on_signal():
-            from ..inputs.options import with_options
+            from ..inputs.options import check_data_files, with_options
 
+            check_data_files(data or ())
             words = with_options(config, words, model=model, data=data, gpus=gpus, is_resumed=resume is not None)
     if resume is not None:
         with exit_on_signal():

@@ -6,11 +6,14 @@ import json
 import re
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
 from quorum.configs.dictionaries import as_override
 from quorum.configs.load import given_value, own_source_options, own_value, source_like
+from quorum.configs.schema import DataSource
 from quorum.configs.sections import merged
 from quorum.data.sources.columns import path_name
+from quorum.data.sources.rows import check_source_exists, format_of_name
 
 
 def with_options(
@@ -49,6 +52,13 @@ def with_options(
         words.insert(0, as_override(("data.train", options)))
         words = _with_holdout(config, words, len(files))
     return words
+
+
+def check_data_files(files: Sequence[str]) -> None:
+    """Raise DataError for a mistyped file name at once, because the run's own checks first import PyTorch."""
+    for file in files:
+        if format_of_name(Path(file)):
+            check_source_exists(DataSource(path=file))
 
 
 def _with_holdout(config: str | None, overrides: Sequence[str], count: int) -> list[str]:

@@ -84,7 +84,7 @@ def tool_call_preload(options: ToolCallOptions) -> tuple[str, ...]:
     if find_spec("transformers") is None:
         raise ConfigError(
             "voting.extractor.options.parser=transformers needs the package transformers, which is not installed. "
-            "Run pip install 'transformers>=5.27', or use parser=builtin."
+            "Run pip install 'transformers>=5.27', or set voting.extractor.options.parser=builtin."
         )
     return (f"{load_templates.__module__}:{load_templates.__name__}",)
 

@@ -7,10 +7,12 @@ from collections.abc import Iterable
 
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
-from quorum.data.sources.columns import ANSWER_COLUMNS, describe, fold, top_level
+from quorum.data.sources.columns import ANSWER_COLUMNS, MAX_LISTED_COLUMNS, fold, top_level
 from quorum.data.sources.identity import resolved
 from quorum.data.sources.rows import read_rows
+from quorum.errors import join_names, nearest
 from quorum.learner.model.lora_lag import rounding_warning
+from quorum.utils.terminal import counted, shell_quote
 
 from ...planning.fit_suggestions import LORA_RATE
 from ..evaluation_passes import health_notes
@@ -19,6 +21,7 @@ from .prompt_notes import instruction_notes
 
 _LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
 """Matches a literal backslash-n that was probably meant as a newline, but not a LaTeX command that starts with n."""
+FEW_PROMPTS = 20
 MIN_LORA_RATE = 1e-5
 HIGH_RATE = 0.1
 """Learning rates at or above this value are assumed to be typing mistakes."""
@@ -64,6 +67,24 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
         notes.append(
             f"learner.updates_per_step asks for {updates:,} updates per epoch, but {wanted:,} prompts allow at most "
             f"{wanted:,}, because a prompt's completions stay in one update."
+        )
+    return notes
+
+
+def size_notes(config: RunConfig, num_trained: int, num_evaluated: int) -> list[str]:
+    """Warn if a run with `run.auto` has too few prompts to train on, or to select a model with."""
+    if not config.run.auto or config.run.mode != "train" or not num_trained:
+        return []
+    notes = []
+    if num_trained < FEW_PROMPTS:
+        notes.append(
+            f"The run trains on only {counted(num_trained, 'prompt')}, so the model may just memorize its answers. "
+            "Use a few hundred prompts or more."
+        )
+    if config.selects_model and num_evaluated < FEW_PROMPTS:
+        notes.append(
+            f"The best model is selected on only {counted(num_evaluated, 'held-out prompt')}, so chance may decide. "
+            "Add prompts, or set evaluation.data.0.path=FILE with at least 100."
         )
     return notes
 
@@ -118,12 +139,11 @@ def answer_notes(trained: Iterable[DataSource], evaluated: Iterable[DataSource] 
         wanted = set(map(fold, top_level([name] if name else ANSWER_COLUMNS)))
         if first is None or wanted & set(map(fold, first.columns)):
             continue
-        if name is not None:
-            notes.append(f"{first.where}: no column {name!r} (setting columns.answer); {describe(first.columns, name)}")
-        else:
-            notes.append(
-                f"{first.where}: no ground-truth answers were found, so accuracy cannot be measured on this data. "
-                f"Set columns.answer to the column that holds them ({describe(first.columns, 'answer')}), or judge "
-                "the trained model with `quorum review`."
-            )
+        likely = nearest(name or "answer", first.columns, 0.5)
+        problem = f"there is no column {name!r}" if name else "no ground-truth answers were found"
+        notes.append(
+            f"{first.where}: {problem}, so accuracy cannot be measured on this data. Set "
+            f"columns.answer={shell_quote(likely or 'COLUMN')} if that column holds the answers, or judge the trained "
+            f"model with `quorum review`. The columns are {join_names(first.columns, MAX_LISTED_COLUMNS)}."
+        )
     return notes

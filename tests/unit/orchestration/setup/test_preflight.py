@@ -71,7 +71,7 @@ def test_missing_answer_column_note_suggests_the_nearest_name(tmp_path) -> None:
     path.write_text('{"prompt": "1+1", "solution": "2", "meta": {"gold": "2"}}\n')
     sources = [DataSource(path=str(path), columns={"answer": name}) for name in ("solution", "meta.gold", "solutions")]
     [note] = answer_notes(sources)
-    assert "no column 'solutions' (setting columns.answer)" in note and "did you mean 'solution'?" in note
+    assert "no column 'solutions'" in note and "Set columns.answer=solution " in note
 
 
 def test_only_evaluation_data_needs_ground_truth(tmp_path) -> None:

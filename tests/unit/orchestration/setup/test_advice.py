@@ -1,0 +1,44 @@
+"""The advice on a user's first mistakes can be pasted into the same command."""
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from quorum.cli.train import train
+from quorum.errors import DataError
+from quorum.inputs.options import with_options
+from quorum.orchestration.setup.checked_run import check_run
+
+MODEL = str(Path(__file__).parents[4] / "data/demo/base")
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, column in (("good.csv", "answer"), ("odd.csv", "correct answer")):
+        Path(name).write_text(f"prompt,{column}\n1 + 1,2\n1 + 2,3\n1 + 3,4\n")
+
+
+def notes(data, *overrides):
+    words = with_options("auto", overrides, model=MODEL, data=data)
+    return "\n".join(check_run("auto", words).checked.notes)
+
+
+@pytest.mark.parametrize(
+    ("data", "overrides"), [(["good.csv", "odd.csv"], []), (["good.csv"], ["evaluation.data.0.path=odd.csv"])]
+)
+def test_the_advised_answer_column_removes_the_warning(data, overrides):
+    [advice] = re.findall("no ground-truth answers .* Set (.*) if that", notes(data, *overrides))
+    assert "accuracy cannot be measured" not in notes(data, *overrides, *shlex.split(advice))
+
+
+def test_three_rows_are_too_few_for_training_and_for_selection():
+    said = notes(["good.csv"])
+    assert "trains on only 2 prompts" in said and "selected on only 1 held-out prompt," in said
+
+
+def test_a_mistyped_file_is_reported_before_the_model_is_read():
+    with pytest.raises(DataError, match=r"^god.csv: no such file; did you mean good.csv\?$"):
+        train("auto", model="./missing", data=["god.csv"])
