@@ -7,35 +7,15 @@ from functools import cache
 import numpy as np
 import pytest
 
-torch = pytest.importorskip("torch")
+pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
 from quorum.learner.batching import plan_step  # noqa: E402
-from quorum.learner.rank import Rank  # noqa: E402
 from tests.support.builders import make_group, make_scored  # noqa: E402
+from tests.support.integration.learner_probes import RecordingRank  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_batch, make_config  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
-
-
-class RecordingRank(Rank):
-    """A rank that keeps the full gradient of its latest update."""
-
-    def start(self, *address):
-        from deepspeed.utils import safe_get_full_grad
-
-        started, step = super().start(*address), self._engine.step
-
-        def record_and_step(rate):
-            parts = [safe_get_full_grad(parameter) for parameter in self._engine.trained().values()]
-            self._gradient = torch.cat([part.reshape(-1) for part in parts]).numpy()
-            return step(rate)
-
-        self._engine.step = record_and_step
-        return started
-
-    def gradient(self):
-        return self._gradient
 
 
 def make_batches():

@@ -61,6 +61,27 @@ class AveragingRank(Rank):
         return torch.cat([state[name].reshape(-1) for name in sorted(state)]).double().numpy()
 
 
+class RecordingRank(Rank):
+    """A rank that keeps the full gradient of its latest update."""
+
+    def start(self, *address):
+        import torch
+        from deepspeed.utils import safe_get_full_grad
+
+        started, step = super().start(*address), self._engine.step
+
+        def record_and_step(rate):
+            parts = [safe_get_full_grad(parameter) for parameter in self._engine.trained().values()]
+            self._gradient = torch.cat([part.reshape(-1) for part in parts]).numpy()
+            return step(rate)
+
+        self._engine.step = record_and_step
+        return started
+
+    def gradient(self):
+        return self._gradient
+
+
 class FrozenBaseRank(Rank):
     """Measures the KL against a frozen copy of the base model, even if it could disable the adapters instead."""
 
