@@ -39,6 +39,8 @@ MAX_SOURCES_SHOWN = 6
 """The table has a row for each evaluation set if there are at most this many sets."""
 MIN_UNANSWERED = 0.01
 """The table gives details on missing answers if at least this fraction of the completions has no answer."""
+MIN_HEALTH_GAIN = 0.02
+"""A smaller gain in the label-free estimate is within its usual noise."""
 NEARLY_ALL = 0.9
 """The summary warns if the model gives the same answer to more than this fraction of the prompts."""
 MIN_PROMPTS_FOR_SAME_ANSWER = 10
@@ -74,6 +76,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     command = ""
     if not view.evaluations:
         said = review or ["Accuracy is unknown because no evaluation was scored against ground truth."]
+        said += [] if found is None else _describe_gain_from_answering(view, found)
         if is_trained and not review:
             said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
             prompts = "" if view.config.evaluation.data else " --prompts FILE"
@@ -182,6 +185,26 @@ def _describe_answering(found: EvaluationPair) -> list[str]:
         f"When it answers, it is right {words[right]} often."
         if right
         else "There is no clear change in how often its answers are right.",
+    ]
+
+
+def _describe_gain_from_answering(view: RunView, found: EvaluationPair) -> list[str]:
+    """Warn if the label-free estimate rose, but not among the completions that have an answer."""
+    answering = found.change("answered")
+    before, after = view.health.get(found.first.step), view.health.get(found.last.step)
+    if answering is None or answering.direction <= 0 or before is None or after is None or after <= before:
+        return []
+    # The estimate covers only the prompts that the earlier model answered at least once.
+    first, last = found.first.values["answered"], found.last.values["answered"]
+    covered = [name for name in last if first.get(name)]
+    if not covered:
+        return []
+    growth = sum(last[name] for name in covered) / sum(first[name] for name in covered)
+    if after > growth * before + MIN_HEALTH_GAIN:
+        return []
+    return [
+        f"Warning: the label-free estimate {describe_change(before, after)} only because the model answers more "
+        "often. Its answers may be worse than before."
     ]
 
 

@@ -338,3 +338,21 @@ def test_a_stopped_run_is_advised_to_evaluate_its_checkpoint(tmp_path: Path) -> 
     (config.run_path / "checkpoints/step-000004").mkdir(parents=True)
     (config.run_path / "checkpoints/latest").write_text("step-000004")
     assert "OUT --step 4` and then `quorum eval`" in summary(config) and "quorum controls" not in summary(config)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "health", "warns"),
+    [
+        ("R---", "RRRR", (0.25, 1), True),
+        ("RRw-", "RRRR", (0.5, 1), False),
+        ("RRwx", "RRRw", (0.5, 0.75), False),
+        ("R---", "wwww", (0.25, 0), False),
+    ],
+)
+def test_a_label_free_gain_from_more_answers_alone_is_named(tmp_path: Path, before, after, health, warns) -> None:
+    config = new_run(tmp_path, [None] * NUM_PROMPTS)
+    for step, answers, value in zip((0, 4), (before, after), health, strict=True):
+        evaluate(config, step, [answers, "----"] * 20, right(20))
+        row = {"step": step, "branch": 0, "incarnation": 0, "eval/health": value, "eval/agreement_mean": value}
+        append_rows(config.run_path / "metrics.jsonl", [row])
+    assert ("only because the model answers more often" in " ".join(closing(config.run_path).split())) == warns
