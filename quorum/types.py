@@ -47,6 +47,7 @@ class Role(StrEnum):
     LABEL = "label"
     HEALTH = "health"
     GREEDY = "greedy"
+    PILOT = "pilot"
 
 
 class Outcome(StrEnum):

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 
+from quorum.configs.identity import config_identity_hash
 from quorum.errors import StageError, StoppedByGuard
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
 from quorum.utils.profiling import profile_folder
@@ -31,6 +32,7 @@ from .evaluation import Evaluator
 from .groups.batches import Batches
 from .groups.votes import StepVote, explain_empty_step, has_too_few_answers, unread
 from .guard_actions import GuardActions
+from .pilot import is_pilot_due, run_pilot
 from .recovery import FIRST_STEPS, Phase
 from .reporting.step_metrics import StepClock
 from .reporting.step_report import StepReporter
@@ -95,6 +97,7 @@ class TrainingLoop:
         with self.run.signals.deferred():
             self.run.signals.check()
             self.publish_start()
+            self._run_pilot_if_due()
             self._evaluate_if_due()
             self.run.times.mark(EVALUATION)
             self._apply_guard_actions()
@@ -225,6 +228,13 @@ class TrainingLoop:
         self.run.times.mark(FILES)
         self.run.handover.to_samplers(self.weights, self.state.version)
         self.run.times.mark(WEIGHTS)
+
+    def _run_pilot_if_due(self) -> None:
+        """Run the pilot, and adopt its completion limit. Only the requests for training and the export depend on it."""
+        if self.state.step == 0 and is_pilot_due(self.config):
+            run_pilot(self.run, self.rollout, self.log)
+            self.config = self.scheduler.config = self.run.config
+            self.state = replace(self.state, identity_hash=config_identity_hash(self.config))
 
     def _evaluate_and_call_back(self, metrics: Mapping[str, float]) -> None:
         """Evaluate if that is due, and pass the finished step to the user's callbacks, even if the run is stopping."""

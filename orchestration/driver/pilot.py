@@ -1,27 +1,120 @@
-"""Reads the base model's evaluation as a pilot, which shows whether the vote has anything to work with."""
+"""Looks at the base model's completions before training, to see whether the vote has anything to work with.
+
+With `run.auto`, a few dozen completions come first. They give the completion limit, an estimate of the run's time and
+early warnings. The base model's evaluation follows in every run, and is large enough to judge the majorities.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 
+from quorum.configs.choices import describe_choices
 from quorum.configs.run_sections import RunSection
 from quorum.configs.schema import RunConfig
 from quorum.errors import NothingToLearn
-from quorum.types import Outcome, Tally
-from quorum.voting.rewards.rewards import earns_without_label
+from quorum.types import GroupKey, Outcome, Role, Tally
+from quorum.utils.progress import format_duration
+from quorum.voting.rewards.reward_functions import load_functions
 
 from ..guard.probe_set import majority_texts
-from ..setup.evaluation_passes import MIN_COMPLETIONS
+from ..monitoring.display import LASTING, LOG_ONLY
+from ..records.choice_files import logged_choices
+from ..records.group_table import list_group_files
+from ..records.log_client import WriteAheadLog
+from ..setup.choosers.token_limits import UNTIL_PILOT, has_pilot, limits_after_pilot
+from ..setup.evaluation_passes import MIN_COMPLETIONS, evaluated_prompts
+from ..setup.sampling import train_sampling
+from .groups.group_state import Group
+from .groups.rollout_manager import RolloutManager
+from .pilot_times import PilotTimes
+from .run import Run
 
 _LOG = logging.getLogger(__name__)
 
+NUM_PROMPTS = 16
+GROUP_SIZE = 2
+"""Lengths differ more between prompts than within a group, so the pilot's groups are small."""
+MANY = 0.15
 MOST = 0.5
+CLEARLY_MOST = 0.75
+"""The fraction of a few dozen completions that is conclusive without the evaluation."""
 ALMOST_NONE = 0.05
 MIN_PROMPTS_FOR_LENGTH = 4
 MANY_PROMPTS = 100
 """If this many prompts have no majority at all, that is conclusive for any group size."""
+_FORMAT_ADVICE = (
+    "Ask for an answer format with data.prompt_suffix, or set voting.extractor to the format that the model uses."
+)
+
+
+def is_pilot_due(config: RunConfig) -> bool:
+    """Return whether the run has a pilot, and has stored no later completions."""
+    return has_pilot(config) and all(file.role is Role.PILOT for file in list_group_files(config.run_path))
+
+
+def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
+    """Generate the pilot's completions and act on them. This can lower the completion limit in `run.config`."""
+    groups = _generate(run, rollout, log)
+    receipts = [group.receipt for group in groups if group.receipt is not None]
+    lengths = [length for receipt in receipts for length in receipt.lengths]
+    if not lengths:  # The samplers failed on every prompt.
+        return
+    plan = run.actors.plan
+    if any(choice.reason == UNTIL_PILOT for choice in logged_choices(run.run_dir.path, run.config)):
+        choices = limits_after_pilot(run.config.rollout.max_completion_tokens, lengths, plan.device)
+        run.settings.choose(*choices)
+        _LOG.info(" ".join(describe_choices(choices)), extra=LOG_ONLY)
+    config = run.config
+    check_first_completions(config, [group.collected_tally for group in groups])
+
+    seconds = max(receipt.seconds for receipt in receipts)
+    times = PilotTimes(config, plan, [len(group.prompt.token_ids) for group in groups], lengths, seconds)
+    num_held_out = len(evaluated_prompts(config, run.checked.evaluation))
+    left = run.display.expect(times.step_seconds(), times.evaluation_seconds(num_held_out))
+    _LOG.info(
+        f"pilot            {sum(lengths) / len(lengths):,.0f} tokens per completion, limit "
+        f"{config.rollout.max_completion_tokens:,}; the run needs roughly {format_duration(left)}",
+        extra=LASTING,
+    )
+
+
+def _generate(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> list[Group]:
+    """Generate and store the base model's completions for prompts from all parts of the training data."""
+    prompts = run.checked.train.prompts
+    sampling = replace(train_sampling(run.config), num_completions=GROUP_SIZE)
+    requests = [
+        rollout.request(GroupKey(0, Role.PILOT, index), prompts[index * len(prompts) // NUM_PROMPTS], sampling, 0)
+        for index in range(NUM_PROMPTS)
+    ]
+    run.display.phase("pilot", f"{NUM_PROMPTS * GROUP_SIZE} completions of the base model")
+    # An engine's first request is slow, which would inflate the estimate of the whole run.
+    brief = replace(sampling, max_completion_tokens=min(2, sampling.max_completion_tokens))
+    warm_up = [GroupKey(0, Role.PILOT, NUM_PROMPTS + index) for index in range(run.actors.plan.num_samplers)]
+    rollout.run([rollout.request(key, prompts[0], brief, 0) for key in warm_up], step=0)
+    groups = rollout.run(requests, step=0)
+    log.close_step(0, 0, Role.PILOT, groups, dropped=warm_up)
+    log.flush()
+    return groups
+
+
+def check_first_completions(config: RunConfig, tallies: Sequence[Tally]) -> None:
+    """Warn if many of the pilot's completions are cut off or have no answer. Stop if nearly all are cut off."""
+    outcomes = [outcome for tally in tallies for outcome in tally.outcomes]
+    num_cut_off, num_unparsed = outcomes.count(Outcome.TRUNCATED), outcomes.count(Outcome.UNPARSED)
+    limit = config.rollout.max_completion_tokens
+    truncation = _describe_truncation("rollout.max_completion_tokens", limit, num_cut_off, len(outcomes))
+    if num_cut_off > CLEARLY_MOST * len(outcomes):
+        _stop_or_warn(config, truncation)
+    elif num_cut_off > MANY * len(outcomes):
+        _LOG.warning(f"warning: Training will favor short completions. {truncation}")
+    if num_unparsed + num_cut_off > MOST * len(outcomes) and num_unparsed > MANY * len(outcomes):
+        _LOG.warning(
+            f"warning: {num_unparsed + num_cut_off} of the pilot's {len(outcomes)} completions contain no answer. The "
+            f"vote will mostly teach the answer format, and the answers can get worse meanwhile. {_FORMAT_ADVICE}"
+        )
 
 
 def check_pilot(config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int]) -> None:
@@ -31,18 +124,26 @@ def check_pilot(config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[i
         tallies: the vote counts of the base model's answers to each held-out prompt.
         lengths: the number of tokens in each of those completions.
     """
-    if config.run.mode != "train" or any(earns_without_label(tally, config.voting) for tally in tallies):
+    if config.run.mode != "train":
         return
-    problem = _length_problem(config, tallies, lengths) or _majority_problem(config, tallies)
-    if not problem:
-        return
+    if problem := _length_problem(config, tallies, lengths) or _majority_problem(config, tallies):
+        _stop_or_warn(config, problem)
+
+
+def _stop_or_warn(config: RunConfig, problem: str) -> None:
     # The default of the setting exceeds the steps of a very short run, which must not count as an override.
     override = max(config.run.num_steps, RunSection.model_fields["max_empty_steps"].default) + 1
-    if config.run.auto and config.run.max_empty_steps < override:
+    if config.run.auto and config.run.max_empty_steps < override and not _has_reward_without_label(config):
         raise NothingToLearn(
             f"The run stopped before training. {problem} To train anyway, set run.max_empty_steps={override}."
         )
     _LOG.warning(problem)
+
+
+def _has_reward_without_label(config: RunConfig) -> bool:
+    """Return whether a completion can earn a reward even if its group has no majority."""
+    needs_label = {"vote", *(one.name for one in load_functions(config.voting) if one.needs_label)}
+    return any(term.weight and term.key not in needs_label for term in config.voting.rewards)
 
 
 def _length_problem(config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int]) -> str:
@@ -54,9 +155,13 @@ def _length_problem(config: RunConfig, tallies: Sequence[Tally], lengths: Sequen
         num_cut_off = max(num_cut_off, sum(length > limit for length in lengths))
     if len(tallies) < MIN_PROMPTS_FOR_LENGTH or num_cut_off <= MOST * len(lengths):
         return ""
+    return _describe_truncation(setting, limit, num_cut_off, len(lengths))
+
+
+def _describe_truncation(setting: str, limit: int, num_cut_off: int, num_completions: int) -> str:
     return (
-        f"The limit of {limit:,} tokens cuts off {num_cut_off:,} of the base model's {len(lengths):,} completions on "
-        f"the held-out prompts, so they cannot vote. Start a new run with {setting}={4 * limit}. If the answer comes "
+        f"The limit of {limit:,} tokens cuts off {num_cut_off:,} of the base model's {num_completions:,} completions, "
+        f"so they cannot vote. Start a new run with {setting}={4 * limit}. If the answer comes "
         "first in a completion, set voting.truncated=vote instead."
     )
 
@@ -76,10 +181,7 @@ def _majority_problem(config: RunConfig, tallies: Sequence[Tally]) -> str:
     answered = sum(sum(tally.sizes) for tally in votes) / (size * len(votes))
     problem = f"Only {num_decided:,} of {len(votes):,} held-out prompts have a majority among {size} completions."
     if answered < MOST:
-        return (
-            f"{problem} An answer was found in {answered:.0%} of the completions. Ask for an answer format with "
-            "data.prompt_suffix, or set voting.extractor to the format that the model uses."
-        )
+        return f"{problem} An answer was found in {answered:.0%} of the completions. {_FORMAT_ADVICE}"
     larger = max(4 * size, config.rollout.completions_per_prompt)
     return (
         f"{problem} Use a stronger model, or start a new run with rollout.completions_per_prompt={larger} "

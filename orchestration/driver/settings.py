@@ -60,7 +60,7 @@ class RunSettings:
         self._run_dir = run_dir
         self._checked = checked
         self.config = effective_config(stored, run_dir.path)
-        """The effective configuration. It changes only between attempts."""
+        """The effective configuration. It changes only between attempts, and after the pilot."""
 
     def refresh(self) -> None:
         """Derive the effective configuration again, for example after the collapse guard has switched the labels."""
@@ -73,9 +73,9 @@ class RunSettings:
     def choose(self, *choices: Choice) -> None:
         """Change settings for the rest of the run, as if the user had resumed with those overrides."""
         self._stored = with_choices(self._stored, choices)
-        append_choices(self._run_dir.path, choices)
         for choice in choices:
             self._run_dir.store_config(self._stored, choice.override)
+        append_choices(self._run_dir.path, choices)
         self.refresh()
 
     @property

@@ -159,6 +159,11 @@ class Display(Heartbeat):
             self._cleanup.enter_context(self._training)
         self._training.begin_attempt(steps_done, num_evaluation_prompts)
 
+    def expect(self, step_seconds: float, evaluation_seconds: float) -> float:
+        """Assume these durations until a step has been timed, and return the run's seconds left."""
+        self._training.expect(step_seconds, evaluation_seconds)
+        return self._training.seconds_left() or 0.0
+
     def tick(self) -> None:
         """Write the progress to each place where it is due: the plain output, `run.log` and the progress file."""
         now = time.monotonic()

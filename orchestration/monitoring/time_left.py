@@ -39,6 +39,7 @@ class TrainingTask(Task):
         self._saves: deque[float] = deque(maxlen=RECENT_PAUSES)
         self._steps_in_attempt = 0
         self._num_evaluation_prompts = 0
+        self._expected_step = self._expected_evaluation = 0.0
         # The monotonic time at which the next step should end, and the seconds needed after that. Other threads read
         # the pair, so it is replaced as a whole.
         self._forecast: tuple[float, float] | None = None
@@ -56,6 +57,11 @@ class TrainingTask(Task):
         self._steps_in_attempt = 0
         self._num_evaluation_prompts = num_evaluation_prompts
         self._advance(steps_done)
+
+    def expect(self, step_seconds: float, evaluation_seconds: float) -> None:
+        """Assume these durations until a step has been timed."""
+        self._expected_step, self._expected_evaluation = step_seconds, evaluation_seconds
+        self._advance(self.done)
 
     def finish_step(self, steps_done: int, values: Mapping[str, float]) -> None:
         """Update the estimate with a step's metrics, which also time any evaluation and checkpoint before the step."""
@@ -98,7 +104,7 @@ class TrainingTask(Task):
 
     def _advance(self, steps_done: int) -> None:
         self.update(steps_done)
-        if self._steps:
+        if self._steps or self._expected_step:
             later = self._seconds_after(steps_done + 1)
             self._forecast = time.monotonic() + self._seconds_after(steps_done) - later, later
 
@@ -115,7 +121,7 @@ class TrainingTask(Task):
         num_evaluations = 0 if config.run.mode == "rollout_only" else count(config.evaluation.every_steps)
         num_saves = max(count(config.checkpoint.every_steps), num_evaluations if config.checkpoint.keep_best else 0)
         return (
-            (self.total - steps_done) * _mean_step_seconds(self._steps)
+            (self.total - steps_done) * (_mean_step_seconds(self._steps) if self._steps else self._expected_step)
             + num_evaluations * self._evaluation_seconds()
             + (num_saves + 1) * fmean(self._saves or [0.0])  # The export counts as one checkpoint.
         )
@@ -124,6 +130,8 @@ class TrainingTask(Task):
         """Return the mean duration of an evaluation. If none was timed, assume the steps' time per completion."""
         if self._evaluations:
             return fmean(self._evaluations)
+        if not self._steps:
+            return self._expected_evaluation
         rollout = self._config.rollout
         per_evaluation = self._num_evaluation_prompts * self._config.evaluation.completions_per_prompt
         per_step = rollout.prompts_per_step * rollout.completions_per_prompt

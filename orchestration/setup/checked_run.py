@@ -38,7 +38,9 @@ def check_run(
 ) -> CheckedRun:
     """Resolve a run for the detected hardware, and check it. See `resolve` for the arguments."""
     with gc_reduced():  # The checks import PyTorch and transformers.
-        run = resolve(source, overrides, resume=resume, with_learner=purpose != "evaluate")
+        run = resolve(
+            source, overrides, resume=resume, with_learner=purpose != "evaluate", with_pilot=purpose == "train"
+        )
         checked = preflight(run, purpose)
     notes = resume_notes(run.resumed, run.config, checked.prompts_hash) if run.resumed else []
     if purpose == "train":

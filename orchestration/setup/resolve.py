@@ -21,7 +21,7 @@ from .choosers.evaluation_schedule import choose_evaluation
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
 from .choosers.memory import choose_checkpointing, choose_cpu_cache, choose_for_unknown_gpus, choose_memory_settings
 from .choosers.speed import choose_fastest_layout
-from .choosers.token_limits import choose_token_limits
+from .choosers.token_limits import choose_token_limits, choose_upper_limit
 from .choosers.training import (
     choose_equivalence,
     choose_large_batch,
@@ -84,6 +84,7 @@ def resolve(
     resume: str | Path | None = None,
     with_learner: bool = True,
     keep_placement: bool = False,
+    with_pilot: bool = False,
 ) -> ResolvedRun:
     """Load a configuration and choose its unset settings. Raise ConfigError if it cannot be loaded.
 
@@ -94,6 +95,7 @@ def resolve(
         resume: the name, directory or URL of the run to resume. That run keeps its stored choices.
         with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
         keep_placement: True to change the split of the GPUs and the tensor parallel size only if memory requires it.
+        with_pilot: True for a training run, whose pilot can lower the completion limit. It starts from an upper limit.
     """
     if resume is not None:
         given, path = resumed_config(source, overrides, resume)
@@ -120,6 +122,8 @@ def resolve(
         for choose, scope in RESUME_CHOOSERS if path else CHOOSERS:
             if config.run.auto in scope:
                 choose(draft)
+        if with_pilot and not path:
+            choose_upper_limit(draft)
     except (QuorumError, ImportError) as error:
         failure = error
     choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]

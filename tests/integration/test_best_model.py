@@ -53,8 +53,10 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(SimulatedRank, "load", noting_load)
     monkeypatch.setattr(SimulatedRank, "export", noting_export)
 
-    def run(policy, *overrides, truth=None, name="run", stop_at=None):
+    def run(policy, *overrides, truth=None, name="run", stop_at=None, limit=32, limits=None):
         def complete(engine, request, index, version):
+            if limits is not None:
+                limits.add((request.key.role, request.sampling.max_completion_tokens))
             number = int("".join(filter(str.isdigit, request.prompt.text)))
             engine._options = FakeOptions(answers=(policy(number, index, version),))
             return FakeEngine._create_completion(engine, request, index, version)
@@ -69,7 +71,8 @@ def run(tmp_path, monkeypatch):
             (tmp_path / f"{file}.jsonl").write_text("\n".join(map(json.dumps, rows)))
         words = [f"run.dir={tmp_path / name}", f"model.path={tmp_path}/model", "run.num_steps=4"]
         words += [f"data.train.0.path={tmp_path}/train.jsonl", f"evaluation.data.0.path={tmp_path}/eval.jsonl"]
-        words += ["rollout.prompts_per_step=2", "rollout.completions_per_prompt=4", "rollout.max_completion_tokens=32"]
+        words += ["rollout.prompts_per_step=2", "rollout.completions_per_prompt=4"]
+        words += [f"rollout.max_completion_tokens={limit}"] if limit else []
         words += ["evaluation.every_steps=1", "checkpoint.keep=1", "learner.skip.zero_gradient=false"]
         words += ["voting.equivalence=exact", "report.tensorboard=false", f"report.audit={truth is not None}"]
         with node_of(SMALL, "h100", 1).running():
@@ -160,3 +163,30 @@ def test_a_failed_pilot_stops_before_training(run, tmp_path, policy, advice):
 def test_an_override_or_another_preset_only_gets_a_warning(run, overrides):
     result = run(lambda number, index, _: "." * 99 * index + r"\boxed{1}", *overrides)
     assert result.num_steps == 4 and "so they cannot vote" in (result.path / "run.log").read_text()
+
+
+@pytest.mark.all
+def test_a_clear_failure_stops_before_the_evaluation(run, tmp_path):
+    with pytest.raises(NothingToLearn, match=r"32 of .* 32 .* rollout.max_completion_tokens=128"):
+        run(lambda *_: "." * 99)
+    assert [file.name.partition("-")[0] for file in (tmp_path / "run/groups").iterdir()] == ["pilot"]
+
+
+@pytest.mark.all
+def test_the_pilot_lowers_the_limit_once_whenever_the_run_is_stopped(run):
+    signals = [signal.SIGTERM]
+
+    def stops_in_pilot(number, index, version):
+        if signals:
+            os.kill(os.getpid(), signals.pop())
+        return "1"
+
+    first, resumed = set(), set()
+    with pytest.raises(Interrupted):
+        run(stops_in_pilot, limit=None)
+    with pytest.raises(Interrupted):
+        run(improves_then_collapses, limit=None, limits=first, stop_at=1)
+    result = run(improves_then_collapses, "guard.on_alarm=[]", limit=None, limits=resumed)
+    assert resumed == {(Role.TRAIN, 1024), (Role.EVAL, 3072), (Role.GREEDY, 3072)}
+    assert first == {(Role.PILOT, 2), (Role.PILOT, 3072), *resumed}
+    assert RunReader(result.path).selection.candidates == [0, 1, 2, 3, 4]

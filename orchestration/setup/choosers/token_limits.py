@@ -3,17 +3,31 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
+from quorum.configs.choices import Choice
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.data.prompts.loading import PromptSet
+from quorum.errors import ConfigError
 
+from ...cluster.resources import started_teacher
+from ...planning.capacity import is_negligible
+from ...planning.gpu_budget import kv_bytes_per_token
+from ...planning.memory import FLOAT, GIB
+from ..checks.model_checks import check_same_rope
 from ..prompt_survey import expects_thinking
 from .draft import COMPLETION, PROMPT, Draft
 
 ANSWER_TOKENS = {"cpu": 256, "cuda": 1024}
 THINKING_TOKENS = {"cpu": 2048, "cuda": 4096}
 ROUNDING_TOKENS = 64
+GROWTH = 3
+"""The factor by which completions can grow during training."""
+EVALUATION_LIMIT = "evaluation.max_completion_tokens"
+UNTIL_PILOT = "this upper limit fits, and the pilot may lower it"
+"""The reason of a provisional limit. A run that resumes before its pilot recognizes the limit by this text."""
 
 
 def thinking_notes(config: RunConfig, prompts: PromptSet, tokenizer: Any) -> list[str]:
@@ -50,3 +64,54 @@ def choose_token_limits(draft: Draft) -> None:
     if prompt > 1:
         reason = f"the longest usable prompt has {survey.longest:,} tokens" if prompt > usual else short_context
         draft.propose({PROMPT: prompt}, reason)
+
+
+def choose_upper_limit(draft: Draft) -> None:
+    """Raise the completion limit as far as the other choices allow, so that the pilot only ever has to lower it."""
+    config = draft.config
+    if not draft.are_unset(COMPLETION, EVALUATION_LIMIT) or not has_pilot(config) or _workers_use_limit(config):
+        return
+    for factor in range(GROWTH, 1, -1):
+        values = {COMPLETION: factor * config.rollout.max_completion_tokens}
+        if _fits(draft, changed(config, values)):
+            draft.propose(values, UNTIL_PILOT)
+            return
+
+
+def has_pilot(config: RunConfig) -> bool:
+    return config.run.auto and config.run.mode == "train" and bool(config.evaluation.data)
+
+
+def _workers_use_limit(config: RunConfig) -> bool:
+    """Return whether the loss or a teacher depends on the limit, which then cannot change once the workers run."""
+    learner = config.learner
+    scales_loss = learner.aggregation == "sequence_constant" and not learner.aggregation_length
+    return scales_loss or learner.overlong.penalty_tokens > 0 or started_teacher(config) is not None
+
+
+def _fits(draft: Draft, longer: RunConfig) -> bool:
+    """Return whether `longer` fits the context and the memory, without changing the position encoding."""
+    if longer.data.max_prompt_tokens + longer.rollout.max_completion_tokens > draft.context:
+        return False
+    try:
+        check_same_rope(draft.config, longer, "train")
+    except ConfigError:
+        return False
+    if draft.limit is None:
+        return is_negligible(draft.model.num_parameters)
+    if draft.machine.device == "cpu":
+        per_token = kv_bytes_per_token(draft.limit.shape, longer.rollout.tensor_parallel_size, FLOAT)
+        if (longer.max_model_len + ROUNDING_TOKENS) * per_token > longer.cluster.kv_cache_gib * GIB:
+            return False
+    return draft.limit.fits(longer)
+
+
+def limits_after_pilot(upper: int, lengths: Sequence[int], device: str) -> list[Choice]:
+    """Choose the final limits from the lengths of the pilot's completions. A few endless ones do not count."""
+    length = sorted(lengths)[math.ceil(0.9 * len(lengths)) - 1]
+    unit = ANSWER_TOKENS[device]
+    limit = min(upper, unit * max(1, math.ceil(GROWTH * length / unit)))
+    choices = [Choice(COMPLETION, limit, f"90% of the pilot's completions have at most {length:,} tokens")]
+    if limit < upper:  # This also gives the engines of a resumed run the context that they have now.
+        choices.append(Choice(EVALUATION_LIMIT, upper, "evaluations keep the upper limit"))
+    return choices

@@ -191,3 +191,11 @@ def test_a_run_never_has_less_time_left_than_its_current_phase(clock):
         assert run.seconds_left() == 50
         phase.update(1)
         assert run.seconds_left() == pytest.approx(900)
+
+
+def test_the_pilots_estimate_holds_until_a_step_is_timed(clock):
+    task = TrainingTask(CONFIG)
+    task.expect(step_seconds=10, evaluation_seconds=50)
+    assert task.seconds_left() == 1000 + 11 * 50
+    task.finish_step(1, step(evaluation=300))
+    assert task.seconds_left() == 9900 + 10 * 300

@@ -49,16 +49,19 @@ def words_for(folder: Path, context: int = 256, template: str = "", terms: int =
     ("files", "overrides", "limits"),
     [
         ({}, [], (64, 192)),
-        ({"context": 32768, "template": THINKING}, [], (1024, 2048)),
+        ({"context": 32768, "template": THINKING}, [], (1024, 6144)),
         *others(
             ({}, ["rollout.max_completion_tokens=24"], (232, 24)),
             ({}, ["data.max_prompt_tokens=16"], (16, 240)),
             ({}, ["rollout.max_model_len=128"], (64, 64)),
-            ({"context": 32768, "terms": 1000}, [], (2048, 256)),
+            ({"context": 32768, "terms": 1000}, [], (2048, 768)),
+            ({"context": 1600}, [], (1024, 512)),
+            ({"context": 32768}, ["learner.overlong.penalty_tokens=8"], (1024, 256)),
+            ({"context": 32768}, ["learner.aggregation=sequence_constant"], (1024, 256)),
             (
                 {"context": 32768, "template": THINKING},
                 ["data.chat_template_kwargs.enable_thinking=false"],
-                (1024, 256),
+                (1024, 768),
             ),
         ),
     ],
@@ -157,7 +160,8 @@ def test_balanced_vote_keeps_the_usual_batch_on_a_large_gpu(tmp_path, monkeypatc
 def test_small_gpu_gets_lora_as_a_choice_in_the_plan_and_as_advice(tmp_path, monkeypatch):
     words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 24564, 64)]
     room = Hardware(gpus=1, gpu_bytes=24564 << 20)
-    assert resolve("auto", words, Machine.of(room)).choices == check_run("auto", words).choices
+    *choices, upper_limit = check_run("auto", words).choices
+    assert resolve("auto", words, Machine.of(room)).choices == choices and upper_limit.value == 3072
     with pytest.raises(ResourceError, match=r"rank=16 learner.learning_rate=5e-05.*offload") as refused:
         check_run("stable", words, None)
     check_run("stable", words + str(refused.value).partition("LoRA (")[2].partition(")")[0].split(), None)
@@ -293,3 +297,11 @@ def test_resume_keeps_the_stored_values_after_the_preset_has_changed(tmp_path):
     for source, overrides in ((file, []), ("auto", [f"learner.max_update_kl={todays}"])):
         with pytest.raises(ConfigError, match=r"different values for learner\.max_update_kl,"):
             resolve(source, overrides, resume=stored.run_path)
+
+
+@pytest.mark.all
+def test_the_upper_limit_needs_room_in_the_kv_cache(tmp_path, monkeypatch):
+    """The model needs 56 KiB per token, so this cache holds 1,685 tokens."""
+    monkeypatch.setattr("quorum.orchestration.planning.capacity.memory_bytes", lambda: (99e9, 99e9))
+    run = resolve("auto", [*published(tmp_path, SMALL), "cluster.kv_cache_gib=0.09"], with_pilot=True)
+    assert run.config.max_model_len == 1024 + 512

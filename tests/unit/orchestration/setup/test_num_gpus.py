@@ -118,7 +118,9 @@ def test_pods_without_rdma_reduce_gradients_only_once_per_update(on, has_rdma):
 )
 def test_plan_and_dry_run_choose_the_same(on, capsys, preset, given, model, device, mib, gpus, network):
     def choices(text):
-        return [line.partition("Quorum has set")[2] for line in text.splitlines() if "Quorum has set" in line]
+        lines = [line.partition("Quorum has set")[2] for line in text.splitlines() if "Quorum has set" in line]
+        # A plan has no pilot, so it keeps the usual completion limit.
+        return [line for line in lines if not line.startswith(" rollout.max_completion_tokens=")]
 
     words = [*on(gpus_of(device, mib, gpus, has_nvlink=device != "l4", has_rdma=not network), model), *given]
     sizes = {"gpu_memory": (mib << 20) / 1e9, "gpus_per_node": min(gpus, 8), "host_memory": 2000}
