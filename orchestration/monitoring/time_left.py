@@ -17,6 +17,8 @@ RECENT_STEPS = 20
 """The number of steps that are averaged. Older steps are ignored, because completion lengths change in training."""
 RECENT_PAUSES = 3
 """The number of evaluations, and of checkpoints, that are averaged."""
+MIN_BOUND_SHARE = 0.25
+"""A phase's upper bound on its time counts once this fraction is done. Before that, it can be far too high."""
 USUAL_RATIO = 1.3
 """Generation times that differ by more than this factor are attributed to warm-up or to other hardware."""
 
@@ -75,6 +77,7 @@ class TrainingTask(Task):
         left = max(0.0, next_step_ends - time.monotonic()) + later_seconds
         tasks = open_tasks()
         phases = tasks[tasks.index(self) + 1 :] if self in tasks else []
+        phases = [phase for phase in phases if not phase.is_upper_bound or phase.share >= MIN_BOUND_SHARE]
         return max([left, *(phase.seconds_left() or 0.0 for phase in phases)])
 
     def _measure(self, values: Mapping[str, float]) -> None:

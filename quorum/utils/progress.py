@@ -64,9 +64,16 @@ class Task:
     def describe(self) -> str:
         """Return a text such as "3/12 runs, about 5 min left"."""
         parts = [f"{self.done:,}/{self.total:,} {self.unit}", self.note]
-        if left := self.seconds_left():
+        if (left := self.seconds_left()) and not self._is_loose_bound(left):
             parts.append(f"{'up to' if self.is_upper_bound else 'about'} {format_duration(left)} left")
         return ", ".join(filter(None, parts))
+
+    def _is_loose_bound(self, seconds: float) -> bool:
+        """Return whether `seconds` is only an upper bound, and the enclosing task expects to end sooner."""
+        tasks = open_tasks()
+        if not self.is_upper_bound or self not in tasks[1:]:
+            return False
+        return (tasks[tasks.index(self) - 1].seconds_left() or seconds) < seconds
 
 
 def track(items: Sequence[T], unit: str, cost: Callable[[T], float] = lambda item: 1.0) -> Iterator[T]:

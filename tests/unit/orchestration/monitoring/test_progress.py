@@ -191,6 +191,10 @@ def test_a_run_never_has_less_time_left_than_its_current_phase(clock):
         assert run.seconds_left() == 50
         phase.update(1)
         assert run.seconds_left() == pytest.approx(900)
+        phase.is_upper_bound = True
+        assert describe_tasks() == ["1/10 completions", "100/100 steps, about 50 s left"]
+        phase.update(1, share=0.5)
+        assert describe_tasks() == ["1/10 completions, up to 100 s left", "100/100 steps, about 100 s left"]
 
 
 def test_the_pilots_estimate_holds_until_a_step_is_timed(clock):
