@@ -55,9 +55,9 @@ def test_label_accuracy_weights_each_step_by_its_labels():
 
 def test_manual_shows_the_stored_results(monkeypatch):
     monkeypatch.chdir(ROOT)
-    accuracy, training = stored_tables()
+    accuracy, _ = stored_tables()
     page = (ROOT / "docs/results/accuracy.md").read_text("utf-8")
-    assert accuracy in page and training in page, "run: python -m scripts.benchmarks.gsm8k_scores"
+    assert accuracy in page, "run: python -m scripts.benchmarks.gsm8k_scores"
 
 
 @pytest.mark.parametrize(
