@@ -58,6 +58,8 @@ def _is_listening(address: str) -> bool:
 
             address = get_ray_address_from_environment(address, None)
         url = urlsplit(address if "://" in address else f"//{address}")
+        if url.scheme in ("http", "https"):  # RAY_ADDRESS names the job server, as it does for `quorum stop`.
+            return False
         if url.port is not None:
             socket.create_connection((url.hostname, url.port), timeout=CONNECT_SECONDS).close()
     except (OSError, ImportError, ValueError):

@@ -56,6 +56,12 @@ def test_only_a_stored_address_without_a_cluster_is_replaced(tmp_path, head, add
     assert addresses(run) == {stored}
 
 
+def test_the_job_servers_address_does_not_count_as_the_cluster(tmp_path, head, address, monkeypatch):
+    head.listen()
+    monkeypatch.setenv("RAY_ADDRESS", f"http://{address}")
+    assert addresses(start(tmp_path, "auto", "cluster.device=cpu")) == {"local"}
+
+
 @pytest.mark.all
 def test_job_uses_its_own_cluster_if_the_stored_one_has_ended(tmp_path, head, address, monkeypatch):
     run = start(tmp_path, address, "cluster.device=cpu")
