@@ -37,10 +37,13 @@ def check_run(
     overrides: Sequence[str] = (),
     resume: str | Path | None = None,
     purpose: Purpose = "train",
+    *,
+    with_pilot: bool = False,
 ) -> CheckedRun:
     """Resolve a run for the detected hardware, and check it. See `resolve` for the arguments."""
+    with_pilot = with_pilot or purpose == "train"
     with gc_reduced():  # The checks import PyTorch and transformers.
-        run = resolve(source, overrides, resume=resume, with_learner=purpose != "evaluate")
+        run = resolve(source, overrides, resume=resume, with_learner=purpose != "evaluate", with_pilot=with_pilot)
         checked = preflight(run, purpose)
     notes = resume_notes(run.resumed, run.config, checked.prompts_hash) if run.resumed else []
     if purpose == "train":

@@ -27,7 +27,7 @@ from .choosers.memory import (
     choose_memory_settings,
 )
 from .choosers.speed import choose_fastest_layout
-from .choosers.token_limits import choose_token_limits
+from .choosers.token_limits import choose_token_limits, choose_upper_limit
 from .choosers.training import (
     choose_equivalence,
     choose_large_batch,
@@ -79,6 +79,8 @@ class ResolvedRun:
     """The directory of the resumed run, or None for a new run."""
     error: QuorumError | ImportError | None = None
     """The error that left the choices incomplete. The checks report it together with all other problems."""
+    usual_limit: int | None = None
+    """The completion limit for which the other settings were chosen, if the pilot may start from a higher one."""
 
     def require_complete(self) -> None:
         if self.error is not None:
@@ -93,6 +95,7 @@ def resolve(
     resume: str | Path | None = None,
     with_learner: bool = True,
     keep_placement: bool = False,
+    with_pilot: bool = False,
 ) -> ResolvedRun:
     """Load a configuration and choose its unset settings. Raise ConfigError if it cannot be loaded.
 
@@ -103,6 +106,7 @@ def resolve(
         resume: the name, directory or URL of the run to resume. That run keeps its stored choices.
         with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
         keep_placement: True to change the split of the GPUs and the tensor parallel size only if memory requires it.
+        with_pilot: True for a training run, whose pilot can lower the completion limit. It starts from an upper limit.
     """
     if resume is not None:
         given, path = resumed_config(source, overrides, resume)
@@ -124,12 +128,15 @@ def resolve(
     except ResourceError as error:
         return ResolvedRun(config, None, choices, path, error)
     draft = Draft(config, machine, with_learner=with_learner, keep_placement=keep_placement)
-    failure = None
+    failure = usual_limit = None
     try:
         for choose, scope in RESUME_CHOOSERS if path else CHOOSERS:
             if config.run.auto in scope:
                 choose(draft)
+        if with_pilot and not path:
+            usual_limit = draft.config.rollout.max_completion_tokens
+            choose_upper_limit(draft)
     except (QuorumError, ImportError) as error:
         failure = error
     choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
-    return ResolvedRun(with_choices(given, choices), machine, choices, path, failure)
+    return ResolvedRun(with_choices(given, choices), machine, choices, path, failure, usual_limit)

@@ -147,7 +147,7 @@ def _estimate(
 ) -> tuple[Estimate, list[Choice]]:
     from quorum.configs.choices import Choice
     from quorum.configs.safe_mode import with_safe_mode
-    from quorum.configs.sections import given_settings
+    from quorum.configs.sections import changed, given_settings
     from quorum.orchestration.planning.estimate import Planner, make_estimate
     from quorum.orchestration.planning.layout import COUNT_SETTINGS, WIDTH
     from quorum.orchestration.planning.shape import read_shape
@@ -165,9 +165,12 @@ def _estimate(
     choices: list[Choice] = []
     if measured_width and config.run.auto and given_settings(config).isdisjoint([WIDTH, *COUNT_SETTINGS]):
         choices.append(Choice(WIDTH, measured_width, "the rates were measured at that size"))
-    run = resolve(config, [choice.override for choice in choices], Machine.of(hardware), keep_placement=bool(rates))
+    overrides = [choice.override for choice in choices]
+    run = resolve(config, overrides, Machine.of(hardware), keep_placement=bool(rates), with_pilot=True)
     run.require_complete()
-    config = with_safe_mode(run.config)
+    config = with_safe_mode(changed(run.config, {"rollout.max_completion_tokens": run.usual_limit}))
+    if run.usual_limit != run.config.rollout.max_completion_tokens:
+        print_status(f"This plan assumes that the run's pilot chooses a limit of {run.usual_limit:,} tokens.")
     if config.run.auto and (conflicts := config.problems(is_final=True)):
         raise ConfigError(conflicts)
     if measured_width not in (None, config.rollout.tensor_parallel_size):
@@ -201,7 +204,7 @@ def _print_machine(config: str, overrides: Sequence[str]) -> None:
     from quorum.orchestration.setup.checked_run import check_run
     from quorum.orchestration.setup.plan_text import note_lines, plan_lines
 
-    run = check_run(config, overrides, purpose="preview")
+    run = check_run(config, overrides, purpose="preview", with_pilot=True)
     resolved, checked = run.config, run.checked
     for line in (*plan_lines(resolved, checked), *describe_choices(run.choices), *note_lines(resolved, checked)):
         print_escaped(line)

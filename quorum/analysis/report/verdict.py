@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
+from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 
 from ...registry import built_in_name
@@ -38,6 +39,8 @@ MAX_SOURCES_SHOWN = 6
 """The table has a row for each evaluation set if there are at most this many sets."""
 MIN_UNANSWERED = 0.01
 """The table gives details on missing answers if at least this fraction of the completions has no answer."""
+MIN_HEALTH_GAIN = 0.02
+"""A smaller gain in the label-free estimate is within its usual noise."""
 NEARLY_ALL = 0.9
 """The summary warns if the model gives the same answer to more than this fraction of the prompts."""
 MIN_PROMPTS_FOR_SAME_ANSWER = 10
@@ -56,6 +59,8 @@ class Verdict(NamedTuple):
     """The rows of a table with the columns of TABLE_HEAD."""
     notes: list[str]
     """Sentences that follow the table: its limits, and the command to run next."""
+    next_command: str = ""
+    """The command that the notes advise, if any."""
 
 
 def verdict(view: RunView, between: Between = None) -> Verdict:
@@ -68,15 +73,18 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     if found is not None and view.selection is not None and view.selection.step != found.last.step:
         opening.append(f"This section describes {found.last.model_name}, which was not exported.")
     review = describe_review(view.path)
+    command = ""
     if not view.evaluations:
         said = review or ["Accuracy is unknown because no evaluation was scored against ground truth."]
+        said += [] if found is None else _describe_gain_from_answering(view, found)
         if is_trained and not review:
             said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
             prompts = "" if view.config.evaluation.data else " --prompts FILE"
-            advice = f"To find out whether training helped, run `quorum review {shell_quote(view.path)}{prompts}`."
+            command = f"quorum review {shell_quote(view.path)}{prompts}"
+            advice = f"To find out whether training helped, run `{command}`."
             notes += [advice, "FILE must hold prompts that were not trained on."] if prompts else [advice]
         said += [] if found is None else [*_describe_changed_answers(found), *_describe_same_answer(found)]
-        return Verdict(opening + said, rows, notes)
+        return Verdict(opening + said, rows, notes, command)
     if found is None or (average := found.change("average")) is None:
         said = [_describe_single_evaluation(view)]
     else:
@@ -90,12 +98,16 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
         )
     notes += left_out_notes(view.evaluations[-1].get("num_unusable_references", 0))
     is_control = built_in_name("rule", view.config.voting.rule.name) in CONTROLS.values()
-    if is_trained and view.config.run.mode == "train" and not is_control:
+    newest = max(checkpoint_steps(view.path), default=0)
+    if found is None and newest > view.evaluations[-1]["step"]:
+        command = f"quorum export {shell_quote(view.path)} OUT --step {newest}"
+        notes.append(f"To judge the last checkpoint, run `{command}` and then `quorum eval` on OUT.")
+    elif is_trained and view.config.run.mode == "train" and not is_control:
+        command = f"quorum controls {shell_quote(view.path / 'config.yaml')}"
         notes.append(
-            "To see what training achieves without the vote, with format-only or random rewards, run "
-            f"`quorum controls {shell_quote(view.path / 'config.yaml')}`."
+            f"To see what training achieves without the vote, with format-only or random rewards, run `{command}`."
         )
-    return Verdict(opening + said + review, rows, notes)
+    return Verdict(opening + said + review, rows, notes, command)
 
 
 def describe_change(before: float, after: float, *, is_clear: bool = True) -> str:
@@ -173,6 +185,26 @@ def _describe_answering(found: EvaluationPair) -> list[str]:
         f"When it answers, it is right {words[right]} often."
         if right
         else "There is no clear change in how often its answers are right.",
+    ]
+
+
+def _describe_gain_from_answering(view: RunView, found: EvaluationPair) -> list[str]:
+    """Warn if the label-free estimate rose, but not among the completions that have an answer."""
+    answering = found.change("answered")
+    before, after = view.health.get(found.first.step), view.health.get(found.last.step)
+    if answering is None or answering.direction <= 0 or before is None or after is None or after <= before:
+        return []
+    # The estimate covers only the prompts that the earlier model answered at least once.
+    first, last = found.first.values["answered"], found.last.values["answered"]
+    covered = [name for name in last if first.get(name)]
+    if not covered:
+        return []
+    growth = sum(last[name] for name in covered) / sum(first[name] for name in covered)
+    if after > growth * before + MIN_HEALTH_GAIN:
+        return []
+    return [
+        f"Warning: the label-free estimate {describe_change(before, after)} only because the model answers more "
+        "often. Its answers may be worse than before."
     ]
 
 

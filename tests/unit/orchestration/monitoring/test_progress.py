@@ -182,3 +182,24 @@ def test_update_counts_this_steps_micro_batches_by_their_cost(clock, monkeypatch
     clock.now += 10
     learner._count_micro_batches(task, _micro_batch_costs(plan, CONFIG))
     assert task.describe() == "1/2 micro-batches, about 30 s left"
+
+
+def test_a_run_never_has_less_time_left_than_its_current_phase(clock):
+    with TrainingTask(CONFIG) as run, Task(10, "completions") as phase:
+        run.finish_step(100, step(evaluation=150))
+        clock.now += 100
+        assert run.seconds_left() == 50
+        phase.update(1)
+        assert run.seconds_left() == pytest.approx(900)
+        phase.is_upper_bound = True
+        assert describe_tasks() == ["1/10 completions", "100/100 steps, about 50 s left"]
+        phase.update(1, share=0.5)
+        assert describe_tasks() == ["1/10 completions, up to 100 s left", "100/100 steps, about 100 s left"]
+
+
+def test_the_pilots_estimate_holds_until_a_step_is_timed(clock):
+    task = TrainingTask(CONFIG)
+    task.expect(step_seconds=10, evaluation_seconds=50)
+    assert task.seconds_left() == 1000 + 11 * 50
+    task.finish_step(1, step(evaluation=300))
+    assert task.seconds_left() == 9900 + 10 * 300
