@@ -333,7 +333,7 @@ class _Loader:
                 )
             raise DataError(
                 f"{row.where}: the id {row_key(row, source)!r} occurs twice, first at {first}. Give each row a unique "
-                "id, or set columns.id=COLUMN with another column."
+                "id, or set columns.id=COLUMN to use another column."
             )
 
     def _fits(self, row: Row, lengths: Sequence[int]) -> bool:

@@ -141,7 +141,7 @@ def prompt_columns(source: DataSource) -> frozenset[str]:
         if fold(name) in answers:
             raise DataError(
                 f"{source.path}: columns.{role} names the answer column {name!r}, but answers must stay out of the "
-                f"data that training sees. Set columns.{role}=COLUMN with another column."
+                f"data that training sees. Set columns.{role}=COLUMN to use another column."
             )
     return top_level(
         [*roles.values(), DATA_SOURCE_COLUMN, *PICTURE_COLUMNS, *_companion_columns(source.columns.prompt)]
@@ -245,7 +245,7 @@ def row_key(row: Row, source: DataSource) -> str:
     if isinstance(value, bool) or not isinstance(value, (str, int)):
         raise DataError(
             f"{row.where}: the id column {source.columns.id!r} must be a string or an integer, got {value!r}. Correct "
-            "this row, or set columns.id=COLUMN with another column."
+            "this row, or set columns.id=COLUMN to use another column."
         )
     return str(value)
 
@@ -269,7 +269,7 @@ def data_source_name(row: Row, source: DataSource) -> str:
     if not isinstance(value, str) or not value:
         raise DataError(
             f"{row.where}: the name in the data source column must be a non-empty string, got {value!r}. Correct this "
-            "row, or set columns.data_source=COLUMN with another column."
+            "row, or set columns.data_source=COLUMN to use another column."
         )
     return value
 

@@ -24,7 +24,7 @@ from ..monitoring.display import LASTING, LOG_ONLY
 from ..records.choice_files import logged_choices
 from ..records.group_table import list_group_files
 from ..records.log_client import WriteAheadLog
-from ..setup.choosers.token_limits import UNTIL_PILOT, has_pilot, limits_after_pilot
+from ..setup.choosers.token_limits import EVALUATION_LIMIT, UNTIL_PILOT, has_pilot, limits_after_pilot
 from ..setup.evaluation_passes import MIN_COMPLETIONS, evaluated_prompts
 from ..setup.sampling import train_sampling
 from .groups.group_state import Group
@@ -51,7 +51,7 @@ _FORMAT_ADVICE = (
 
 
 def is_pilot_due(config: RunConfig) -> bool:
-    """Return whether the run has a pilot, and has stored no later completions."""
+    """Return whether the run has a pilot, and has not begun to evaluate or train."""
     return has_pilot(config) and all(file.role is Role.PILOT for file in list_group_files(config.run_path))
 
 
@@ -65,6 +65,8 @@ def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
     plan = run.actors.plan
     if any(choice.reason == UNTIL_PILOT for choice in logged_choices(run.run_dir.path, run.config)):
         choices = limits_after_pilot(run.config.rollout.max_completion_tokens, lengths, plan.device)
+        if run.config.evaluation.max_completion_tokens is not None:  # The user has set it in a resume.
+            choices = [choice for choice in choices if choice.setting != EVALUATION_LIMIT]
         run.settings.choose(*choices)
         _LOG.info(" ".join(describe_choices(choices)), extra=LOG_ONLY)
     config = run.config

@@ -125,7 +125,7 @@ def with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher 
         return teacher
     section = config.model.with_path(teacher.model)
     check_fit(config.model_copy(update={"model": section}), check_model_dir(section))
-    check_no_adapter(section)
+    check_no_adapter(section, is_trained=False)
     tokenizer = load_tokenizer(section)
     check_tools(config, tokenizer)
     prompts = load_run_prompts(config, config.data.train, tokenizer)

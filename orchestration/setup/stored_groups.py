@@ -97,6 +97,17 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
     return GroupSource(path, tuple(places), PromptSet(tuple(prompts)), first.content_hash(), tuple(weights))
 
 
+def stored_completion_limit(config: RunConfig) -> int | None:
+    """Return the completion limit of the run that `data.groups` names, or None if it is unknown."""
+    if config.data.groups is None:
+        return None
+    try:
+        path = _folder(config.data.groups)
+    except DataError:  # The checks report a missing run.
+        return None
+    return stored_config(path).rollout.max_completion_tokens if (path / "config.yaml").is_file() else None
+
+
 def _folder(name: str) -> Path:
     for candidate in (Path(name), Path("runs") / name):
         if (candidate / "groups").is_dir():

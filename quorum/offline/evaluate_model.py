@@ -97,7 +97,9 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         cleanup.enter_context(run_dir.recording_end())
         cleanup.enter_context(signals.translate_errors())
         display = cleanup.enter_context(Display(config, run_dir.path, live=live))
-        for note in (*describe_choices(run.choices if config.run.auto else ()), *checked.notes):
+        for line in describe_choices(run.choices if config.run.auto else ()):
+            _LOG.info(line)
+        for note in checked.notes:
             _LOG.warning(note)
         display.phase("start", "samplers and voting workers")
         request = ActorsRequest(effective_config(config, run_dir.path), checked.plan, run_dir.info.namespace)

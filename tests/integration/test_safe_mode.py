@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 
@@ -63,8 +64,10 @@ class Trial:
 
     @property
     def warnings(self):
+        """The logged warnings, except for notes on settings, alarms and plain restarts of the learner."""
         lines = (self.path / "run.log").read_text().splitlines()
-        return [line for line in lines if " WARNING quorum.orchestration." in line and "monitoring" not in line]
+        unrelated = re.compile(r"monitoring|driver\.training|step_report|Restarting the learner \(restart")
+        return [line for line in lines if " WARNING quorum.orchestration." in line and not unrelated.search(line)]
 
     @property
     def is_safe(self):

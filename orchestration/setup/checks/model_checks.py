@@ -29,7 +29,7 @@ def check_weights(config: RunConfig, mode: str) -> None:
 
     `mode` is the run mode. "rollout_only" has no learner, so it accepts all weights that vLLM can load.
     """
-    check_no_adapter(config.model)
+    check_no_adapter(config.model, is_trained=mode != "rollout_only")
     if mode == "rollout_only":
         return
     for model in _learner_models(config):

@@ -84,7 +84,7 @@ def size_notes(config: RunConfig, num_trained: int, num_evaluated: int) -> list[
     if config.selects_model and num_evaluated < FEW_PROMPTS:
         notes.append(
             f"The best model is selected on only {counted(num_evaluated, 'held-out prompt')}, so chance may decide. "
-            "Add prompts, or set evaluation.data.0.path=FILE with at least 100."
+            "Add prompts, or set evaluation.data.0.path=FILE with at least 100 prompts."
         )
     return notes
 

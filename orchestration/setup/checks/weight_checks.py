@@ -23,14 +23,18 @@ Headers = dict[str, tuple[str, list[int]]]
 """The data type, as safetensors names it, and the shape of each tensor in a checkpoint."""
 
 
-def check_no_adapter(model: ModelSection) -> None:
-    """Raise `DataError` if a model's files include an adapter, unless the model belongs to an older stored run."""
-    if not model.predates_version_8 and find_model_file(model.path, model.revision, "adapter_config.json"):
-        raise DataError(
-            f"{model.path} has an adapter (adapter_config.json) beside its full weights. transformers would apply the "
-            "adapter, but vLLM would not. Merge it with peft's `merge_and_unload` and save the result in a new "
-            "directory. If it is already merged or not wanted, use a copy without the files adapter_*."
-        )
+def check_no_adapter(model: ModelSection, *, is_trained: bool) -> None:
+    """Raise `DataError` if a new run's model includes an adapter. Only warn if no learner loads the model."""
+    if model.predates_version_8 or not find_model_file(model.path, model.revision, "adapter_config.json"):
+        return
+    problem = (
+        f"{model.path} has an adapter (adapter_config.json) beside its full weights. transformers would apply the "
+        "adapter, but vLLM would not. Merge it with peft's `merge_and_unload` and save the result in a new "
+        "directory. If it is already merged or not wanted, use a copy without the files adapter_*."
+    )
+    if is_trained:
+        raise DataError(problem)
+    _LOG.warning(problem)
 
 
 def check_tensors(model: ModelSection, *, needs_head: bool = True) -> None:

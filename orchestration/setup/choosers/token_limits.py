@@ -18,6 +18,7 @@ from ...planning.gpu_budget import kv_bytes_per_token
 from ...planning.memory import FLOAT, GIB
 from ..checks.model_checks import check_same_rope
 from ..prompt_survey import expects_thinking
+from ..stored_groups import stored_completion_limit
 from .draft import COMPLETION, PROMPT, Draft
 
 ANSWER_TOKENS = {"cpu": 256, "cuda": 1024}
@@ -59,6 +60,8 @@ def choose_token_limits(draft: Draft) -> None:
         completion, reason = THINKING_TOKENS[device], "the model thinks before it answers"
     if 0 < context - needed < completion:
         completion, reason = context - needed, short_context
+    if draft.with_learner and (stored := stored_completion_limit(draft.config)):
+        completion, reason = stored, "the stored groups were generated with that limit"
     draft.propose({COMPLETION: completion}, reason)
     prompt = min(max(usual, needed), context - draft.config.longest_completion[1])
     if prompt > 1:
@@ -70,6 +73,10 @@ def choose_upper_limit(draft: Draft) -> None:
     """Raise the completion limit as far as the other choices allow, so that the pilot only ever has to lower it."""
     config = draft.config
     if not draft.are_unset(COMPLETION, EVALUATION_LIMIT) or not has_pilot(config) or _workers_use_limit(config):
+        return
+    if config.rollout.tools:  # Tool output counts against the limit, but the pilot measures only generated tokens.
+        return
+    if config.voting.truncated == "vote":  # The answer comes first, and the completions may never end.
         return
     for factor in range(GROWTH, 1, -1):
         values = {COMPLETION: factor * config.rollout.max_completion_tokens}

@@ -17,7 +17,8 @@ def selection_outcome(run: RunReader) -> list[str]:
     """Say briefly which model the run has exported, and whether it ended early."""
     if (selection := run.selection) is None:
         return []
-    said = [f"model/ holds {model_name(selection.step)}."]
+    reason = "" if selection.step == selection.candidates[-1] else ", because no later model was judged better"
+    said = [f"model/ holds {model_name(selection.step)}{reason}."]
     if selection.stop_reason:
         said.append(f"A sign of collapse ended training after {counted(selection.candidates[-1], 'step')}.")
     return said

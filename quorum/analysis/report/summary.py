@@ -235,8 +235,9 @@ def closing(run_dir: str | Path) -> str:
     below = ["", *table, "", *footer] if table else ["", *footer]
 
     outcome = [_describe_training(view)] if view.config.run.mode == "rollout_only" else selection_outcome(view)
-    said = [*outcome, *found.sentences]
-    said += [one for one in (*sentences(view), *found.notes) if one.startswith("Warning")]
+    warnings = [one for one in (*sentences(view), *found.notes) if one.startswith("Warning")]
+    # The last sentences may be dropped, so only the verdict and its first figure come before the warnings.
+    said = [*outcome, *found.sentences[:2], *warnings, *found.sentences[2:]]
     return "\n".join([TITLE, *_shortened(said, MAX_CLOSING_LINES - 1 - len(below)), *below])
 
 

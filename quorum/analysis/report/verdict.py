@@ -71,7 +71,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     opening = [f"{NO_SIGNAL.capitalize()}.", NO_SIGNAL_ADVICE] if lacks_signal(view) else []
     is_trained &= not opening
     if found is not None and view.selection is not None and view.selection.step != found.last.step:
-        opening.append(f"This section describes {found.last.model_name}, which was not exported.")
+        opening.append(f"These figures describe {found.last.model_name}, which was not exported.")
     review = describe_review(view.path)
     command = ""
     if not view.evaluations:

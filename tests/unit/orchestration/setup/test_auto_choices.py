@@ -55,6 +55,7 @@ def words_for(folder: Path, context: int = 256, template: str = "", terms: int =
             ({}, ["data.max_prompt_tokens=16"], (16, 240)),
             ({}, ["rollout.max_model_len=128"], (64, 64)),
             ({"context": 32768, "terms": 1000}, [], (2048, 768)),
+            ({"context": 32768}, ["voting.truncated=vote"], (1024, 256)),
             ({"context": 1600}, [], (1024, 512)),
             ({"context": 32768}, ["learner.overlong.penalty_tokens=8"], (1024, 256)),
             ({"context": 32768}, ["learner.aggregation=sequence_constant"], (1024, 256)),
@@ -304,3 +305,12 @@ def test_the_upper_limit_needs_room_in_the_kv_cache(tmp_path, monkeypatch):
     monkeypatch.setattr("quorum.orchestration.planning.capacity.memory_bytes", lambda: (99e9, 99e9))
     run = resolve("auto", [*published(tmp_path, SMALL), "cluster.kv_cache_gib=0.09"], with_pilot=True)
     assert run.config.max_model_len == 1024 + 512
+
+
+def test_training_on_stored_groups_takes_their_limit(tmp_path):
+    words = words_for(tmp_path)
+    source = resolve("auto", [*words, f"run.dir={tmp_path}/source", "rollout.max_completion_tokens=24"]).config
+    RunDir.create(source, "hash").close()
+    (source.run_path / "groups").mkdir(exist_ok=True)
+    run = resolve("auto", [*words, "run.mode=train_only", f"data.groups={source.run_path}", "evaluation.data=[]"])
+    assert run.config.rollout.max_completion_tokens == 24

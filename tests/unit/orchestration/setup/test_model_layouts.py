@@ -114,13 +114,15 @@ def test_damaged_checkpoint_is_refused_except_in_a_stored_run(tmp_path, family, 
     check_weights(config_for(tmp_path, readers=7), "train")
 
 
-@pytest.mark.parametrize(("file", "mode"), [("adapter_config.json", "rollout_only"), ("hf_quant_config.json", "train")])
-def test_file_that_only_one_library_reads_is_refused(tmp_path, file, mode):
+@pytest.mark.parametrize("file", ["adapter_config.json", "hf_quant_config.json"])
+def test_file_that_only_one_library_reads_is_refused(tmp_path, file, caplog):
     save_family("llama", tmp_path)
     edit_json(tmp_path / file, quantization={"quant_algo": "FP8"})
     with pytest.raises(DataError, match=file):
-        check_weights(config_for(tmp_path), mode)
-    check_weights(config_for(tmp_path, readers=7), mode)
+        check_weights(config_for(tmp_path), "train")
+    check_weights(config_for(tmp_path, readers=7), "train")
+    check_weights(config_for(tmp_path), "rollout_only")
+    assert ("has an adapter" in caplog.text) == (file == "adapter_config.json")
 
 
 def test_only_a_critic_may_lack_its_output_layer_in_a_pickled_checkpoint(tmp_path):
