@@ -55,7 +55,7 @@ def with_options(
 
 
 def check_data_files(files: Sequence[str]) -> None:
-    """Raise DataError for a mistyped file name at once, because the run's own checks first import PyTorch."""
+    """Raise DataError for a mistyped file name immediately, because the run's own checks first import PyTorch."""
     for file in files:
         if format_of_name(Path(file)):
             check_source_exists(DataSource(path=file))

@@ -131,7 +131,7 @@ def choose_cpu_cache(draft: Draft) -> None:
 
 
 def choose_larger_cpu_cache(draft: Draft) -> None:
-    """Give spare memory to the KV cache on CPUs, so that it holds the completions of several updates at once."""
+    """Give spare memory to the KV cache on CPUs, so that it holds the completions of several updates."""
     config, rollout = draft.config, draft.config.rollout
     if draft.machine.device != "cpu" or config.learner.updates_per_step == 1 or draft.limit is None:
         return
