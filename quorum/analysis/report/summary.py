@@ -26,7 +26,7 @@ from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, WARNINGS, Verdict, describe_
 
 WIDTH = 100
 MAX_CLOSING_LINES = 19
-"""With the RESULT line, a run's last output has at most 20 lines."""
+"""The most lines that end a run, not counting the RESULT line."""
 COLLAPSE_SHARE = 0.5
 """The summary warns of a collapse if the same answer wins the vote on more than this fraction of the prompts.
 
