@@ -10,7 +10,7 @@ from pathlib import Path
 
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import ping_hub, quantized_error, read_safetensors_header, weight_files
-from quorum.errors import DataError, join_names
+from quorum.errors import DataError, join_names, one_line
 from quorum.utils.deadline import run_within
 from quorum.utils.tokenizer import find_model_file
 
@@ -48,8 +48,8 @@ def check_tensors(model: ModelSection, *, needs_head: bool = True) -> None:
         headers = _read_headers(model)
         quantization = _find_quantization(model, headers)
         problem = None if quantization else _find_unloaded(model, headers, needs_head=needs_head)
-    except Exception:  # noqa: BLE001 - custom code may need real tensors, and loading reports unreadable files.
-        _LOG.debug("The weights of %s could not be checked.", model.path, exc_info=True)
+    except Exception as error:  # noqa: BLE001 - custom model code may fail without real tensors.
+        _LOG.warning(f"{model.path} was not checked for missing or quantized weights: {one_line(error)}")
         return
     if quantization:
         raise quantized_error(model, quantization)
