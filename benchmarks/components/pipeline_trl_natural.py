@@ -7,6 +7,7 @@ Ray's processes therefore slow down only Quorum. Neither side warms up, because 
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 from collections.abc import Mapping, Sequence
@@ -29,8 +30,8 @@ from .plain_script import step_prompts
 from .trl_engine import TrlEngine
 from .trl_side import TrlWork, serve_trl
 
-ROWS = (2, 4, 8)
-"""The micro-batch sizes that TRL tries."""
+ROWS = {"natural": (4, 8, 16), "gsm8k": (2, 4)}
+"""The micro-batch sizes that TRL tries in each workload. The model for GSM8K needs more memory for each row."""
 MEMORY_SECONDS = 15.0
 """The interval between memory samples. It is long because they are taken during the timed work."""
 NUM_BATCHES = 8
@@ -41,16 +42,13 @@ def run(root: Path, repeats: int, seed: int, workload: str, data: Sequence[str] 
     """Time one rollout with its updates in Quorum and in TRL, `repeats` times, and return the measurements by name."""
     require_cpu(workload)
     pairs = []
-    rows: Sequence[int] = ROWS
+    rows: Sequence[int] = ROWS[workload.removesuffix("-defaults")]
     for repeat in range(repeats):
+        report_progress(f"repeat {repeat + 1} of {repeats}")
         config = quorum_config(root / f"repeat-{repeat}", seed + repeat, workload, data)
         ours, theirs = measure_pair(config, rows)
         rows = [theirs["rows"]]
         pairs.append((ours, theirs))
-        report_progress(
-            f"repeat {repeat + 1} of {repeats}: Quorum took {ours['time/step_seconds']:.1f} s, "
-            f"and TRL {theirs['seconds']:.1f} s"
-        )
     found = dict(figures(pairs))
     for name in ("rollout_seconds", "start_seconds", "peak_gib"):
         found[name] = Median(ours[name] for ours, _ in pairs)
@@ -97,10 +95,20 @@ def measure_pair(config: RunConfig, rows: Sequence[int]) -> tuple[dict[str, Any]
         prompts = step_prompts(loop, 0)
         ours |= take_step(loop)
     ours |= {"peak_gib": max(memory), "rollout_seconds": ours["time/rollout_seconds"]}
+    _report("Quorum", ours["time/step_seconds"], ours)
     work = _trl_work(config, prompts)
     candidates = {str(size): {"rows": size, "bf16": config.learner.precision == "bfloat16"} for size in rows}
     best = _fastest(work, candidates) if len(rows) > 1 else str(rows[0])
-    return ours, _measure_trl(work, candidates[best])
+    theirs = _measure_trl(work, candidates[best])
+    _report("TRL", theirs["seconds"], theirs)
+    return ours, theirs
+
+
+def _report(trainer: str, seconds: float, measured: Mapping[str, Any]) -> None:
+    report_progress(
+        f"{trainer} took {seconds:.1f} s, including {measured['rollout_seconds']:.1f} s for the rollout, "
+        f"and used {measured['peak_gib']:.1f} GiB"
+    )
 
 
 def _trl_work(config: RunConfig, prompts: Sequence[tuple[list[int], int]]) -> TrlWork:
@@ -120,9 +128,11 @@ def _trl_work(config: RunConfig, prompts: Sequence[tuple[list[int], int]]) -> Tr
 
 
 def _fastest(work: TrlWork, candidates: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return the name of the settings with which TRL trains fastest on one group of random completions."""
+    """Return the name of the settings with which TRL trains fastest on a small batch of random completions."""
     report_progress("trying TRL's settings to find the fastest")
-    trial = replace(work, prompts=1, updates=1, given=SyntheticBatch(1, work.k, tokens=work.max_tokens // 2))
+    prompts = math.ceil(max(settings["rows"] for settings in candidates.values()) / work.k)
+    given = SyntheticBatch(prompts, work.k, tokens=work.max_tokens // 2)
+    trial = replace(work, prompts=prompts, updates=1, given=given)
     with BenchProcess("TRL", serve_trl, trial, candidates, env=baseline_environment()) as trl:
         best, tried = trl.wait_for_reply(TRY_SECONDS)
     report_progress(f"TRL's seconds per update, by micro-batch size: {tried}")
