@@ -46,12 +46,14 @@ ENVIRONMENT = {
     "RAY_event_stats": "0",
 }
 """Default environment variables for the driver and a local Ray instance. Values set by the user take precedence."""
-LOCAL_RAY_ENVIRONMENT = KEPT_MEMORY | {"RAY_worker_niceness": "0"}
-"""Default environment variables that apply only to the processes of a local Ray instance.
-
-They give Ray's workers normal CPU priority (a nice value of 0). With Ray's default nice value of 15, workers get only
-about 5% of the CPU time on a busy machine.
-"""
+LOCAL_RAY_ENVIRONMENT = KEPT_MEMORY | {
+    # With Ray's default nice value of 15, workers get only about 5% of the CPU time on a busy machine.
+    "RAY_worker_niceness": "0",
+    # The driver does not subscribe to the workers' logs, so Ray need not look for new files ten times per second.
+    "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
+    "LOG_NAME_UPDATE_INTERVAL_S": "inf",
+}
+"""Default environment variables that apply only to the processes of a local Ray instance."""
 START_ATTEMPTS = 3
 """Number of attempts to start a local Ray instance."""
 _STARTUP_TIMEOUT_TEXT = "timed out during startup"
