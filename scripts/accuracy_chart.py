@@ -1,4 +1,4 @@
-"""Draws the README's chart, docs/images/accuracy.svg, from the published results in docs/results."""
+"""Draws the accuracy page's chart, docs/images/accuracy.svg, from the published results in docs/results."""
 
 from __future__ import annotations
 

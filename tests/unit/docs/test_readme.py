@@ -6,7 +6,7 @@ from statistics import fmean
 
 import pytest
 
-from scripts.accuracy_chart import AVERAGE, CHART, CONTROLS, GREEDY, PANELS, SMALL_UPDATES, accuracies, description
+from scripts.accuracy_chart import AVERAGE, CHART, PANELS, SMALL_UPDATES, accuracies, description
 from tests.unit.docs.pages import ROOT, read_page
 
 
@@ -15,22 +15,23 @@ def test_chart_shows_the_published_results() -> None:
 
 
 @pytest.mark.parametrize(("task", "experiment", "arm"), PANELS[SMALL_UPDATES])
-def test_accuracy_table_shows_the_published_results(task: str, experiment: str, arm: str) -> None:
-    [row] = [line for line in (ROOT / "README.md").read_text("utf-8").splitlines() if line.startswith(f"| {task} |")]
+def test_accuracy_page_shows_the_published_results(task: str, experiment: str, arm: str) -> None:
     first, last = zip(*accuracies(experiment, arm), strict=True)
-    assert f"| {len(last)} | {first[0]:.1f}% | {min(last):.1f}% to {max(last):.1f}% |" in row
-    controls = [f"{final:.1f}%" for control in CONTROLS for _, final in accuracies(experiment, control)]
-    assert row.endswith(f"| {' and '.join(controls) or 'not run'} |")
+    cells = " | ".join(f"{value:.1f}%" for value in (first[0], *last))
+    assert cells.replace(".0%", "%") in read_page("results/accuracy.md").replace(".0%", "%")
 
 
-@pytest.mark.parametrize("metric", [AVERAGE, GREEDY])
-def test_first_screen_shows_the_published_gsm8k_results(metric: str) -> None:
+def test_first_screen_shows_the_published_results() -> None:
     opening = " ".join((ROOT / "README.md").read_text("utf-8").partition("\n## ")[0].split())
-    first, last = zip(*accuracies("gsm8k", "vote", metric), strict=True)
-    assert f"from {fmean(first):.1f}% to {fmean(last):.1f}%" in opening
-    for arm in ("format-only", "ground-truth"):
-        [(_, accuracy)] = accuracies("gsm8k", arm, metric)
-        assert f"{accuracy:.1f}%" in opening
+    first, last = zip(*accuracies("stable", "vote"), strict=True)
+    [(_, control)] = accuracies("stable", "format-only")
+    assert f"from {fmean(first):.1f}% to {fmean(last):.1f}%" in opening and f"reached {control:.1f}%" in opening
+    gain = fmean(after - before for before, after in accuracies("gsm8k", "vote", AVERAGE))
+    assert f"gained {gain:.0f} points of sampled accuracy" in opening
+
+
+def test_readme_is_short() -> None:
+    assert len((ROOT / "README.md").read_text("utf-8").split()) <= 900
 
 
 def test_index_links_to_every_page() -> None:
