@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -76,6 +76,12 @@ class ArmSection(Section):
     """Settings for training this variant offline, as `quorum distill` does. None uses reinforcement learning."""
     seeds: PositiveInt | None = None
     """Number of runs of this variant. None uses the experiment's `seeds`. The option `--seeds` replaces both."""
+    starts_from: str | None = None
+    """Name of an earlier arm whose exported model this arm trains further. Each run takes the model with its own seed,
+    or with the first seed if that arm has fewer runs.
+    """
+    evaluate: bool = True
+    """Whether this arm is evaluated. Turn it off for an arm that only prepares a model for other arms."""
 
     @model_validator(mode="before")
     @classmethod
@@ -155,6 +161,7 @@ class ExperimentConfig(Section):
                 "evaluation.temperatures: several temperatures require all arms to share the base preset, but some "
                 "arms set another; give one temperature"
             )
+        problems += self._stage_problems()
         for name, figure in self.figures.items():
             values = [value for key, value in figure.options.items() if key in ("arm", "of", "than")]
             named = [arm for value in values for arm in (value if isinstance(value, list | tuple) else [value])]
@@ -167,6 +174,20 @@ class ExperimentConfig(Section):
             raise ValueError("\n".join(problems))
         return self
 
+    def _stage_problems(self) -> Iterator[str]:
+        for index, (name, arm) in enumerate(self.arms.items()):
+            if arm.distill and not arm.evaluate:
+                yield f"arms.{name}: an arm with `distill` is always evaluated; remove `evaluate: false`"
+            if arm.starts_from is None:
+                continue
+            place = f"arms.{name}.starts_from"
+            if arm.starts_from not in list(self.arms)[:index]:
+                yield f"{place}: there is no arm {arm.starts_from!r} above this one; correct the name or the order"
+            elif self.arms[arm.starts_from].distill:
+                yield f"{place}: {arm.starts_from!r} trains offline, after all other runs; name another arm"
+            if "model.path" in map(_field, arm.overrides):
+                yield f"{place}: the arm also sets model.path; remove one of the two"
+
     @property
     def run_seeds(self) -> range:
         """The `run.seed` values with which any arm (variant) of the experiment is run."""
@@ -175,6 +196,12 @@ class ExperimentConfig(Section):
     def seeds_of(self, arm: str) -> range:
         """Return the `run.seed` values of the variant named `arm`."""
         return range(self.first_seed, self.first_seed + (self.arms[arm].seeds or self.seeds))
+
+    def parent_dir(self, arm: str, seed: int, root: Path) -> Path | None:
+        """Return the directory of the run whose model a run starts from, or None if it starts from the base model."""
+        if (parent := self.arms[arm].starts_from) is None:
+            return None
+        return arm_dir(root, parent, seed if seed in self.seeds_of(parent) else self.first_seed)
 
     @property
     def needs_models(self) -> bool:
@@ -203,6 +230,9 @@ class ExperimentConfig(Section):
             f"evaluation.on_warning={str(manifest.on_warning).lower()}",
         ]
         words += ["run.mode=rollout_only"] if self.arms[arm].distill else []
+        words += [] if self.arms[arm].evaluate else ["evaluation.data=[]"]
+        if parent := self.parent_dir(arm, seed, run_dir.parent.parent):
+            words.append(f"model.path={json.dumps(str(parent / 'model'))}")
         return [*self.base.overrides, *self.arms[arm].overrides, *words]
 
     def config_of(
@@ -216,6 +246,11 @@ class ExperimentConfig(Section):
             return load_config(self.preset_of(arm), self.overrides_of(arm, seed, run_dir), registries=registries)
         except ConfigError as error:
             raise ConfigError([f"arm {arm}: {problem}" for problem in error.problems]) from error
+
+
+def arm_dir(root: Path, arm: str, seed: int) -> Path:
+    """Return the directory of one run of the experiment that is stored in `root`."""
+    return root / arm / f"seed-{seed}"
 
 
 def experiment_names() -> list[str]:

@@ -96,6 +96,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "rollout.top_k": 0,
     "rollout.min_p": 0,
     "evaluation.max_prompts": 0,
+    "evaluation.skip_prompts": 0,
     "evaluation.top_k": 0,
     "evaluation.min_p": 0,
     "evaluation.max_completion_tokens": None,

@@ -118,6 +118,10 @@ class EvaluationSection(Section):
     """
     max_prompts: NonNegativeInt = 0
     """During training, evaluate a fixed random sample of at most this many prompts of each data set. 0 uses all."""
+    skip_prompts: NonNegativeInt = 0
+    """During training, skip the N prompts of each data set that `max_prompts=N` would select. `max_prompts` then
+    applies to the rest. This leaves the prompts that an earlier run has not used, if it rendered them in the same way.
+    """
     on_warning: bool = False
     """Whether to run extra evaluations when a collapse may be starting, to notice a drop in accuracy early. They run
     while the collapse guard warns, and after a step in which the KL rose sharply. They are at least

@@ -27,6 +27,7 @@ These presets train a small pretrained model on a CPU. [Accuracy](../results/acc
     "tasks": """## Structured answers
 
 These presets make large updates, and [did not reliably improve the model](../results/accuracy.md#larger-updates).""",
+    "climb": "## Levels of a curriculum",
     "mini": """## Toy models
 
 A *miniature* is a toy task on digit strings, with a base model that solves it only some of the time. The model has 0.5

@@ -20,6 +20,7 @@ from quorum.configs.legacy import DISTINCT_SOURCES_VERSION
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.data.prompts.loading import PromptSet
 from quorum.data.sources.source_names import with_distinct_names
+from quorum.errors import ConfigError
 from quorum.registry import built_in_name
 from quorum.stats import question_key
 from quorum.types import Prompt, Role, SamplingSettings
@@ -74,9 +75,13 @@ def evaluated_prompts(config: RunConfig, held_out: PromptSet | None) -> Sequence
     """Return the held-out prompts that a training run evaluates, which `evaluation.max_prompts` can limit.
 
     The sample depends only on the prompts' texts. It takes a second copy of a question only after all first copies.
+
+    Raises:
+        ConfigError: `evaluation.skip_prompts` leaves no prompt of a data set.
     """
     prompts, limit = held_out.prompts if held_out else (), config.evaluation.max_prompts
-    if not 0 < limit < len(prompts):
+    skip = config.evaluation.skip_prompts
+    if not skip and not 0 < limit < len(prompts):
         return prompts
     copies: Counter[tuple[str, str]] = Counter()
     ranked = defaultdict(list)
@@ -84,8 +89,18 @@ def evaluated_prompts(config: RunConfig, held_out: PromptSet | None) -> Sequence
         source, question = prompt.data_source, question_key(prompt.text, prompt.prompt_id)
         copies[source, question] += 1
         ranked[source].append((copies[source, question], question, index))
-    kept = sorted(index for own in ranked.values() for *_, index in sorted(own)[:limit])
-    return [prompts[index] for index in kept]
+    kept = []
+    for source, own in ranked.items():
+        own.sort()
+        skipped = {question for _, question, _ in own[:skip]}
+        left = [index for _, question, index in own if question not in skipped]
+        if not left:
+            raise ConfigError(
+                f"evaluation.skip_prompts={skip} leaves no prompt of the data set {source!r}. "
+                f"Lower it below the set's {len(skipped):,} distinct prompts."
+            )
+        kept += left[: limit or None]
+    return [prompts[index] for index in sorted(kept)]
 
 
 def main_sampling(config: RunConfig) -> SamplingSettings:

@@ -141,7 +141,6 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
     config = with_safe_mode(run.config)
     problems = _Problems()
     attempt = problems.attempt
-    new_run = run.resumed is None
     with_learner = purpose != "evaluate"
     mode = config.run.mode if with_learner else "rollout_only"
     gpus = run.machine.gpus if run.machine else ()
@@ -168,13 +167,14 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
             evaluation = attempt(load_run_prompts, config, evaluation_sources(config), tokenizer)
         attempt(check_databases, config.voting, [train, evaluation])
         attempt(check_tokens, [train, evaluation], model, tokenizer)
-    notes = _run_notes(config, train, evaluation)
+    num_evaluated = len(attempt(evaluated_prompts, config, evaluation) or ())
+    notes = _run_notes(config, train, evaluation, num_evaluated)
     notes += attempt(check_round_trip, None if source else train, config.model, tokenizer) or []
     notes += attempt(check_round_trip, evaluation, config.model, tokenizer) or []
     notes += thinking_notes(config, train, tokenizer) + (attempt(_check_answer_columns, config, mode) or [])
-    notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, new_run) or []
+    notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, run.resumed is None) or []
     if with_learner and model is not None:
-        notes += attempt(check_disk_space, config, model, len(evaluated_prompts(config, evaluation))) or []
+        notes += attempt(check_disk_space, config, model, num_evaluated) or []
     memory: list[str] = []
     if plan is not None and model is not None:
         longest = train.longest or (evaluation.longest if evaluation else 0) or config.data.max_prompt_tokens
@@ -219,10 +219,10 @@ def _check_settings_and_machine(
     return plan
 
 
-def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None) -> list[str]:
+def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None, num_evaluated: int) -> list[str]:
     """Return the warnings about the prompts and the settings."""
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
-    notes += size_notes(config, len(train.prompts), len(evaluated_prompts(config, evaluation)))
+    notes += size_notes(config, len(train.prompts), num_evaluated)
     return notes + (unwatched_notes(config) if train.prompts else [])
 
 

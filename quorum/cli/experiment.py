@@ -114,6 +114,7 @@ def experiment(
 
     from ..experiments.figures import FIGURES
     from ..experiments.runner import arm_runs, directory_of, run_all
+    from ..experiments.stages import check_stages
 
     found, loaded = load_experiment(name, FIGURES, overrides=overrides or (), seeds=seeds)
     runs = arm_runs(found, loaded, out)
@@ -125,6 +126,7 @@ def experiment(
     left = _unpublished(found, left) if incremental else left
     if dry_run:
         _print_runs(loaded, left)
+    check_stages(runs, left)
     _check_needs(loaded, left, root, is_here=address is None)
     if dry_run:
         return
@@ -197,12 +199,14 @@ def controls(
 
 def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
     from ..experiments.report import RESULTS
+    from ..experiments.stages import needed_runs
     from ..experiments.stored_runs import stored_runs
 
     path = RESULTS / f"{name}.parquet"
-    if earlier := stored_runs(path, runs):
-        print_status(f"Skipping {len(earlier)} of {len(runs)} runs, which are already published in {path}.")
-    return [run for run in runs if (run.arm, run.seed) not in earlier]
+    left = needed_runs(runs, stored_runs(path, runs))
+    if skipped := len(runs) - len(left):
+        print_status(f"Skipping {skipped} of {len(runs)} runs, which are already published in {path}.")
+    return left
 
 
 def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool) -> None:

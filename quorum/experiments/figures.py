@@ -17,7 +17,7 @@ import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
@@ -34,6 +34,7 @@ from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from ..analysis.evaluation import NO_SIGNAL, compare_evaluations, lacks_signal, read_evaluation
 from ..errors import ConfigError
 from ..registry import Entry, Options, Registry
+from ..stats import paired_difference, source_mean
 from .costs import COST_METRICS, Cost, CostCurve, cost_curve, cost_ratio
 
 # ---- The per-step measurements of finished and unfinished runs.
@@ -76,6 +77,10 @@ class RunCurves:
     """Maps a prompt ID to a key that all copies of its question share."""
     caveat: str = ""
     """A clause that says if no step had a learning signal, or if the gain comes from truncated base answers."""
+    run_id: str = ""
+    """The ID of this run, if other runs start from its model."""
+    parent_id: str = ""
+    """The ID of the run whose model this run started from, if there is one."""
 
     def ending(self, step: int, row: Mapping[str, Any]) -> RunCurves:
         """Return a copy of these curves with a final evaluation added. `row` holds its scores at `step`."""
@@ -157,6 +162,15 @@ class KeptOptions(ArmOptions):
 
 class ShareOptions(ArmOptions):
     of: Names
+
+
+class LeadOptions(RunOptions):
+    of: Names
+    """The baseline arms. The one with the highest accuracy is used."""
+    source: str = ""
+    """The name of one evaluation set, as in the report. If empty, all sets count equally."""
+    lower_bound: bool = False
+    """Whether to return the lower end of the 95% interval, which is paired by prompt and ignores the seeds' spread."""
 
 
 class PickOptions(ArmOptions):
@@ -261,6 +275,51 @@ def ahead_of(runs: Runs, options: ShareOptions) -> float | None:
     """
     one, other = (final(runs, ArmOptions(arm=arm, metric=options.metric)) for arm in (options.arm, options.of))
     return None if one is None or other is None else one - other
+
+
+def lead_over_best(runs: Runs, options: LeadOptions) -> float | None:
+    """Return by how much an arm's final accuracy exceeds that of the best baseline arm.
+
+    A baseline may be an untrained model (`run.mode=rollout_only`). The result is None if a run has no scores for
+    `options.source`. The lower bound is also None if the two arms were evaluated on different prompts.
+    """
+    arms = [_runs_of_arms(runs, names) for names in (options.arm, *([name] for name in options.of))]
+    found = [scores for arm in arms if (scores := _final_scores(arm, options.source))]
+    if len(found) < len(arms):
+        return None
+    own, best = found[0], max(found[1:], key=_FinalScores.mean)
+    if not options.lower_bound:
+        return own.mean() - best.mean()
+    if own.prompt_ids != best.prompt_ids:
+        return None
+    return paired_difference(own.scores, best.scores, own.sources, own.questions).low
+
+
+class _FinalScores(NamedTuple):
+    """An arm's last evaluation, averaged over its seeds. Each list has one entry per prompt."""
+
+    prompt_ids: list[str]
+    scores: list[float]
+    sources: list[str]
+    questions: list[str]
+
+    def mean(self) -> float:
+        return source_mean(self.scores, self.sources, self.questions)
+
+
+def _final_scores(runs: Sequence[RunCurves], source: str) -> _FinalScores | None:
+    if not runs:
+        return None
+    shared, first = set.intersection(*(set(run.last_scores) for run in runs)), runs[0]
+    ids = sorted(name for name in shared if source in ("", first.prompt_sources.get(name)))
+    if not ids:
+        return None
+    return _FinalScores(
+        prompt_ids=ids,
+        scores=[statistics.fmean(run.last_scores[name] for run in runs) for name in ids],
+        sources=[first.prompt_sources.get(name, "") for name in ids],
+        questions=[first.questions.get(name, name) for name in ids],
+    )
 
 
 def final_over_peak(runs: Runs, options: KeptOptions) -> float | None:
@@ -425,6 +484,7 @@ FIGURES: Registry = {
     "share_of": Entry(share_of, ShareOptions),
     "final": Entry(final, ArmOptions),
     "ahead_of": Entry(ahead_of, ShareOptions),
+    "lead_over_best": Entry(lead_over_best, LeadOptions),
     "final_over_peak": Entry(final_over_peak, KeptOptions),
     "lost_from_peak": Entry(lost_from_peak, ArmOptions),
     "pick_gap": Entry(pick_gap, PickOptions),

@@ -126,6 +126,7 @@ GREEDY_PLOTS = (GREEDY, "vote/reward_mean", "audit/label_accuracy")
 """The metrics that are plotted if an experiment evaluates only with greedy decoding."""
 ARM_CURVES = {"true accuracy": ACCURACY, "estimated accuracy": "eval/health", "agreement": "eval/agreement_mean"}
 """The held-out metrics that are plotted for each configuration of an experiment, as {legend label: metric}."""
+GREEDY_ARM_CURVES = {"greedy accuracy": GREEDY, "label accuracy in training": "audit/label_accuracy"}
 COLUMNS = {
     "label accuracy": ("audit/label_accuracy", share),
     "reward accuracy": ("audit/reward_accuracy", share),
@@ -241,9 +242,21 @@ class Results:
         wanted = sum(len(self.experiment.seeds_of(arm)) for arm in self.experiment.arms)
         runs = [*chain.from_iterable(self.runs.values())]
         lines = [f"Warning: in {run.arm} seed {run.seed}, {run.caveat}." for run in runs if run.caveat]
-        lines += [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}"]
+        lines += [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}", *self._stage_lines(runs)]
         counts = " or ".join(f"{count:,}" for count in sorted({len(run.last_scores) for run in runs} - {0}))
         return [*lines, f"Held-out prompts with ground truth per run: {counts}"] if counts else lines
+
+    def _stage_lines(self, runs: Sequence[RunCurves]) -> Iterator[str]:
+        stages = [f"{name} from {arm.starts_from}" for name, arm in self.experiment.arms.items() if arm.starts_from]
+        if stages:
+            yield f"These arms take their base model from another arm: {', '.join(stages)}"
+        known = {run.run_id for run in runs}
+        for run in runs:
+            if run.parent_id and run.parent_id not in known:
+                yield (
+                    f"Warning: the base model of {run.arm} seed {run.seed} has since been trained again, "
+                    "so other runs may have started from different weights."
+                )
 
 
 def arm_rows(runs: Runs) -> Table:
@@ -266,7 +279,7 @@ def arm_rows(runs: Runs) -> Table:
         ends = [share(statistics.fmean(found)) for found in zip(*of_each, strict=True)] or ["", "", ""]
         ends[1] += _format_prompt_interval(held, is_peak=True)
         ends[2] += _format_prompt_interval(held)
-        lost = [run.guard.lost_step for run in held if run.guard is not None]
+        lost = [run.guard.lost_step for run in held if run.guard is not None and run.first_and_last(ACCURACY)]
         ends.append(", ".join("never" if step is None else f"{step:.0f}" for step in lost))
         seconds = [value for run in held for value in run.series.get("time/step_seconds", {}).values()]
         ends.append(number(statistics.median(seconds)) if seconds else "")
@@ -340,7 +353,7 @@ def _sources_note(results: Results) -> str:
         "sampled answer (avg@n), and the second is that of the majority answer (maj@n). Each column heading "
         "names an evaluation set and the sampling temperature t."
     )
-    return f"{cells} The row `base` is the model before training."
+    return f"{cells} A row `base` is the model before training."
 
 
 def html(results: Results) -> str:
@@ -404,7 +417,7 @@ def arm_charts(results: Results) -> list[tuple[str, str]]:
 
 
 def _arm_curves(results: Results) -> Mapping[str, str]:
-    return {"greedy accuracy": GREEDY} if results.is_greedy else ARM_CURVES
+    return GREEDY_ARM_CURVES if results.is_greedy else ARM_CURVES
 
 
 def _cards(plots: Iterable[tuple[str, str]]) -> str:
@@ -531,6 +544,7 @@ def config_hash(experiment: ExperimentConfig, runs: Sequence[ArmRun]) -> str:
     hashes = {f"{run.arm}/{run.seed}": result_hash(run.config) for run in runs}
     arms = {run.arm: experiment.arms[run.arm].distill for run in runs}
     hashes |= {name: distill.model_dump_json() for name, distill in arms.items() if distill is not None}
+    hashes |= {f"{run.arm}/starts_from": run.parent.arm for run in runs if run.parent}
     return hashlib.blake2b(json.dumps(hashes, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
@@ -634,7 +648,8 @@ def gather(
     done = [*chain.from_iterable(held.values())]
     manifest = experiment.evaluation
     presets = {arm: own.preset for arm, own in experiment.arms.items() if own.preset and not manifest.data}
-    cells = [*cells_of(done, manifest.temperatures[0], presets), *others]
+    later_stages = {arm for arm, own in experiment.arms.items() if own.starts_from}
+    cells = [*cells_of(done, manifest.temperatures[0], presets, later_stages), *others]
     commits, machines = ", ".join(sorted({run.commit for run in done})), sorted({run.machine for run in done})
     hours = round(sum(run.seconds for run in done) / 3600, 2)
     origin = Provenance(name, command, commits, config_hash(experiment, runs), "; ".join(machines) or machine, hours)
@@ -654,8 +669,16 @@ def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Cal
     if not is_scored(run.path):
         say(f"Skipping {run.name}, because its last evaluation is not scored. Score it with `{SCORE} {run.path}`.")
         return None
-    found, commit = read_run(run.arm, run.seed, run.path), read_info(run.path).commit or "unknown"
-    found = replace(found, settings=result_fields(run.config), commit=commit, machine=machine)
+    info = read_info(run.path)
+    is_parent = any(arm.starts_from == run.arm for arm in experiment.arms.values())
+    found = replace(
+        read_run(run.arm, run.seed, run.path),
+        settings=result_fields(run.config),
+        commit=info.commit or "unknown",
+        machine=machine,
+        run_id=info.run_id if is_parent else "",
+        parent_id=read_info(run.parent.path).run_id if run.parent and run.parent.status() == "done" else "",
+    )
     if experiment.arms[run.arm].distill is None:
         return found
     offline = measured_row(run.path)

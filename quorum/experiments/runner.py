@@ -13,15 +13,14 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from quorum.configs.experiment import BASE, DistillSection, ExperimentConfig, ManifestSection
+from quorum.configs.experiment import BASE, DistillSection, ExperimentConfig, ManifestSection, arm_dir
 from quorum.configs.identity import result_differences, result_hash
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
@@ -66,6 +65,8 @@ class ArmRun:
     config: RunConfig
     overrides: tuple[str, ...] = ()
     """The overrides that produced `config`."""
+    parent: ArmRun | None = None
+    """The run whose exported model this run starts from."""
 
     @property
     def path(self) -> Path:
@@ -75,6 +76,13 @@ class ArmRun:
     def name(self) -> str:
         """The run's name in progress messages."""
         return f"{self.arm} seed {self.seed}"
+
+    def has_parent_model(self, model: str) -> bool:
+        """Return whether the path `model` belongs to the arm that this run starts from, if there is such an arm.
+
+        A comparison of the settings cannot tell, because it sees only the last two parts of a path.
+        """
+        return self.parent is None or Path(model).parent.parent.name == self.parent.arm
 
     def status(self) -> Standing:
         """Return the run's status: "new", "begun" (interrupted), "running" or "done".
@@ -88,7 +96,8 @@ class ArmRun:
             return "new"
         held = stored_config(self.path)
         wanted = with_defaults_of_run(self.config, held, logged_choices(self.path, held))
-        if different := result_differences(held, wanted):
+        different = result_differences(held, wanted) if self.has_parent_model(held.model.path) else ["starts_from"]
+        if different:
             raise ConfigError(
                 f"{self.path} holds a run with a different configuration (changed: {', '.join(different)}). Move or "
                 "remove it, or choose another directory with --out."
@@ -110,10 +119,11 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
     for seed, arm in product(experiment.run_seeds, experiment.arms):
         if seed not in experiment.seeds_of(arm):
             continue
-        path = root / arm / f"seed-{seed}"
+        path, parent_dir = arm_dir(root, arm, seed), experiment.parent_dir(arm, seed, root)
+        parent = next((run for run in runs if run.path == parent_dir), None)
         try:
             config = experiment.config_of(arm, seed, path, known)
-            runs.append(ArmRun(arm, seed, config, tuple(experiment.overrides_of(arm, seed, path))))
+            runs.append(ArmRun(arm, seed, config, tuple(experiment.overrides_of(arm, seed, path)), parent))
         except ConfigError as error:
             if seed == experiment.first_seed:
                 problems += error.problems
@@ -129,19 +139,21 @@ def check_inputs_exist(runs: Sequence[ArmRun]) -> None:
         ConfigError: a run's directory holds a run with a different configuration.
         DataError: inputs are missing. The message lists each one with a fix.
     """
-    left: list[RunConfig] = []
+    unfinished: list[ArmRun] = []
     problems: list[str] = []
     for run in runs:
         try:
-            left += [run.config] if run.status() in ("new", "begun") else []
+            unfinished += [run] if run.status() in ("new", "begun") else []
         except ConfigError as error:
             problems += error.problems
     if problems:
         raise ConfigError(problems)
+    left = [run.config for run in unfinished]
+    from_base = [run.config for run in unfinished if run.parent is None]
     sources = [source for config in left for source in (*config.data.train, *config.evaluation.data)]
     checks: list[tuple[Callable[[Any], object], Iterable[Any]]] = [
-        (check_model_dir, [config.model for config in left]),
-        (check_trainable, [config.model for config in left if config.run.mode != "rollout_only"]),
+        (check_model_dir, [config.model for config in from_base]),
+        (check_trainable, [config.model for config in from_base if config.run.mode != "rollout_only"]),
         (check_source_exists, sources),
         (check_label_table, [config.voting.labels for config in left]),
         (load_agreements, [path for config in left if (path := config.voting.prompts.table)]),
@@ -197,6 +209,9 @@ def run_all(
             if standing == "running":
                 outcomes.append(_report_in_use(run, say))
                 continue
+            if blocked := _report_missing_model(run, say):
+                outcomes.append(blocked)
+                continue
             say(f"{run.name}: running {_steps_left(run)} steps in {run.path} (run {number} of {len(runs)})")
             outcomes.append(_run(run, standing == "begun", say))
             if outcomes[-1].error is None:
@@ -239,6 +254,19 @@ def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
     return Outcome(run, seconds=time.monotonic() - began)
 
 
+def _report_missing_model(run: ArmRun, say: Callable[[str], None]) -> Outcome | None:
+    """Return a failed outcome if `run` starts from a run that has not finished with a model."""
+    parent = run.parent
+    if parent is None or (parent.status() == "done" and (parent.path / "model").is_dir()):
+        return None
+    error = DataError(
+        f"The run starts from {parent.name}, which has not finished with an exported model. See "
+        f"{parent.path / 'run.log'}, and repeat the command when {parent.path / 'model'} exists."
+    )
+    say(f"{run.name}: {error}")
+    return Outcome(run, error)
+
+
 def _report_in_use(run: ArmRun, say: Callable[[str], None]) -> Outcome:
     error = ConfigError(
         f"{run.path} is in use by another process. Run the command again when that process has finished."
@@ -274,22 +302,26 @@ def run_on_cluster(
         ResourceError: the cluster is unreachable or has not responded for `SILENT_SECONDS`.
     """
     outcomes: dict[int, Outcome] = {}
-    waiting, active = deque(range(len(runs))), dict[int, tuple[Job, float]]()
+    waiting, active = list(range(len(runs))), dict[int, tuple[Job, float]]()
     line = OutageTolerantCaller(
         "submitted jobs may still be running. Run the same command again to wait for them and submit the rest."
     )
     with JobsTask([_steps_left(run) for run in runs]) as task:
         while waiting or active:
-            while waiting and len(active) < at_once:
-                run = runs[waiting[0]]
-                if run.status() == "done":  # It finished earlier, or in a job whose submission was never acknowledged.
-                    task.finish(waiting[0])
-                    outcomes[waiting.popleft()] = Outcome(run)
+            for index in list(waiting):
+                run = runs[index]
+                if len(active) >= at_once or any(runs[other] is run.parent for other in (*waiting, *active)):
                     continue
-                job = line.ask(partial(submit, name, experiment, run, jobs, working_dir, say))
-                if job is None:
+                # A run can also be done because of a job whose submission was never acknowledged.
+                outcome = Outcome(run) if run.status() == "done" else _report_missing_model(run, say)
+                if outcome is not None:
+                    task.finish(index)
+                    outcomes[index] = outcome
+                elif job := line.ask(partial(submit, name, experiment, run, jobs, working_dir, say)):
+                    active[index] = job, time.monotonic()
+                else:
                     break
-                active[waiting.popleft()] = job, time.monotonic()
+                waiting.remove(index)
             for index, (job, began) in list(active.items()):
                 run, now = runs[index], line.ask(partial(jobs.job, job.id))
                 if now is None or now.is_live:
@@ -368,7 +400,12 @@ class Cell(NamedTuple):
     majority: float
 
 
-def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[str, str] | None = None) -> list[Cell]:
+def cells_of(
+    curves: Sequence[RunCurves],
+    temperature: float,
+    presets: Mapping[str, str] | None = None,
+    later_stages: Collection[str] = (),
+) -> list[Cell]:
     """Collect each run's accuracy before and after training, as entries for the experiment's accuracy table.
 
     Args:
@@ -376,13 +413,15 @@ def cells_of(curves: Sequence[RunCurves], temperature: float, presets: Mapping[s
         temperature: the sampling temperature of the runs' evaluations.
         presets: the name of each configuration's preset. It is added to the names of the evaluation sets, as in
             "SET of PRESET", because two presets can give different sets the same name.
+        later_stages: the arms that start from another arm's model. They add nothing to the base model's row.
     """
-    cells, bases = [], {run.model for run in curves}
+    cells, bases = [], {run.model for run in curves if run.arm not in later_stages}
     for run in curves:
-        if len(run.evaluations) < 2:
+        if not run.evaluations:
             continue
-        base, preset = (BASE, (presets or {}).get(run.arm)) if len(bases) == 1 else (f"{BASE}: {run.model}", None)
-        for arm, step in ((base, min(run.evaluations)), (run.arm, max(run.evaluations))):
+        base, preset = (BASE, (presets or {}).get(run.arm)) if len(bases) <= 1 else (f"{BASE}: {run.model}", None)
+        before = [(base, min(run.evaluations))] if len(run.evaluations) > 1 and run.arm not in later_stages else []
+        for arm, step in (*before, (run.arm, max(run.evaluations))):
             found = _cells(arm, run.seed, temperature, run.evaluations[step])
             cells += [cell._replace(source=f"{cell.source} of {preset}") for cell in found] if preset else found
     return list(dict.fromkeys(cells))  # All arms with the same seed have identical base model scores.
@@ -397,10 +436,11 @@ def evaluate_other_temperatures(
     an evaluation cannot start, and StageError if it fails.
     """
     others = experiment.evaluation.temperatures[1:]
+    runs = [run for run in runs if experiment.arms[run.arm].evaluate]
     if not others or not runs:
         return []
     cells, shown = [], [f"{value:g}" for value in others]
-    of_base = {run.seed: run for run in reversed(runs)}
+    of_base = {run.seed: run for run in reversed(runs) if run.parent is None}
     wanted = [(BASE, seed, run.config, Path(run.config.model.path)) for seed, run in sorted(of_base.items())]
     # A run that the guard stopped has no final model.
     wanted += [(run.arm, run.seed, run.config, model) for run in runs if (model := run.path / "model").is_dir()]

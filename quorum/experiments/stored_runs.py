@@ -7,7 +7,7 @@ directories, and new collapse detectors can be evaluated on the same runs.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -27,7 +27,7 @@ KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
 """The key in the Parquet file's metadata under which the runs' settings and other details are stored as JSON."""
 _METADATA_FIELDS = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
-_OPTIONAL_FIELDS = ("prompt_sources", "caveat")  # Files of earlier releases lack these fields.
+_OPTIONAL_FIELDS = ("prompt_sources", "caveat", "run_id", "parent_id")  # Files of earlier releases lack these fields.
 Stored = dict[tuple[str, int], RunCurves]
 """Stored run curves, keyed by (name of the experiment's configuration, seed)."""
 
@@ -61,18 +61,26 @@ def stored_runs(path: Path, runs: Sequence[ArmRun]) -> Stored:
     """
     if not path.is_file():
         return {}
-    wanted = {(run.arm, run.seed): run for run in runs}
     try:
         table = pq.read_table(path)
+        notes = {
+            (note["arm"], note["seed"]): note for note in json.loads((table.schema.metadata or {}).get(NOTE, "[]"))
+        }
         return {
-            (run.arm, run.seed): _curves(table, note, run)
-            for note in json.loads((table.schema.metadata or {}).get(NOTE, "[]"))
-            if (run := wanted.get((note["arm"], note["seed"]))) and has_result_fields(run.config, note["settings"])
+            (run.arm, run.seed): _curves(table, notes[run.arm, run.seed], run) for run in runs if _is_stored(run, notes)
         }
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(
             f"{path} cannot be read: {first_line(error)}. Restore the file, or remove it to repeat its runs."
         ) from error
+
+
+def _is_stored(run: ArmRun, notes: Mapping[tuple[str, int], Any]) -> bool:
+    """Return whether `run` and the runs that it starts from were all stored with their current settings."""
+    note = notes.get((run.arm, run.seed))
+    if note is None or not has_result_fields(run.config, note["settings"]):
+        return False
+    return run.parent is None or (run.has_parent_model(note["model"]) and _is_stored(run.parent, notes))
 
 
 def _curves(table: pa.Table, note: dict[str, Any], run: ArmRun) -> RunCurves:

@@ -337,6 +337,7 @@ def run_trial(
     words += [f"evaluation.every_steps={max(1, num_steps // NUM_EVALUATIONS)}", "guard.on_alarm=[stop]"]
     words += [f"run.max_empty_steps={num_steps + 1}"]  # Reach a verdict even if no step has anything to train on.
     words += ["checkpoint.export=last", "evaluation.max_prompts=0"]  # A trial reports where training leads.
+    words.append("evaluation.skip_prompts=0")
     config = config_for(model, data, out, preset, [*words, *overrides])
     if is_generated and config.data.train[0].size is None:
         wanted = num_steps * config.rollout.prompts_per_step * config.voting.batch.max_rounds

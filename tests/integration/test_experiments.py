@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from quorum.configs.load import load_config, write_yaml
+from quorum.orchestration.records.run_reader import RunReader
 from tests.support.integration.exact_runs import assert_same
 from tests.support.integration.run_helpers import history, quorum
 
@@ -73,3 +74,25 @@ def test_offline_arm_trains_on_base_model_groups_and_is_evaluated_like_other_arm
     assert before != after, "the model that was measured learned nothing"
     assert done.result["won"] == pytest.approx(after - before, abs=1e-4)
     assert (run / "model" / "distill.json").is_file()
+
+
+def test_stages_continue_from_the_exported_model_and_are_published(tmp_path: Path) -> None:
+    file, out = tmp_path / "stages.yaml", tmp_path / "stages"
+    worked = ["voting.rule=format_only", 'voting.rewards=[vote, "quorum.experiments.rewards:shows_work"]']
+    arms = {
+        "untrained": ["run.mode=rollout_only", *worked],
+        "first": {"overrides": FILE["arms"]["gold"], "evaluate": False},
+        "second": {"starts_from": "first"},
+    }
+    figures = {"lead": {"name": "lead_over_best", "options": {"arm": "second", "of": "untrained"}}}
+    file.write_text(write_yaml(FILE | {"arms": arms, "figures": figures}))
+    done = quorum("experiment", str(file), "--out", str(out), "--publish", cwd=tmp_path)
+    assert done.code == 0, done.output[-3000:]
+    untrained, first, second = (RunReader(out / arm / "seed-0") for arm in arms)
+    assert second.config.model.path == str(out / "first/seed-0/model") and not first.evaluations
+    base, trained = (run.series("eval/average_accuracy") for run in (untrained, second))
+    assert trained[0] != base[0], "the second stage started from the base model"
+    assert done.result["lead"] == pytest.approx(trained[2] - base[0], abs=1e-4)
+
+    elsewhere = quorum("experiment", str(file), "--out", str(tmp_path / "other"), "--publish", cwd=tmp_path)
+    assert "Skipping 3 of 3 runs" in elsewhere.output and elsewhere.result["lead"] == done.result["lead"]

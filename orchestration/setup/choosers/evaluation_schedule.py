@@ -61,7 +61,8 @@ def choose_evaluation(draft: Draft) -> None:
 def _choose_schedule(draft: Draft, prompts: PromptSet) -> None:
     """Choose how many prompts are evaluated and how often, within the budget if possible."""
     config = draft.config
-    sizes, num_steps = Counter(prompts.column("data_source")).values(), config.run.num_steps
+    num_steps, skip = config.run.num_steps, config.evaluation.skip_prompts
+    sizes = [max(1, size - skip) for size in Counter(prompts.column("data_source")).values()]
     cost = _prompt_cost(config, fmean(map(len, islice(prompts.column("token_ids"), 1000))))
     affordable = BUDGET / (1 - BUDGET) * num_steps / cost
     most = max(MIN_PROMPTS, int(affordable / WANTED_EVALUATIONS / len(sizes)))

@@ -216,3 +216,29 @@ def test_a_run_is_read_with_its_superseded_rows_left_out(tmp_path: Path) -> None
     assert found.series["vote/reward_mean"] == {0: 0.1, 1: 0.7}
     assert found.series[ACCURACY] == {0: 0.25} and list(found.evaluations) == [0]
     assert found.guard is not None and found.guard.num_steps == 2
+
+
+def scored(**correct: int) -> RunCurves:
+    """Build a run that solves the given number of prompts in each evaluation set of 100."""
+    scores = {f"{name}-{index}": float(index < count) for name, count in correct.items() for index in range(100)}
+    return RunCurves("x", 0, {}, last_scores=scores, prompt_sources={name: name.split("-")[0] for name in scores})
+
+
+def test_lead_is_measured_against_the_best_baseline_on_the_named_set() -> None:
+    runs = {
+        "vote": [scored(easy=90, hard=50), scored(easy=90, hard=70)],
+        "control": [scored(easy=100, hard=30)],
+        "hint": [scored(easy=60, hard=40)],
+    }
+    options = {"arm": "vote", "of": ["control", "hint"]}
+    assert figure("lead_over_best", runs, **options) == pytest.approx(0.75 - 0.65)
+    assert figure("lead_over_best", runs, **options, source="hard") == pytest.approx(0.6 - 0.4)
+    assert figure("lead_over_best", runs, **options, source="unknown") is None
+
+
+def test_lower_bound_of_a_lead_is_paired_by_prompt() -> None:
+    runs = {"vote": [scored(test=60)], "control": [scored(test=50)], "other": [scored(other=50)]}
+    wins, losses = 11 / 102, 1 / 102  # The Bonett-Price interval adds one win and one loss.
+    low = wins - losses - 1.96 * ((wins + losses - (wins - losses) ** 2) / 102) ** 0.5
+    assert figure("lead_over_best", runs, arm="vote", of="control", lower_bound=True) == pytest.approx(low, abs=1e-3)
+    assert figure("lead_over_best", runs, arm="vote", of="other", lower_bound=True) is None
