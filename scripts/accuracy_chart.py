@@ -1,4 +1,4 @@
-"""Draws the accuracy page's chart, docs/images/accuracy.svg, from the published results in docs/results."""
+"""Plots the accuracy page's chart, docs/images/accuracy.svg, from the published results in docs/results."""
 
 from __future__ import annotations
 
