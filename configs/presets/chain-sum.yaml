@@ -1,7 +1,7 @@
 # Trains granite-4.0-350m to add and subtract three or four numbers of two digits, without labels. The model learns to
 # show its work. Reasoning Gym generates the prompts. Later releases of `auto` may choose the other settings differently.
 extends: auto
-run: {dir: runs/chain-sum, num_steps: 5}
+run: {dir: runs/chain-sum, num_steps: 8}
 model: {path: ibm-granite/granite-4.0-350m}
 data:
   train:
@@ -12,4 +12,4 @@ data:
 rollout: {max_completion_tokens: 160}
 evaluation:
   data: [{path: "reasoning_gym:chain_sum", size: 40, seed: 5000, task_options: *level}]
-  every_steps: 5
+  every_steps: 8
