@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import cached_property, lru_cache
+from os.path import commonprefix
 from pathlib import Path
+from string import ascii_letters, digits
 from typing import Annotated, Any, Literal, get_args
 from urllib.parse import urlencode
 
@@ -200,12 +202,13 @@ class RoleIndex:
         return float(self._tokens[step][row["row"]])
 
     def prompts(self, step: int, rows: Sequence[int]) -> list[str]:
-        """Return the first 90 characters of some of a step's prompts. `rows` are their row numbers in the step's file.
+        """Return previews of some of a step's prompts. `rows` are their row numbers in the step's file.
 
         Raises DataError if the file is unreadable.
         """
         column = read_file(self.files[step].path, ("prompt_text",))["prompt_text"]
-        return [(column[row].as_py() or "")[:PROMPT_CHARACTERS] for row in rows]
+        shown = previews([text or "" for text in column.to_pylist()])
+        return [shown[row] for row in rows]
 
     def find(self, step: int, group_id: int) -> int | None:
         """Return the row number of a group in `table`, or None if it is not there."""
@@ -218,6 +221,16 @@ class RoleIndex:
         """The steps that began saving completions but have not finished, because they are running or were killed."""
         running = {file.step for file in list_group_files(self.run, self.role) if not file.is_closed}
         return sorted(running - self.files.keys())
+
+
+def previews(prompts: Sequence[str]) -> list[str]:
+    """Shorten long prompts to the part in which they differ, because a chat template gives them all the same start."""
+    if len(set(prompts)) < 2 or max(map(len, prompts)) <= PROMPT_CHARACTERS:
+        return [text[-PROMPT_CHARACTERS:] for text in prompts]
+    word_characters = ascii_letters + digits
+    start = len(commonprefix(prompts).rstrip(word_characters))
+    end = len(commonprefix([text[start:][::-1] for text in prompts]).rstrip(word_characters))
+    return [text[start : len(text) - end][:PROMPT_CHARACTERS] or text[-PROMPT_CHARACTERS:] for text in prompts]
 
 
 def _mean_tokens(rows: pa.Table) -> np.ndarray:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from quorum.analysis.inspect.group_view import formula, versions, with_formulas
+from quorum.analysis.inspect.index import previews
 from quorum.analysis.inspect.server import InspectServer
 from quorum.analysis.report.report_page import page
 from quorum.errors import DataError
@@ -53,6 +54,14 @@ def ask(server: InspectServer, path: str, method: str = "GET", host: str | None 
 def test_filters_select_the_listed_groups(server: InspectServer, query: str, count: int) -> None:
     code, text = ask(server, f"/{query}")
     assert code == 200 and f"{count} of 4 groups" in text and text.count("<tr><td>") == count
+
+
+def test_lists_show_the_question_instead_of_the_chat_template() -> None:
+    questions = ["12 + 35", "17 + 45", "1" * 200 + "5"]
+    prompts = [f"<system>{'Be helpful. ' * 20}<user>{question}<assistant>" for question in questions]
+    assert previews(prompts) == ["12 + 35", "17 + 45", "1" * 90]
+    assert "12 + 35" in previews(prompts[:1])[0]
+    assert previews(["Add 1 + 2.", "Add 1 + 3."]) == ["Add 1 + 2.", "Add 1 + 3."]
 
 
 def test_group_page_lists_largest_cluster_first_and_escapes_untrusted_text(server: InspectServer) -> None:
