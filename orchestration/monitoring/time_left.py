@@ -17,6 +17,8 @@ RECENT_STEPS = 20
 """The number of steps that are averaged. Older steps are ignored, because completion lengths change in training."""
 RECENT_PAUSES = 3
 """The number of evaluations, and of checkpoints, that are averaged."""
+LENGTH_STEPS = 3
+"""The number of steps that give the current completion length."""
 MIN_BOUND_SHARE = 0.25
 """A phase's upper bound on its time counts once this fraction is done. Before that, it can be far too high."""
 USUAL_RATIO = 1.3
@@ -28,6 +30,13 @@ class _Step(NamedTuple):
     other_seconds: float
     computed_tokens: float
     is_warm_up: bool
+    completion_tokens: float
+
+
+class _Evaluation(NamedTuple):
+    seconds: float
+    completion_tokens: float
+    """The mean length of the training completions at that time."""
 
 
 class TrainingTask(Task):
@@ -37,7 +46,7 @@ class TrainingTask(Task):
         super().__init__(config.run.num_steps, "steps")
         self._config = config
         self._steps: deque[_Step] = deque(maxlen=RECENT_STEPS)
-        self._evaluations: deque[float] = deque(maxlen=RECENT_PAUSES)
+        self._evaluations: deque[_Evaluation] = deque(maxlen=RECENT_PAUSES)
         self._saves: deque[float] = deque(maxlen=RECENT_PAUSES)
         self._steps_in_attempt = 0
         self._num_evaluation_prompts = 0
@@ -89,13 +98,14 @@ class TrainingTask(Task):
         is_first = self._steps_in_attempt == 1
         learn = values.get("time/learn_seconds", 0.0)
         tokens = values.get("learn/num_tokens", 0.0) * (1 - values.get("learn/skipped_token_share", 0.0))
-        self._steps.append(_Step(learn, values["time/step_seconds"] - learn, tokens, is_first))
+        length = values.get("rollout/completion_tokens_mean") or 1.0
+        self._steps.append(_Step(learn, values["time/step_seconds"] - learn, tokens, is_first, length))
         if self._steps_in_attempt == 2:
             self._forget_other_hardware()
         # Before an attempt's first step, a run may reuse work that it stored earlier or that another run shares.
         may_be_reused = is_first and (self._evaluations or self._config.run.baseline_dir)
         if "time/evaluation_seconds" in values and not may_be_reused:
-            self._evaluations.append(values["time/evaluation_seconds"])
+            self._evaluations.append(_Evaluation(values["time/evaluation_seconds"], self._completion_tokens()))
         if "time/save_seconds" in values and not (is_first and self._saves):
             self._saves.append(values["time/save_seconds"])
 
@@ -129,10 +139,16 @@ class TrainingTask(Task):
             + (num_saves + 1) * fmean(self._saves or [0.0])  # The export counts as one checkpoint.
         )
 
+    def _completion_tokens(self) -> float:
+        return fmean(step.completion_tokens for step in list(self._steps)[-LENGTH_STEPS:])
+
     def _evaluation_seconds(self) -> float:
-        """Return the mean duration of an evaluation. If none was timed, assume the steps' time per completion."""
+        """Estimate the duration of an evaluation at the current completion length.
+
+        If no evaluation was timed, assume the steps' time per completion.
+        """
         if self._evaluations:
-            return fmean(self._evaluations)
+            return self._completion_tokens() * fmean(one.seconds / one.completion_tokens for one in self._evaluations)
         if not self._steps:
             return self._expected_evaluation
         rollout = self._config.rollout

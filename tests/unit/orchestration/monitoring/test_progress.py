@@ -62,6 +62,14 @@ def test_two_steps_predict_the_run(clock, first, second, usual_seconds):
     assert task.seconds_left() == pytest.approx(98 * usual_seconds + 10 * 300, rel=0.05)
 
 
+def test_evaluations_take_longer_once_completions_grow(clock):
+    task = TrainingTask(CONFIG)
+    task.finish_step(1, step(evaluation=300) | {"rollout/completion_tokens_mean": 30})
+    for steps_done in (98, 99, 100):
+        task.finish_step(steps_done, step() | {"rollout/completion_tokens_mean": 90})
+    assert task.seconds_left() == 900
+
+
 def test_time_left_counts_down_through_evaluations_and_checkpoints(clock):
     task = TrainingTask(CONFIG)
     task.finish_step(50, step(evaluation=300, save=20))
