@@ -430,7 +430,7 @@ class LearnerSection(Section):
                 yield (
                     f"rollout.{name} {value:g} with {setting} gives wrong probability ratios, because the samplers "
                     f"report log-probabilities after {name.replace('_', '-')} and the learner does not; set "
-                    f"rollout.{name} to {disabled}, or learner.importance.mode=off with learner.old_logprobs=recompute"
+                    f"rollout.{name}={disabled}, or learner.importance.mode=off with learner.old_logprobs=recompute"
                 )
 
     def _ratio_problems(self) -> Iterator[str]:
@@ -447,17 +447,17 @@ class LearnerSection(Section):
         if self.covariance.mode == "kl" and self.updates_per_step == 1:
             yield (
                 "learner.covariance.mode=kl penalizes the distance to the old policy, which is 0 in a step's first "
-                "update; set learner.updates_per_step above 1, or use mode=clip"
+                "update; set learner.updates_per_step above 1, or set learner.covariance.mode=clip"
             )
         if self.importance.mode == "truncate" and self.importance.low:
             yield (
-                f"learner.importance.low {self.importance.low:g} applies only to mode=mask, got truncate; change the "
-                "mode or remove low"
+                f"learner.importance.low {self.importance.low:g} applies only to mode=mask, got truncate; set "
+                "learner.importance.mode=mask or learner.importance.low=0"
             )
         if self.importance.mode != "off" and self.old_source == "rollout":
             yield (
                 "learner.importance weights tokens by the ratio of old to sampler probabilities, which is always 1 "
-                "with learner.old_logprobs=rollout; set learner.old_logprobs=recompute, or importance.mode=off"
+                "with learner.old_logprobs=rollout; set learner.old_logprobs=recompute, or learner.importance.mode=off"
             )
         if self.importance.low >= self.importance.high:
             yield f"learner.importance.low {self.importance.low:g} must be below high {self.importance.high:g}"

@@ -328,7 +328,9 @@ class ReportSection(Section):
     trace: NonNegativeInt = 0
     """Write a Perfetto timeline of every Nth step to `trace/` for profiling. 0 disables tracing."""
     profile_steps: tuple[NonNegativeInt, ...] = ()
-    """Steps, such as `[2, 50]`, in which the learner ranks and the samplers write PyTorch profiles to `profile/`."""
+    """Steps, such as `[2, 50]`, in which the learner ranks and the samplers write PyTorch profiles to `profile/`.
+    The first step is 0.
+    """
     audit: bool = True
     """Whether to score pseudo-labels and evaluations against the ground truth, if the data has it. The scoring runs in
     a separate process. If false, evaluations still run but report no accuracy.
@@ -582,18 +584,17 @@ class RunConfig(Section):
             )
         if rollout.max_off_policy_steps and self.run.mode != "train":
             yield (
-                f"run.mode={self.run.mode} does not support asynchronous training; set rollout.max_off_policy_steps "
-                "to 0"
+                f"run.mode={self.run.mode} does not support asynchronous training; set rollout.max_off_policy_steps=0"
             )
         if rollout.carried_groups and built_in_name("labels", self.voting.labels.name) == "cross_view":
             yield (
                 f"voting.labels={self.voting.labels.name} needs a prompt and its paraphrase in the same step, but "
-                "rollout.carried_groups can defer one of them; set rollout.carried_groups to 0"
+                "rollout.carried_groups can defer one of them; set rollout.carried_groups=0"
             )
         if rollout.max_off_policy_steps and self.cluster.colocate:
             yield (
                 "cluster.colocate alternates samplers and learner on the same GPUs, so training cannot be "
-                "asynchronous; set rollout.max_off_policy_steps to 0, or cluster.colocate=false"
+                "asynchronous; set rollout.max_off_policy_steps=0 or cluster.colocate=false"
             )
 
     def _checkpoint_problems(self) -> Iterator[str]:
@@ -613,12 +614,12 @@ class RunConfig(Section):
         if not all(name in filled or getattr(self.evaluation, name) for name in ("data", "every_steps")):
             yield (
                 "checkpoint.keep_best needs evaluations during training; set evaluation.data and "
-                "evaluation.every_steps, or set keep_best to 0"
+                "evaluation.every_steps, or set checkpoint.keep_best=0"
             )
         if section.best_metric not in ("auto", "eval/agreement_mean", "eval/health") and not self.report.audit:
             yield (
                 f"checkpoint.best_metric {section.best_metric} needs scoring against the ground truth, which is off; "
-                "set report.audit=true, or use eval/health"
+                "set report.audit=true or checkpoint.best_metric=eval/health"
             )
 
     def _guard_problems(self) -> Iterator[str]:

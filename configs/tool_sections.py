@@ -32,7 +32,10 @@ def _check_tools(addresses: tuple[str, ...]) -> tuple[str, ...]:
 
 def _check_tag(name: str) -> str:
     if not re.fullmatch(r"[^\s<>/]+", name):
-        raise ValueError(f"{name!r} is not a tag's name. Leave out brackets and spaces, as in result_tag=information.")
+        raise ValueError(
+            f"{name!r} is not a tag's name. Leave out brackets and spaces, as in "
+            "rollout.tool_calls.result_tag=information."
+        )
     return name
 
 

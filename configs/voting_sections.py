@@ -442,8 +442,9 @@ class VotingSection(Section):
         if batch.keep_fraction < 1 and batch.max_rounds > 1:
             yield (
                 "voting.batch: keep_fraction drops groups that max_rounds would replace, so the two cannot be "
-                "combined. To replace low-agreement groups, use voting.elect.min_agreement with max_rounds. To only "
-                "drop them, use keep_fraction and raise rollout.prompts_per_step."
+                "combined. To replace low-agreement groups, use voting.elect.min_agreement with "
+                "voting.batch.max_rounds. To only drop them, use voting.batch.keep_fraction and raise "
+                "rollout.prompts_per_step."
             )
         if batch.unlabeled == "zero_reward" and (batch.no_signal == "drop" or batch.max_rounds > 1):
             yield (

@@ -362,6 +362,7 @@ def similarity_problems(section: VotingSection, options: object) -> list[str]:
     if isinstance(options, ConsensusOptions) and options.model is not None and not find_spec("sentence_transformers"):
         problems.append(
             "voting.rule.options.similarity=embedding needs the package sentence-transformers, which is not installed. "
-            "Run pip install sentence-transformers, or use similarity=chrf."
+            "Run pip install sentence-transformers, or set "
+            "voting.rule.options.similarity=chrf voting.rule.options.model=null."
         )
     return problems

@@ -93,7 +93,7 @@ class AnchorOptions(TeacherOptions):
         if self.min_votes > self.num_completions:
             raise ValueError(
                 f"min_votes ({self.min_votes}) exceeds num_completions ({self.num_completions}), so no answer could "
-                "win. Lower min_votes or increase num_completions."
+                "win. Lower voting.labels.options.min_votes or raise voting.labels.options.num_completions."
             )
         return self
 

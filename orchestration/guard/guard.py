@@ -354,7 +354,7 @@ def _reading_against_best(level: float, metric: str, now: float, best: float, at
     `level` says how close the detector is to its threshold, from 0 to 1.
     """
     shown = [format_value(metric, x) for x in (now, best)]
-    return Reading(level, f"{metric} is {shown[0]}, compared with its best of {shown[1]} at step {at}", at, metric)
+    return Reading(level, f"{metric} is {shown[0]}, compared with its best of {shown[1]} after step {at}", at, metric)
 
 
 # ---- The built-in detectors and their default thresholds (see docs/explanation/collapse-detection.md).

@@ -91,14 +91,9 @@ class StartTimes:
             "steps": self.steps,
         }
         write_atomic(directory / FILE, json.dumps(table, indent=2) + "\n")
-        parts = ", ".join(f"{part} {took:.1f}" for part, took in sorted(self.parts.items()))
-        shown = ", ".join(
-            f"{name} {took:.1f}" + (f" ({parts})" if name == ACTORS and parts else "")
-            for name, took in self.phases.items()
-        )
         _LOG.info(
-            f"Startup: ready after {table['ready_seconds']:.1f} s, first update after {table['seconds']:.1f} s. "
-            f"Seconds per phase: {shown}"
+            f"Startup: ready after {table['ready_seconds']:.1f} s, first update after {table['seconds']:.1f} s "
+            f"({FILE} times each phase)"
         )
 
 

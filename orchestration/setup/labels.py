@@ -88,7 +88,7 @@ def make_label_provider(config: RunConfig, prompts: PromptSet | Sequence[Prompt]
         ]
         references = load_references(config.data.train, config.voting)
         dispenser = Dispenser(references, ids, noise=options.noise, seed=options.seed, share=options.share)
-        where = "no selected training prompt has a ground-truth answer. Set data.train.N.columns.answer to its column."
+        where = "no selected training prompt has a ground-truth answer. Set data.train.0.columns.answer=COLUMN."
     else:
         return None
     if not dispenser.num_allowed:

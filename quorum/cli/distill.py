@@ -43,7 +43,7 @@ _MinVotes = Annotated[
 ]
 _Steps = Annotated[
     str | None,
-    typer.Option(metavar="A..B", help="Use only the groups of steps A to B-1.  [default: all completed steps]"),
+    typer.Option(metavar="A..B", help="Use only the groups of steps A+1 to B.  [default: all completed steps]"),
 ]
 
 

@@ -34,8 +34,8 @@ def replay(
         str,
         typer.Option(
             metavar="N..M",
-            help="Replay steps N to M-1, starting from the checkpoint saved after N steps (0 is the base model). "
-            "Use N.. to replay up to the next checkpoint, or N for a single step.",
+            help="Replay steps N+1 to M, starting from the checkpoint saved after N steps (0 is the base model). "
+            "Use N.. to replay up to the next checkpoint, or N for step N+1 alone.",
         ),
     ],
     algorithm: Annotated[
@@ -102,7 +102,7 @@ def _table(made: Replay) -> str:
     rows: list[tuple[str, ...]] = [("step", "groups", "kept", "votes that differ", *_SHOWN)]
     for step in made.steps:
         votes = ", ".join(f"{count} {part}" for part, count in step.votes.differing.items() if count) or "none"
-        counts = (str(step.step), str(step.votes.num_groups), str(step.votes.num_kept))
+        counts = (str(step.step + 1), str(step.votes.num_groups), str(step.votes.num_kept))
         rows.append((*counts, votes, *(_pair(step, f"learn/{name}") for name in _SHOWN)))
     return format_table(rows, of_numbers=True)
 
@@ -119,14 +119,14 @@ def _pair(step: StepReplay, name: str) -> str:
 
 def _verdict(made: Replay) -> str:
     span = made.span
-    where = f"steps {span.first} to {span.last - 1}" if span.last - span.first > 1 else f"step {span.first}"
+    where = f"steps {span.first + 1} to {span.last}" if span.last - span.first > 1 else f"step {span.last}"
     if made.changed:
         return (
             f"{where}: replayed with changed settings ({', '.join(made.changed)}), so the weights (hash "
             f"{made.weights_hash}) are not compared"
         )
-    differing = [f"{', '.join(step.differing)} of step {step.step}" for step in made.steps if step.differing]
-    differing += [f"votes of step {step.step}" for step in made.steps if not step.votes.is_equal]
+    differing = [f"{', '.join(step.differing)} of step {step.step + 1}" for step in made.steps if step.differing]
+    differing += [f"votes of step {step.step + 1}" for step in made.steps if not step.votes.is_equal]
     if made.differing_tensors is None:
         weights = (
             f"the weights (hash {made.weights_hash}) are not compared, because there is no checkpoint after "
@@ -141,7 +141,7 @@ def _verdict(made: Replay) -> str:
     else:
         weights = f"all {made.num_tensors} tensors equal the checkpoint's (hash {made.weights_hash})"
     if made.is_equal:
-        silent = [str(step.step) for step in made.steps if not step.before]
+        silent = [str(step.step + 1) for step in made.steps if not step.before]
         figures = f" (the run logged no metrics for step {', '.join(silent)})" if silent else ""
         return f"{where}: EQUAL: votes, rewards and update metrics match the run{figures}; {weights}"
     parts = {part for step in made.steps for part, count in step.votes.differing.items() if count}

@@ -178,7 +178,7 @@ MAX_ARMS = 6
 
 With more arms, the SVG has one plot per arm instead of one per metric.
 """
-RANGES = "Each arm on the held-out prompts, with bands from the lowest to the highest seed"
+RANGES = "Each arm, with bands from the lowest to the highest seed"
 
 
 @dataclass(frozen=True, slots=True)

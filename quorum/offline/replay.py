@@ -104,7 +104,7 @@ def read_step(run_path: Path, step: int) -> StoredStep:
     files = closed_files(run_path)
     if step not in files:
         raise DataError(
-            f"Run {run_path} has no stored groups for step {step}. Choose a step that the run has completed."
+            f"Run {run_path} has no stored groups for step {step + 1}. Choose a step that the run has completed."
         )
     rows = read_file(files[step].path)
     rows = rows.filter(rows["answers"].is_valid())
@@ -328,7 +328,7 @@ def _replay_steps(
             held = read_step(path, step)
             held = replace(held, groups=tuple(replace(g, columns=columns.get(g.prompt_id, {})) for g in held.groups))
             num_tokens = sum(len(one.token_ids) for group in held.groups for one in group.completions)
-            say(f"Replaying step {step}: {len(held.groups)} groups, {num_tokens:,} tokens")
+            say(f"Replaying step {step + 1}: {len(held.groups)} groups, {num_tokens:,} tokens")
             scores = learner.score([ray.put(group) for group in held.groups]) if needs_scores(config) else ()
             prompt_ids = [group.prompt_id for group in held.groups]
             pasts = prompt_histories(prompt_ids, config.voting, history, base)
@@ -438,10 +438,10 @@ def find_span(path: Path, first: int, last: int | None) -> Span:
         starts = ", ".join(map(str, [0, *held]))
         before = max((step for step in held if step <= first), default=0)
         raise ConfigError(
-            f"The replay cannot start at step {first}, because {path}/checkpoints has no checkpoint at that step. A "
-            f"replay can start at these steps: {starts} (0 is the base model). To replay step {first}, start earlier "
-            f"with `--steps {before}..{first + 1}`. To keep more checkpoints in future runs, set checkpoint.keep and "
-            "checkpoint.every_steps."
+            f"The replay cannot start after step {first}, because {path}/checkpoints has no checkpoint of that step. A "
+            f"replay can start after these steps: {starts} (0 is the base model). To replay step {first + 1}, start "
+            f"earlier with `--steps {before}..{first + 1}`. To keep more checkpoints in future runs, set "
+            "checkpoint.keep and checkpoint.every_steps."
         )
     if last is None:
         last = next((step for step in held if step > first), None)
@@ -471,10 +471,10 @@ def check_steps(path: Path, span: Span) -> None:
     ]
     if since and min(since) < span.last:
         raise DataError(
-            f"The collapse guard changed the training settings of {path} at step {min(since)}, and a replay cannot "
+            f"The collapse guard changed the training settings of {path} after step {min(since)}, and a replay cannot "
             f"reproduce that change. Replay only earlier steps (--steps 0..{min(since)})."
         )
-    missing = sorted(set(range(span.first, span.last)) - closed_files(path).keys())
+    missing = sorted(step + 1 for step in set(range(span.first, span.last)) - closed_files(path).keys())
     if missing:
         raise DataError(
             f"Run {path} has no stored groups for step {', '.join(map(str, missing[:8]))}. Choose steps that the run "

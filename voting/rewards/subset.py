@@ -142,7 +142,7 @@ def stop_problems(section: VotingSection) -> list[str]:
     if rule.decided(options) is None:
         problems.append(
             f"rollout.stop_decided: voting.rule={_describe_plugin(section.rule)} does not support early stopping, "
-            "because every vote can affect its result. Use a rule that does, such as majority with weight=one, or set "
+            "because every vote can affect its result. Use a rule that does, such as voting.rule=majority, or set "
             "rollout.stop_decided=false."
         )
     if not equivalence.is_by_key:

@@ -17,7 +17,7 @@ def adaptive_problems(config: RunConfig) -> list[str]:
     if section.first_wave >= k:
         problems.append(
             f"rollout.adaptive.first_wave={section.first_wave} must be below rollout.completions_per_prompt={k}. "
-            "Lower first_wave"
+            "Lower rollout.adaptive.first_wave"
         )
     return [f"Cannot use adaptive sampling: {problem}, or set rollout.adaptive=null." for problem in problems]
 

@@ -27,7 +27,7 @@ def database_paths(section: VotingSection, prompts: Iterable[Mapping[str, Any]])
     if missing := [name for name in equivalence.columns if name not in section.columns]:
         raise ConfigError(
             f"The sql equivalence reads database paths from the data column {missing[0]!r}, but voting.columns does "
-            f"not list that column. Set voting.columns=[{', '.join([*section.columns, *missing])}]."
+            f"not list that column. Set voting.columns=[{','.join([*section.columns, *missing])}]."
         )
     rows = prompts if equivalence.columns else [{}]
     return sorted({path for columns in rows for path in equivalence.database_paths(columns)})
@@ -46,8 +46,8 @@ def sql_notes(config: RunConfig) -> list[str]:
         return []
     return [
         f"The extractor is sql, but voting.equivalence={name} does not run queries. Two queries with the same result "
-        "then count as different answers, both in the vote and in the accuracy. Set voting.equivalence to "
-        "{name: sql, options: {databases: [FILE]}}."
+        "then count as different answers, both in the vote and in the accuracy. Set "
+        "voting.equivalence='{name: sql, options: {databases: [FILE]}}'."
     ]
 
 

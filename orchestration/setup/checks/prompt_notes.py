@@ -24,7 +24,8 @@ _REMARK_NOTES = {
     Remark.NO_HEADER: "end without an assistant header, so the model may continue the question.",
     Remark.ENDED: "end with an end-of-text token. Check whether the tokenizer appends one.",
     Remark.ANSWER_LEFT_OUT: "end with an assistant turn, which is removed because it may hold the answer. If the "
-    "model should continue that turn of a chat, set continue_final_message=true for the data source.",
+    "model should continue that turn of a chat, set {section}.0.continue_final_message=true, with the index of its "
+    "data source.",
     Remark.ASKED_ALREADY: "already request an answer format, so the format instruction in the prompt suffix is not "
     "added to them.",
     Remark.TWO_FORMATS: "name an answer format, such as ####, but the prompt suffix asks them for another one. To ask "
@@ -71,9 +72,10 @@ def _notes_on(prompts: PromptSet, kind: str) -> list[str]:
         notes.append(f"{dropped:,} {kind} prompts are longer than data.max_prompt_tokens and are skipped.")
     if facts is None:
         return notes
+    section = "data.train" if kind == "training" else "evaluation.data"
     for remark, text in _REMARK_NOTES.items():
         if remark in facts.remarks:
-            notes.append(f"{facts.remarks[remark]:,} of {count:,} {kind} prompts {text}")
+            notes.append(f"{facts.remarks[remark]:,} of {count:,} {kind} prompts {text.format(section=section)}")
     notes += facts.notes
     if count and facts.num_distinct <= MAX_DISTINCT_FRACTION * count:
         effect = "Duplicates are kept." if kind == "training" else "The copies of a question are averaged."

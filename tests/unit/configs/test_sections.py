@@ -52,7 +52,7 @@ def test_conflicting_learner_settings_give_one_error_with_a_fix(settings, expect
 @pytest.mark.parametrize("settings", [{"importance": {"mode": "truncate"}}, {"updates_per_step": 2}])
 def test_top_p_conflicts_with_sampler_logprob_ratios(settings):
     [problem] = problems(top_p=0.9, **settings)
-    assert "set rollout.top_p to 1" in problem
+    assert "set rollout.top_p=1" in problem
     assert problems(top_p=1.0, **settings) == []
 
 

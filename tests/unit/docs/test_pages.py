@@ -35,8 +35,10 @@ def test_pages_contain_configurations_and_commands() -> None:
 
 @pytest.mark.parametrize("text", CONFIGURATIONS)
 def test_documented_configuration_loads(tmp_path: Path, text: str) -> None:
-    (tmp_path / "shown.yaml").write_text(text if "model" in read_yaml(text) else f"extends: srt\n{text}")
-    assert load_run_config(str(tmp_path / "shown.yaml"))
+    shown = read_yaml(text)
+    (tmp_path / "shown.yaml").write_text(text if shown.keys() & {"model", "extends"} else f"extends: srt\n{text}")
+    inputs = {"model": "model.path=some/model", "data": "data.train.0.path=prompts.csv"} if "extends" in shown else {}
+    assert load_run_config(str(tmp_path / "shown.yaml"), [word for name, word in inputs.items() if name not in shown])
 
 
 @pytest.mark.parametrize("line", COMMANDS)

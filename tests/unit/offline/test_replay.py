@@ -132,7 +132,7 @@ def test_external_labels_reuse_the_stored_tallies(run: Path) -> None:
 
 
 def test_incomplete_step_is_rejected(run: Path) -> None:
-    with pytest.raises(DataError, match="no stored groups for step 4"):
+    with pytest.raises(DataError, match="no stored groups for step 5"):
         read_step(run, 4)
 
 
@@ -143,7 +143,7 @@ def test_span_runs_between_checkpoints_or_lists_the_available_ones(run: Path) ->
     assert find_span(run, 2, None) == Span(2, 6, has_end=True)
     assert find_span(run, 0, 1) == Span(0, 1, has_end=False)
     assert find_span(run, 0, 6) == Span(0, 6, has_end=True)
-    with pytest.raises(ConfigError, match=r"at these steps: 0, 2, 6 .* `--steps 2\.\.4`"):
+    with pytest.raises(ConfigError, match=r"after these steps: 0, 2, 6 .* `--steps 2\.\.4`"):
         find_span(run, 3, 4)
     with pytest.raises(ConfigError, match="nothing to replay"):
         find_span(run, 6, None)
@@ -195,15 +195,15 @@ def made(differing: Sequence[str] | None = (), votes: int = 0, loss: float = 0.2
 
 
 def test_the_verdict_names_what_differs() -> None:
-    assert made().is_equal and "step 4: EQUAL" in _verdict(made()) and "all 41 tensors" in _verdict(made())
+    assert made().is_equal and "step 5: EQUAL" in _verdict(made()) and "all 41 tensors" in _verdict(made())
     assert "no checkpoint after 5 steps" in _verdict(made(None)) and made(None).is_equal
     unlogged = replace(made(), steps=(replace(made().steps[0], before={}),))
-    assert "logged no metrics for step 4" in _verdict(unlogged) and "logged no metrics" not in _verdict(made())
+    assert "logged no metrics for step 5" in _verdict(unlogged) and "logged no metrics" not in _verdict(made())
     text = _verdict(made(["lm_head.weight"], votes=2, loss=0.5))
     for part in (
         "DIFFERENT",
-        "learn/loss of step 4",
-        "votes of step 4",
+        "learn/loss of step 5",
+        "votes of step 5",
         "1 of 41 tensors, starting with lm_head.weight",
     ):
         assert part in text

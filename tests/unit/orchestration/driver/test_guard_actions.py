@@ -59,7 +59,7 @@ def test_alarm_without_actions_is_logged_and_recorded(tmp_path: Path) -> None:
     drive(guarding, tmp_path, FALLING)
     warning, alarm = said
     assert "warning after 3 steps" in warning and "alarm after 4 steps" in alarm
-    assert "70.0%, compared with its best of 90.0% at step 2" in alarm and "Actions: none" in alarm
+    assert "70.0%, compared with its best of 90.0% after step 2" in alarm and "Actions: none" in alarm
     assert [row.kind for row in GuardRecord(tmp_path).rows] == ["warning", "alarm"]
 
 

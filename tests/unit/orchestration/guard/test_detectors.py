@@ -41,7 +41,7 @@ def test_peak_loss_trips_at_the_configured_drop_and_reports_the_peak() -> None:
     assert levels(detector, [0.5, 0.8, 0.76]) == [0.0, 0.0, pytest.approx(0.5)]
     reading = detector.update({SHARE: 0.72}, 3)
     assert reading is not None and reading.level == pytest.approx(1.0) and reading.onset == 1
-    assert "72.0%, compared with its best of 80.0% at step 1" in reading.reason
+    assert "72.0%, compared with its best of 80.0% after step 1" in reading.reason
 
 
 def test_peak_loss_ignores_a_peak_that_does_not_persist() -> None:
@@ -134,7 +134,7 @@ def test_detector_with_full_weight_raises_the_alarm_alone_and_gives_a_reason() -
     assert guard.update({HEALTH: 0.8, SUPPORT: 0.9}, 0).score == 0.0
     verdict = guard.update({HEALTH: 0.6, SUPPORT: 0.9}, 4)
     assert verdict.score == 1.0 and verdict.is_new and verdict.is_alarmed and verdict.healthy_until == 0
-    assert verdict.reason == "eval/health is 60.0%, compared with its best of 80.0% at step 0 (health)"
+    assert verdict.reason == "eval/health is 60.0%, compared with its best of 80.0% after step 0 (health)"
 
 
 def test_support_detector_does_not_treat_the_baseline_evaluation_as_a_peak() -> None:

@@ -22,7 +22,7 @@ def config_with(options: str, columns: str = "[db]") -> RunConfig:
 
 
 def test_the_database_column_must_reach_voting() -> None:
-    with pytest.raises(ConfigError, match=r"Set voting.columns=\[unit, db\]"):
+    with pytest.raises(ConfigError, match=r"Set voting.columns=\[unit,db\]"):
         database_paths(config_with("{column: db}", "[unit]").voting, [])
 
 
