@@ -6,7 +6,7 @@ from statistics import fmean
 
 import pytest
 
-from scripts.accuracy_chart import AVERAGE, CHART, PANELS, SMALL_UPDATES, accuracies, description
+from scripts.accuracy_chart import AVERAGE, CHART, GREEDY, PANELS, SMALL_UPDATES, accuracies, description
 from tests.unit.docs.pages import ROOT, read_page
 
 
@@ -23,11 +23,19 @@ def test_accuracy_page_shows_the_published_results(task: str, experiment: str, a
 
 def test_first_screen_shows_the_published_results() -> None:
     opening = " ".join((ROOT / "README.md").read_text("utf-8").partition("\n## ")[0].split())
-    first, last = zip(*accuracies("stable", "vote"), strict=True)
-    [(_, control)] = accuracies("stable", "format-only")
-    assert f"from {fmean(first):.1f}% to {fmean(last):.1f}%" in opening and f"reached {control:.1f}%" in opening
+    first, last = zip(*accuracies("chain-sum", "vote"), strict=True)
+    [(_, control)] = accuracies("chain-sum", "format-only")
+    assert f"from {fmean(first):.1f}% to {fmean(last):.1f}%" in opening and f"fell to {control:.1f}%" in opening
     gain = fmean(after - before for before, after in accuracies("gsm8k", "vote", AVERAGE))
     assert f"gained {gain:.0f} points of sampled accuracy" in opening
+
+
+@pytest.mark.parametrize("arm", ["vote", "format-only", "hint"])
+def test_table_of_chained_sums_shows_the_published_results(arm: str) -> None:
+    greedy, sampled = (
+        ", ".join(f"{last:.1f}%" for _, last in accuracies("chain-sum", arm, metric)) for metric in (GREEDY, AVERAGE)
+    )
+    assert f"| {greedy} | {sampled} |" in read_page("results/accuracy.md")
 
 
 def test_readme_is_short() -> None:
