@@ -8,7 +8,16 @@ def stop_when_answers_agree(step):
         step.stop()
 
 
-config = {"extends": "guessing", "run": {"dir": "runs/stop-early"}, "rollout.num_samplers": 1, "learner.num_ranks": 1}
+demo = quorum.load_config("guessing").model_dump(mode="json")
+config = {
+    "extends": "auto",
+    "run": {"dir": "runs/stop-early", "num_steps": 16},
+    "model": demo["model"],
+    "data": demo["data"],
+    "evaluation.data": demo["evaluation"]["data"],
+    "rollout": {"prompts_per_step": 32, "completions_per_prompt": 16, "max_completion_tokens": 24},
+    "learner.learning_rate": 1e-4,  # A toy model needs a higher rate than `auto` chooses.
+}
 result = quorum.train(config, callbacks=[stop_when_answers_agree])
 figures = result.figures()
 print(f"Stopped after {result.num_steps} steps.")

@@ -31,8 +31,14 @@ A: 530
 rows = [{"prompt": f"{EXAMPLES}Q: Stock of item {item}?\nA:", "answer": str(units)} for item, units in STOCK.items()]
 
 result = quorum.train(
-    "tasks/calculator",
-    {"run.dir": "runs/stock", "run.num_steps": 3},
+    "auto",
+    {
+        "run": {"dir": "runs/stock", "num_steps": 12},
+        "data.chat_template": "never",
+        "rollout": {"max_completion_tokens": 40, "stop": ["\n"], "tool_calls": {"max_turns": 1}},
+        "voting.extractor": "last_number",
+    },
+    model="HuggingFaceTB/SmolLM2-135M-Instruct",
     train_dataset=[row["prompt"] for row in rows[:40]],
     eval_dataset=rows[40:],
     tools=[stock],

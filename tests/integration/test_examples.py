@@ -15,11 +15,9 @@ def allow_downloads(monkeypatch):
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")
 
 
-def run_example(name, folder):
+def run_example(name, folder, timeout=RUN_SECONDS):
     folder.mkdir(exist_ok=True)
-    return subprocess.check_output(
-        [sys.executable, ROOT / "examples" / name], cwd=folder, text=True, timeout=RUN_SECONDS
-    )
+    return subprocess.check_output([sys.executable, ROOT / "examples" / name], cwd=folder, text=True, timeout=timeout)
 
 
 @pytest.mark.ci
@@ -53,7 +51,8 @@ def test_killed_script_resumes_to_the_same_weights(tmp_path):
 
 @pytest.mark.release
 @pytest.mark.stack
-@pytest.mark.timeout(RUN_SECONDS)
+@pytest.mark.timeout(3 * RUN_SECONDS)
 def test_model_learns_to_call_a_tool_from_the_script(tmp_path):
-    found = re.search(r"Sampled accuracy went from (\d+)% to (\d+)%", run_example("train_with_a_tool.py", tmp_path))
+    output = run_example("train_with_a_tool.py", tmp_path, timeout=3 * RUN_SECONDS)
+    found = re.search(r"Sampled accuracy went from (\d+)% to (\d+)%", output)
     assert int(found[2]) > int(found[1])

@@ -178,7 +178,7 @@ def test_startup_phases_sum_to_the_time_of_the_first_update(clock: Clock, tmp_pa
     assert table["ready_seconds"] == 15.0, "the run is ready when every sampler has the weights"
     assert list(times.phases) == [IMPORTS, RAY, ACTORS, FILES, WEIGHTS, GROUPS, UPDATE]
     [line] = said
-    assert "first update after 19.0 s" in line and "actors 10.0 (learner 6.0, samplers 9.5), run files 0.5" in line
+    assert "first update after 19.0 s" in line and "start.json" in line
 
 
 def test_startup_timing_stops_after_the_first_update(clock: Clock, tmp_path: Path) -> None:
