@@ -224,7 +224,7 @@ class RoleIndex:
 
 
 def previews(prompts: Sequence[str]) -> list[str]:
-    """Shorten long prompts to the part in which they differ, because a chat template gives them all the same start."""
+    """Shorten long prompts to the part in which they differ, because a chat template makes their starts identical."""
     if len(set(prompts)) < 2 or max(map(len, prompts)) <= PROMPT_CHARACTERS:
         return [text[-PROMPT_CHARACTERS:] for text in prompts]
     word_characters = ascii_letters + digits
