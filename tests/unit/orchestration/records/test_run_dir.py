@@ -179,6 +179,8 @@ def test_startup_phases_sum_to_the_time_of_the_first_update(clock: Clock, tmp_pa
     assert list(times.phases) == [IMPORTS, RAY, ACTORS, FILES, WEIGHTS, GROUPS, UPDATE]
     [line] = said
     assert "first update after 19.0 s" in line and "start.json" in line
+    assert (table["phases"][ACTORS], table["phases"][FILES]) == (10.0, 0.5)
+    assert table["parts"] == {"learner": 6.0, "samplers": 9.5}
 
 
 def test_startup_timing_stops_after_the_first_update(clock: Clock, tmp_path: Path) -> None:
