@@ -10,9 +10,11 @@ from __future__ import annotations
 from collections import ChainMap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, fields, replace
+from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed
 from quorum.stats import question_key
 from quorum.types import GroupKey, Prompt, Role, SamplingSettings, Tally
 from quorum.utils.terminal import counted
@@ -71,6 +73,7 @@ class Evaluator:
         self._config, self._rollout, self._log = config, rollout, log
         self._branch, self._incarnation, self._prompts = branch, incarnation, prompts
         self._passes, self._book = EvaluationPasses({Role.EVAL: main_sampling(config)}), None
+        self._passes_by_step: dict[int, Mapping[Role, SamplingSettings]] = {}
         if is_compared and prompts:
             self._passes = evaluation_passes(config)
             sampling, role = self._passes.sampling, self._passes.health_role
@@ -131,6 +134,7 @@ class Evaluator:
             shared.store()
         else:
             groups = self._draw(passes, step, version, recovered, show_progress)
+        self._passes_by_step[step] = passes
         drawn = {role: {one.key.group_id: one.collected_tally for one in own} for role, own in groups.items()}
         tallies, health_role = drawn[Role.EVAL], self._passes.health_role
         values = probe_metrics(*self._with_prompt_ids(tallies), Answered(), {})
@@ -158,6 +162,16 @@ class Evaluator:
             share = consistency([tallies[index] for index in both], [again[index] for index in both])
             values |= {} if share is None else {"eval/consistency_share": share}
         return values
+
+    def share(self, step: int, model: Path) -> None:
+        """Store the evaluation of `step` in `run.baseline_dir`, for runs that start from the exported `model`.
+
+        A LoRA run stores nothing, because merging its adapter rounds the weights. A run that selects its best model
+        stores nothing either, because the selection favors a lucky evaluation.
+        """
+        config, passes = self._config, self._passes_by_step.get(step)
+        if passes and config.run.baseline_dir and not config.learner.lora.rank and not config.selects_model:
+            SharedBaseline(changed(config, {"model.path": str(model)}), self._prompts, passes).store(step)
 
     def _without_copies(self, tallies: Mapping[int, Tally]) -> Mapping[int, Tally]:
         """Keep the first copy of each question, because the guard's estimates of noise assume independent prompts."""

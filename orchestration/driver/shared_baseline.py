@@ -2,6 +2,8 @@
 
 The folder holds a copy of the Parquet file of each evaluation pass. A file's name is a hash of the model, the prompts
 and the generation settings, but not of the seed. Each run extracts and scores the answers itself.
+
+A run also stores its last evaluation, because its exported model can be the base model of a later run.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class SharedBaseline:
-    """Reads and writes the shared files that match one run's evaluation of its base model."""
+    """Reads and writes the shared files that match one run's evaluation of `config.model`."""
 
     def __init__(self, config: RunConfig, prompts: Sequence[Prompt], passes: Mapping[Role, SamplingSettings]) -> None:
         self._run_path, self._num_prompts = config.run_path, len(prompts)
@@ -47,10 +49,10 @@ class SharedBaseline:
                 found.append(open_stored_groups([(str(path), row) for row in rows], keys))
         return found
 
-    def store(self) -> None:
-        """Copy this run's passes to the folder, except those that are already there or lack a prompt."""
+    def store(self, step: int = 0) -> None:
+        """Copy the passes of `step` to the folder, except those that are already there or lack a prompt."""
         for role, path in self.paths.items():
-            own = closed_files(self._run_path, role)[0].path
+            own = closed_files(self._run_path, role)[step].path
             if path.is_file() or len(read_file(own, ["group_id"])) < self._num_prompts:
                 continue
             with storage_errors(path):

@@ -178,3 +178,4 @@ def _export(attempts: Attempts, loop: TrainingLoop) -> None:
     with attempts.signals.ignored():
         write_model(loop.actors.learner, path / "model", loop.config, selection)
         write_selection(path, selection and replace(selection, stop_reason=loop.stop_reason))
+        loop.evaluator.share(loop.state.step, path / "model")

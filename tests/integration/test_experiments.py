@@ -82,17 +82,20 @@ def test_stages_continue_from_the_exported_model_and_are_published(tmp_path: Pat
     arms = {
         "untrained": ["run.mode=rollout_only", *worked],
         "first": {"overrides": FILE["arms"]["gold"], "evaluate": False},
-        "second": {"starts_from": "first"},
+        "second": {"starts_from": "first", "overrides": ["run.baseline_dir=../../base"]},
+        "third": {"starts_from": "second", "overrides": ["run.baseline_dir=../../base"]},
     }
     figures = {"lead": {"name": "lead_over_best", "options": {"arm": "second", "of": "untrained"}}}
     file.write_text(write_yaml(FILE | {"arms": arms, "figures": figures}))
     done = quorum("experiment", str(file), "--out", str(out), "--publish", cwd=tmp_path)
     assert done.code == 0, done.output[-3000:]
-    untrained, first, second = (RunReader(out / arm / "seed-0") for arm in arms)
+    untrained, first, second, third = (RunReader(out / arm / "seed-0") for arm in arms)
     assert second.config.model.path == str(out / "first/seed-0/model") and not first.evaluations
     base, trained = (run.series("eval/average_accuracy") for run in (untrained, second))
     assert trained[0] != base[0], "the second stage started from the base model"
     assert done.result["lead"] == pytest.approx(trained[2] - base[0], abs=1e-4)
+    assert done.output.count("Reusing the base model's completions") == 2, "the two passes of the third stage"
+    assert third.series("eval/average_accuracy")[0] == trained[2] != trained[0]
 
     elsewhere = quorum("experiment", str(file), "--out", str(tmp_path / "other"), "--publish", cwd=tmp_path)
-    assert "Skipping 3 of 3 runs" in elsewhere.output and elsewhere.result["lead"] == done.result["lead"]
+    assert "Skipping 4 of 4 runs" in elsewhere.output and elsewhere.result["lead"] == done.result["lead"]

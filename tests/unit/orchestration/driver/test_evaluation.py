@@ -363,3 +363,23 @@ def test_each_source_gets_metrics_that_trackers_accept_and_the_guard_cannot_see(
         ("a_b_", 0.2),
         ("_.", 0.3),
     }
+
+
+@pytest.mark.parametrize(
+    ("overrides", "exported_step", "is_shared"),
+    [
+        ([], 2, True),
+        ([], 3, False),
+        (["run.baseline_dir="], 2, False),
+        (["learner.lora.rank=4"], 2, False),
+        (["checkpoint.export=best", "checkpoint.keep_best=1", "evaluation.every_steps=1"], 2, False),
+    ],
+)
+def test_last_evaluation_is_shared_only_if_it_is_fair_to_the_export(tmp_path, overrides, exported_step, is_shared):
+    config = configured(tmp_path, "run.baseline_dir=base", *overrides)
+    evaluator = Evaluator(config, Policy(5), mock.Mock(), PROMPTS, 0, is_compared=True)
+    evaluator.run(2, 2)
+    with mock.patch("quorum.orchestration.driver.evaluation.SharedBaseline") as shared:
+        evaluator.share(exported_step, tmp_path / "model")
+    assert [call.args[0].model.path for call in shared.call_args_list] == [str(tmp_path / "model")] * is_shared
+    assert shared.return_value.store.call_args_list == [mock.call(2)] * is_shared
