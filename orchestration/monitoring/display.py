@@ -64,7 +64,8 @@ LASTING = {"is_lasting": True}
 LOG_ONLY = {"is_log_only": True}
 """The `extra` of a log message that goes only to `run.log`."""
 EVENTS_SHOWN = 6
-REFRESHES_PER_SECOND = 4
+REFRESHES_PER_SECOND = 1
+"""How often the panel is redrawn. A redraw takes about 20 ms of CPU time, during which it competes for the GIL."""
 LOG_SECONDS = 30.0
 """The interval between progress lines in `run.log`."""
 PUBLISH_SECONDS = 3.0
