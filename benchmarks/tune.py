@@ -216,7 +216,7 @@ def tune(
         except Interrupted as stop:
             if tuner.leaders:
                 best = shlex.join(space.overrides(tuner.leaders[-1].config))
-                stop.add_note(f"the fastest settings so far, which are not confirmed, are {best}")
+                stop.add_note(f"The fastest settings so far, which are not confirmed, are {best}")
             raise
 
 

@@ -359,7 +359,7 @@ def _learner_or_failure(start: Callable[[], LearnerRanks], cluster: Cluster) -> 
 
 def _name_logs(error: QuorumError, cluster: Cluster) -> None:
     if cluster.logs:
-        error.add_note(f"the workers' logs are in {cluster.logs}")
+        error.add_note(f"The workers' logs are in {cluster.logs}")
 
 
 def with_absolute_model(config: RunConfig) -> RunConfig:

@@ -199,10 +199,12 @@ def _exit_with_error(error: BaseException) -> NoReturn:
         print_status("interrupted")
         code = 130
     elif isinstance(error, QuorumError):
-        notes = "".join(f"; {note}" for note in getattr(error, "__notes__", ()))
+        message = str(error)
+        for note in getattr(error, "__notes__", ()):
+            message = f"{message.removesuffix('.')}. {note}"
         prefix = "" if isinstance(error, Interrupted) else "error: "  # a requested stop is not a failure
-        print_status(f"{prefix}{'configuration: ' if isinstance(error, ConfigError) else ''}{error}{notes}")
-        if "`quorum " in f"{error}{notes}" and sys.stderr.isatty() and shutil.which("quorum") is None:
+        print_status(f"{prefix}{'configuration: ' if isinstance(error, ConfigError) else ''}{message}")
+        if "`quorum " in message and sys.stderr.isatty() and shutil.which("quorum") is None:
             here = Path(sys.executable).parent
             print_status(f"`quorum` is not on your PATH. Use {here / 'quorum'}, or run `source {here / 'activate'}`.")
         code = error.exit_code

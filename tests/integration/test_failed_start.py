@@ -37,5 +37,5 @@ def test_a_plug_in_that_only_actors_cannot_import_is_named(tmp_path, words):
     ended = quorum("train", "demo", *asked, env=os.environ | {"PYTHONPATH": str(tmp_path)})
     last = ended.output.strip().splitlines()[-1]
     assert ended.code in (2, 4, 5) and "mine_alone" in last, ended.output[-3000:]
-    [folder] = re.findall(r"the workers' logs are in ([^\s;]+)", last)
+    [folder] = re.findall(r"The workers' logs are in (\S*[^\s.])", last)
     assert list(Path(folder).glob("worker-*"))

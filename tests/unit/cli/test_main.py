@@ -30,6 +30,14 @@ def raising(error: BaseException) -> object:
     return command
 
 
+@pytest.mark.parametrize("message", ["The rank failed", "The rank failed."])
+def test_notes_follow_the_error_as_sentences(message, capsys):
+    error = StageError(message)
+    error.add_note("No restarts are left.")
+    error.add_note("Resume the run.")
+    assert exit_of(raising(error), capsys)[1].endswith("The rank failed. No restarts are left. Resume the run.\n")
+
+
 def test_every_listed_command_can_be_loaded_and_has_help() -> None:
     for name in COMMANDS:
         assert len(load_command(name).help) > 40, name
