@@ -16,7 +16,7 @@ from typing import Any
 
 import pyarrow.parquet as pq
 
-from quorum.configs.experiment import ExperimentConfig
+from quorum.configs.experiment import ExperimentConfig, arm_dir
 from quorum.configs.identity import result_fields, result_hash
 from quorum.orchestration.guard.replay import Replay
 from quorum.orchestration.monitoring.audit.audit import SCORE
@@ -679,6 +679,8 @@ def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Cal
         run_id=info.run_id if is_parent else "",
         parent_id=read_info(run.parent.path).run_id if run.parent and run.parent.status() == "done" else "",
     )
+    if run.parent is not None:  # Published results must not reveal or depend on the output directory.
+        found = replace(found, model=str(arm_dir(Path(), run.parent.arm, run.parent.seed) / "model"))
     if experiment.arms[run.arm].distill is None:
         return found
     offline = measured_row(run.path)

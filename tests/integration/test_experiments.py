@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pyarrow.parquet as pq
 import pytest
 
 from quorum.configs.load import load_config, write_yaml
@@ -96,6 +97,7 @@ def test_stages_continue_from_the_exported_model_and_are_published(tmp_path: Pat
     assert done.result["lead"] == pytest.approx(trained[2] - base[0], abs=1e-4)
     assert done.output.count("Reusing the base model's completions") == 2, "the two passes of the third stage"
     assert third.series("eval/average_accuracy")[0] == trained[2] != trained[0]
+    assert str(out).encode() not in pq.read_schema(tmp_path / "docs/results/stages.parquet").metadata[b"quorum.runs"]
 
     elsewhere = quorum("experiment", str(file), "--out", str(tmp_path / "other"), "--publish", cwd=tmp_path)
     assert "Skipping 4 of 4 runs" in elsewhere.output and elsewhere.result["lead"] == done.result["lead"]
