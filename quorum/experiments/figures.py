@@ -66,7 +66,7 @@ class RunCurves:
     best_scores: Mapping[str, float] = field(default_factory=dict)
     """Fraction of correct completions for each prompt ID in the evaluation with the highest accuracy."""
     seconds: float = 0.0
-    """Total time of all training steps and evaluations, including those repeated after a restart."""
+    """Total time of all training steps and the evaluations before them, including repeats after a restart."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The settings that determine the run's results, keyed by dotted name."""
     commit: str = ""

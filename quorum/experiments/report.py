@@ -191,7 +191,7 @@ class Provenance:
     config_hash: str
     machine: str
     hours: float = 0.0
-    """Total time of all runs' training steps and evaluations, in hours."""
+    """The sum of `RunCurves.seconds` over all runs, in hours."""
 
     def lines(self) -> list[str]:
         return [
@@ -199,7 +199,7 @@ class Provenance:
             f"Git commits of the runs (-dirty marks uncommitted changes): `{self.commit}`",
             f"Hash of the settings that determine the results: `{self.config_hash}`",
             f"Machine: {self.machine}",
-            f"Total time of training and evaluation: {self.hours:g} hours",
+            f"Total time, without each run's startup and last evaluation: {self.hours:g} hours",
         ]
 
 
