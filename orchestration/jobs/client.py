@@ -157,6 +157,14 @@ class Job:
         return "was stopped" if self.state == "stopped" else f"has {self.state}"
 
     @property
+    def cause(self) -> str:
+        """Why the job failed: Quorum's last error in the log that Ray's message quotes, or else the last line."""
+        _, prefix, error = self.message.rpartition("quorum: error: ")
+        if prefix:
+            return error.strip()
+        return self.message.strip().rpartition("\n")[2][:300] or "no message"
+
+    @property
     def is_lost(self) -> bool:
         """Whether the job failed because its top-level process was killed or its node died, so it could not retry."""
         return self.state == "failed" and (self.error in _LOST or self.code in (_KILLED, -9))

@@ -331,7 +331,7 @@ def details(job: Job) -> list[str]:
         f"job {job.id} on node {job.node[:8]}" if job.node else f"job {job.id} has not been scheduled on a node yet"
     ]
     if job.state == "failed":
-        lines.append(job.message.strip().splitlines()[-1][:300] if job.message.strip() else "no message")
+        lines.append(job.cause)
     if job.state in ("failed", "stopped"):
         lines.append(f"Continue it with `quorum resume {job.name}`.")
     return lines

@@ -17,7 +17,7 @@ class JobsTask(Task):
 
     def __init__(self, steps_left: Sequence[int]) -> None:
         super().__init__(sum(steps_left), "steps of all runs")
-        self._sizes = tuple(steps_left)
+        self._sizes = [float(steps) for steps in steps_left]
         self._steps_left = list(steps_left)
         self._finished_shares = [0.0] * len(steps_left)
 
@@ -33,6 +33,12 @@ class JobsTask(Task):
         self._steps_left[index], self._finished_shares[index] = 0, 1.0
         self._refresh()
 
+    def cancel(self, index: int) -> None:
+        """Remove the remaining steps of run `index` from the total, because the run failed or was skipped."""
+        self.total -= self._steps_left[index]
+        self._sizes[index] *= self._finished_shares[index]
+        self.finish(index)
+
     def _refresh(self) -> None:
         finished = sum(size * share for size, share in zip(self._sizes, self._finished_shares, strict=True))
-        self.update(self.total - sum(self._steps_left), finished / max(1, self.total))
+        self.update(self.total - sum(self._steps_left), finished / (sum(self._sizes) or 1))

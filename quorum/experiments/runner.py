@@ -260,8 +260,8 @@ def _report_missing_model(run: ArmRun, say: Callable[[str], None]) -> Outcome | 
     if parent is None or (parent.status() == "done" and (parent.path / "model").is_dir()):
         return None
     error = DataError(
-        f"The run starts from {parent.name}, which has not finished with an exported model. See "
-        f"{parent.path / 'run.log'}, and repeat the command when {parent.path / 'model'} exists."
+        f"The run starts from {parent.name}, which has not finished with an exported model. "
+        f"Finish that run first, so that {parent.path / 'model'} exists."
     )
     say(f"{run.name}: {error}")
     return Outcome(run, error)
@@ -315,7 +315,7 @@ def run_on_cluster(
                 # A run can also be done because of a job whose submission was never acknowledged.
                 outcome = Outcome(run) if run.status() == "done" else _report_missing_model(run, say)
                 if outcome is not None:
-                    task.finish(index)
+                    task.cancel(index)
                     outcomes[index] = outcome
                 elif job := line.ask(partial(submit, name, experiment, run, jobs, working_dir, say)):
                     active[index] = job, time.monotonic()
@@ -328,12 +328,15 @@ def run_on_cluster(
                     task.observe(index, run.config.run.num_steps, read_progress(run.path), time.monotonic() - began)
                     continue
                 del active[index]
-                task.finish(index)
                 error = None if now.exit_code in (0, StoppedByGuard.exit_code) else _failure(now)
-                say(f"{run.name}: {now.state}, exit code {now.exit_code}")
                 outcomes[index] = Outcome(run, error, time.monotonic() - began)
                 if error is None:
+                    task.finish(index)
+                    say(f"{run.name}: {now.state}, exit code {now.exit_code}")
                     on_done()
+                else:
+                    task.cancel(index)
+                    say(f"{run.name}: {error}")
             if waiting or active:
                 time.sleep(LOOK_SECONDS)
     return [outcomes[index] for index in range(len(runs))]
@@ -376,8 +379,8 @@ def _failure(job: Job) -> QuorumError:
         (kind for kind in (ConfigError, DataError, ResourceError) if kind.exit_code == job.exit_code), StageError
     )
     return kind(
-        f"Job {job.id} ended as {job.state} with exit code {job.exit_code}: {job.message}. See `quorum logs "
-        f"{job.name}`."
+        f"Job {job.id} {job.end} with exit code {job.exit_code}: {job.cause.removesuffix('.')}. "
+        f"See `quorum logs {job.name}`."
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -112,6 +113,26 @@ def test_finished_runs_are_skipped(tmp_path: Path) -> None:
     outcomes = run_all(found, said.append)
     assert all(outcome.error is None for outcome in outcomes) and len(outcomes) == len(ARMS)
     assert said == [f"{run.name}: already done (run {i} of {len(ARMS)})" for i, run in enumerate(found, 1)]
+
+
+@pytest.mark.parametrize(
+    ("log", "cause"),
+    [
+        ("quorum: running for 00:10\nquorum: error: The run needs 3 CPUs.\n", "The run needs 3 CPUs"),
+        ("quorum: error: 2 problems:\n  first\n  second\n", "2 problems:\n  first\n  second"),
+        ("python: No module named quorum\n", "python: No module named quorum"),
+    ],
+)
+def test_failed_job_reports_its_cause_before_the_next_job_starts(ray, jobs, tmp_path, monkeypatch, log, cause):
+    name, experiment = load_experiment("srt-vs-gold", FIGURES, seeds=1)
+    runs = arm_runs(name, experiment, tmp_path)[:2]
+    ray.ends = [("FAILED", None, 4), ("SUCCEEDED", None, 0)]
+    message = f"Job entrypoint command failed with exit code 4, last available logs:\nRunning entrypoint\n{log}"
+    find_job = jobs.job
+    monkeypatch.setattr(jobs, "job", lambda job_id: replace(find_job(job_id), message=message))
+    said = []
+    run_on_cluster(name, experiment, runs, jobs, said.append, at_once=1, working_dir=None)
+    assert said[1].endswith(f"has failed with exit code 4: {cause}. See `quorum logs srt-vs-gold-srt-seed-0`.")
 
 
 def test_each_run_becomes_a_job_and_a_failure_does_not_block_the_others(

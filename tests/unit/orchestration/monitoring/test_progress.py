@@ -16,7 +16,7 @@ from quorum.learner.rank import Progress, Rank
 from quorum.learner.rank_group import LearnerRanks, _micro_batch_costs
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.monitoring.time_left import TrainingTask
-from quorum.orchestration.records.progress_file import read_progress
+from quorum.orchestration.records.progress_file import RunProgress, read_progress
 from quorum.utils.progress import Heartbeat, Task, describe_tasks, track
 from tests.support.builders import run_config
 
@@ -123,6 +123,16 @@ def test_jobs_count_the_first_evaluation_once_per_run(clock, tmp_path):
     clock.now = 21_000
     jobs.finish(0)
     assert (jobs.done, jobs.seconds_left()) == (100, 21_000)
+
+
+def test_failed_job_does_not_count_as_progress(clock):
+    jobs = JobsTask([8, 8, 8])
+    jobs.cancel(0)
+    assert jobs.describe() == "0/16 steps of all runs"
+    clock.now = 200
+    jobs.observe(1, 8, RunProgress(steps_done=2, seconds_left=600), 200)
+    jobs.cancel(1)
+    assert (jobs.done, jobs.total, jobs.seconds_left()) == (2, 10, pytest.approx(800))
 
 
 def test_slow_phase_of_a_resumed_run_is_shown_everywhere(clock, tmp_path, capsys):
