@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import json
+from collections import defaultdict
 from statistics import fmean
 
+import pyarrow.parquet as pq
 import pytest
 
+from quorum.experiments.stored_runs import NOTE
 from scripts.accuracy_chart import AVERAGE, CHART, GREEDY, PANELS, SMALL_UPDATES, accuracies, description
 from tests.unit.docs.pages import ROOT, read_page
 
@@ -36,6 +40,17 @@ def test_table_of_chained_sums_shows_the_published_results(arm: str) -> None:
         ", ".join(f"{last:.1f}%" for _, last in accuracies("chain-sum", arm, metric)) for metric in (GREEDY, AVERAGE)
     )
     assert f"| {greedy} | {sampled} |" in read_page("results/accuracy.md")
+
+
+def test_table_of_the_climb_shows_every_published_arm() -> None:
+    scores = defaultdict(lambda: defaultdict(list))
+    for run in json.loads(pq.read_schema(ROOT / "docs/results/climb.parquet").metadata[NOTE]):
+        for prompt, score in run["last_scores"].items():
+            scores[run["arm"]][run["prompt_sources"][prompt]].append(score)
+    assert scores
+    for arm, levels in scores.items():
+        cells = " | ".join(f"{fmean(levels[level]):.1%}" for level in sorted(levels))
+        assert f"| `{arm}` | {cells} |" in read_page("results/accuracy.md")
 
 
 def test_readme_is_short() -> None:
