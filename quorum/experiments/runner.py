@@ -200,7 +200,7 @@ def run_all(
     """
     outcomes = []
     with StopSignals():
-        for number, run in enumerate(track(runs, "runs", _steps_left), 1):
+        for number, run in enumerate(track(runs, "runs", cost=_steps_left, unfinished_cost=_steps_left), 1):
             standing = run.status()
             if standing == "done":
                 say(f"{run.name}: already done (run {number} of {len(runs)})")

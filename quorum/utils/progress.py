@@ -76,18 +76,32 @@ class Task:
         return (tasks[tasks.index(self) - 1].seconds_left() or seconds) < seconds
 
 
-def track(items: Sequence[T], unit: str, cost: Callable[[T], float] = lambda item: 1.0) -> Iterator[T]:
-    """Yield `items`, and count them in a task if there are several. `cost` returns an item's relative duration."""
+def track(
+    items: Sequence[T],
+    unit: str,
+    cost: Callable[[T], float] = lambda item: 1.0,
+    unfinished_cost: Callable[[T], float] = lambda item: 0.0,
+) -> Iterator[T]:
+    """Yield `items`, and count them in a task if there are several.
+
+    Args:
+        cost: returns an item's relative duration.
+        unfinished_cost: returns the part of that cost that remains after the item's turn, for example after a failure.
+            The time estimate excludes this part.
+    """
     if len(items) < 2:
         yield from items
         return
     costs = [cost(item) for item in items]
-    total = sum(costs) or 1.0
+    total, finished = sum(costs), 0.0
     with Task(len(items), unit) as task:
         for item, own in zip(items, costs, strict=True):
-            task.current_share = own / total
+            task.current_share = own / (total or 1.0)
             yield item
-            task.update(task.done + 1, task.share + task.current_share)
+            unfinished = unfinished_cost(item)
+            total -= unfinished
+            finished += own - unfinished
+            task.update(task.done + 1, finished / (total or 1.0))
 
 
 def open_tasks() -> list[Task]:

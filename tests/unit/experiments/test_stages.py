@@ -13,6 +13,7 @@ from quorum.experiments.runner import arm_runs, cells_of, run_all, run_on_cluste
 from quorum.experiments.stages import check_stages, needed_runs
 from quorum.experiments.stored_runs import curves_table, stored_runs
 from quorum.orchestration.jobs import client
+from quorum.utils.progress import open_tasks
 from tests.unit.experiments.test_arms import leave
 
 CHAIN = {"easy": {}, "medium": {"starts_from": "easy"}, "hard": {"starts_from": "medium"}, "other": {}}
@@ -86,6 +87,22 @@ def test_failed_stage_blocks_only_the_stages_after_it(load, monkeypatch):
     outcomes = run_all(load()[1], str)
     assert started == ["easy", "other"]
     assert "starts from medium seed 0" in str(outcomes[2].error)
+
+
+def test_time_estimate_does_not_count_failed_or_blocked_runs_as_finished_work(load, monkeypatch):
+    runs = {run.arm: run for run in load(last={})[1]}
+    shares = {}
+
+    def train(config, overrides, resume):
+        arm, task = config.run_path.parent.name, open_tasks()[-1]
+        shares[arm] = (task.share, task.current_share)
+        if arm == "easy":
+            raise StageError("The learner failed.")
+        finish(runs[arm])
+
+    monkeypatch.setattr("quorum.experiments.runner.train", train)
+    run_all(list(runs.values()), str)
+    assert shares == {"easy": (0, 0.2), "other": (0, 0.5), "last": (0.5, 0.5)}
 
 
 def test_job_waits_for_its_parent_while_other_jobs_start(load, ray, jobs):
