@@ -23,6 +23,7 @@ EXPERIMENT_DIR = Path(__file__).parent / "experiments"
 _ARM = re.compile(r"[a-z0-9][a-z0-9_-]*")
 BASE = "base"
 """The name under which an experiment's result tables list the untrained model."""
+NO_EVALUATION = "evaluation.data=[]"
 # Arms may not override these settings. Each value tells the user where to set the setting instead.
 _OWNED = {
     "run.dir": "--out DIRECTORY",
@@ -230,7 +231,7 @@ class ExperimentConfig(Section):
             f"evaluation.on_warning={str(manifest.on_warning).lower()}",
         ]
         words += ["run.mode=rollout_only"] if self.arms[arm].distill else []
-        words += [] if self.arms[arm].evaluate else ["evaluation.data=[]"]
+        words += [] if self.arms[arm].evaluate else [NO_EVALUATION]
         if parent := self.parent_dir(arm, seed, run_dir.parent.parent):
             words.append(f"model.path={json.dumps(str(parent / 'model'))}")
         return [*self.base.overrides, *self.arms[arm].overrides, *words]

@@ -122,8 +122,10 @@ def experiment(
     if publish:
         _check_publish(loaded, is_whole=not arm, is_here=address is None)
     incremental = publish and not loaded.needs_models
-    left = _of_arms(runs, arm) if arm else runs
-    left = _unpublished(found, left) if incremental else left
+    if incremental:
+        runs, left = _skip_published(found, runs, arm)
+    else:
+        left = _of_arms(runs, arm)
     if dry_run:
         _print_runs(loaded, left)
     check_stages(runs, left)
@@ -197,16 +199,25 @@ def controls(
     print_result_line("controls", comparison.figures(), seed=loaded.first_seed, repeats=seeds)
 
 
-def _unpublished(name: str, runs: list[ArmRun]) -> list[ArmRun]:
+def _skip_published(name: str, runs: list[ArmRun], arms: list[str] | None) -> tuple[list[ArmRun], list[ArmRun]]:
+    """Remove the work whose results are published. Return (all runs, the runs of `arms` that are still needed)."""
     from ..experiments.report import RESULTS
-    from ..experiments.stages import needed_runs
+    from ..experiments.stages import needed_runs, without_published_evaluations
     from ..experiments.stored_runs import stored_runs
 
     path = RESULTS / f"{name}.parquet"
-    left = needed_runs(runs, stored_runs(path, runs))
-    if skipped := len(runs) - len(left):
-        print_status(f"Skipping {skipped} of {len(runs)} runs, which are already published in {path}.")
-    return left
+    published = stored_runs(path, runs)
+    runs = without_published_evaluations(runs, published)
+    selected = _of_arms(runs, arms)
+    left = needed_runs(selected, published)
+    if skipped := len(selected) - len(left):
+        print_status(f"Skipping {skipped} of {len(selected)} runs, which are already published in {path}.")
+    if repeated := [run.name for run in left if run.is_model_only]:
+        print_status(
+            "Later stages need the models of these published runs, which train again without evaluation: "
+            f"{', '.join(repeated)}."
+        )
+    return runs, left
 
 
 def _check_needs(loaded: ExperimentConfig, runs: list[ArmRun], root: Path, *, is_here: bool) -> None:
@@ -273,7 +284,9 @@ def _list() -> None:
         )
 
 
-def _of_arms(runs: list[ArmRun], arms: list[str]) -> list[ArmRun]:
+def _of_arms(runs: list[ArmRun], arms: list[str] | None) -> list[ArmRun]:
+    if not arms:
+        return runs
     known = dict.fromkeys(run.arm for run in runs)
     if unknown := [name for name in arms if name not in known]:
         raise ConfigError(f"Unknown --arm {unknown[0]}. The experiment has these arms: {', '.join(known)}.")

@@ -254,8 +254,8 @@ class Results:
         for run in runs:
             if run.parent_id and run.parent_id not in known:
                 yield (
-                    f"Warning: the base model of {run.arm} seed {run.seed} has since been trained again, "
-                    "so other runs may have started from different weights."
+                    f"Warning: the base model of {run.arm} seed {run.seed} was trained more than once, "
+                    "so its weights may differ from those of the earlier stage in this report."
                 )
 
 
@@ -634,12 +634,12 @@ def gather(
     Args:
         others: the scores measured at additional temperatures.
         say: receives a message for each finished run that has to be skipped.
-        earlier: previously published curves. They are used for any run that has not finished on this machine.
+        earlier: previously published curves. They are used for any run that has no results on this machine.
     """
     held: dict[str, list[RunCurves]] = {}
-    missing = set()
+    missing, earlier = set(), earlier or {}
     for run in runs:
-        found = _read_done(experiment, run, machine, say) or (earlier or {}).get((run.arm, run.seed))
+        found = _read_done(experiment, run, machine, say, earlier) or earlier.get((run.arm, run.seed))
         if found is None:
             missing.add(run.arm)
         else:
@@ -663,8 +663,24 @@ def _with_greedy(run: RunCurves, experiment: ExperimentConfig) -> RunCurves:
     return replace(run, series={**run.series, GREEDY: run.series[ACCURACY]})
 
 
-def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Callable[[str], None]) -> RunCurves | None:
-    if run.status() != "done":
+def _parent_id(run: ArmRun, earlier: Stored) -> str:
+    """Return the ID of the finished run that `run` starts from, or an empty string.
+
+    A parent that was trained again takes the published run's ID if all its gradient norms equal the published ones.
+    """
+    parent = run.parent
+    if parent is None or parent.status() != "done":
+        return ""
+    published = earlier.get((parent.arm, parent.seed)) if parent.is_model_only else None
+    if published and published.series.get("learn/grad_norm") == RunReader(parent.path).series("learn/grad_norm"):
+        return published.run_id
+    return read_info(parent.path).run_id
+
+
+def _read_done(
+    experiment: ExperimentConfig, run: ArmRun, machine: str, say: Callable[[str], None], earlier: Stored
+) -> RunCurves | None:
+    if run.is_model_only or run.status() != "done":
         return None
     if not is_scored(run.path):
         say(f"Skipping {run.name}, because its last evaluation is not scored. Score it with `{SCORE} {run.path}`.")
@@ -677,7 +693,7 @@ def _read_done(experiment: ExperimentConfig, run: ArmRun, machine: str, say: Cal
         commit=info.commit or "unknown",
         machine=machine,
         run_id=info.run_id if is_parent else "",
-        parent_id=read_info(run.parent.path).run_id if run.parent and run.parent.status() == "done" else "",
+        parent_id=_parent_id(run, earlier),
     )
     if run.parent is not None:  # Published results must not reveal or depend on the output directory.
         found = replace(found, model=str(arm_dir(Path(), run.parent.arm, run.parent.seed) / "model"))

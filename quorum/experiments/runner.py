@@ -64,9 +64,16 @@ class ArmRun:
     seed: int
     config: RunConfig
     overrides: tuple[str, ...] = ()
-    """The overrides that produced `config`."""
+    """The overrides that produce `trained_config`."""
     parent: ArmRun | None = None
     """The run whose exported model this run starts from."""
+    is_model_only: bool = False
+    """Whether the run skips its evaluations, because its results are published and only its model is needed."""
+
+    @property
+    def trained_config(self) -> RunConfig:
+        """The configuration with which the run is trained on this machine."""
+        return changed(self.config, {"evaluation.data": ()}) if self.is_model_only else self.config
 
     @property
     def path(self) -> Path:
@@ -95,7 +102,7 @@ class ArmRun:
         if not (self.path / "run.json").is_file():
             return "new"
         held = stored_config(self.path)
-        wanted = with_defaults_of_run(self.config, held, logged_choices(self.path, held))
+        wanted = with_defaults_of_run(self.trained_config, held, logged_choices(self.path, held))
         different = result_differences(held, wanted) if self.has_parent_model(held.model.path) else ["starts_from"]
         if different:
             raise ConfigError(
@@ -148,7 +155,7 @@ def check_inputs_exist(runs: Sequence[ArmRun]) -> None:
             problems += error.problems
     if problems:
         raise ConfigError(problems)
-    left = [run.config for run in unfinished]
+    left = [run.trained_config for run in unfinished]
     from_base = [run.config for run in unfinished if run.parent is None]
     sources = [source for config in left for source in (*config.data.train, *config.evaluation.data)]
     checks: list[tuple[Callable[[Any], object], Iterable[Any]]] = [
@@ -229,7 +236,7 @@ def _steps_left(run: ArmRun) -> int:
 def _resume_overrides(run: ArmRun) -> list[str]:
     """Return the experiment's overrides of settings for which the run has stored an override too.
 
-    A resume applies the stored overrides on top of `run.config`, so these must be repeated to take effect.
+    A resume applies the stored overrides on top of `run.trained_config`, so these must be repeated to take effect.
     """
     stored = {word.partition("=")[0].strip() for word in read_info(run.path).overrides}
     return [word for word in run.overrides if word.partition("=")[0].strip() in stored]
@@ -239,7 +246,7 @@ def _run(run: ArmRun, is_begun: bool, say: Callable[[str], None]) -> Outcome:
     began = time.monotonic()
     try:
         overrides = _resume_overrides(run) if is_begun else []
-        train(run.config, overrides, resume=run.path if is_begun else None)
+        train(run.trained_config, overrides, resume=run.path if is_begun else None)
     except Interrupted as stopped:
         stopped.way_on = None  # That command would resume only this run.
         stopped.add_note("Run the same command again to resume the experiment.")
@@ -361,7 +368,7 @@ def submit(
             return job
     wanted = submission_from_config(
         experiment.preset_of(run.arm),
-        experiment.overrides_of(run.arm, run.seed, run.path),
+        run.overrides,
         name=f"{name}-{run.arm}-seed-{run.seed}",
         retries=3,
         working_dir=working_dir,

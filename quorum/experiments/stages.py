@@ -3,6 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from quorum.configs.experiment import NO_EVALUATION
+from quorum.orchestration.records.run_config import stored_config
 
 from ..errors import ConfigError
 from .runner import ArmRun
@@ -19,6 +24,26 @@ def needed_runs(runs: Sequence[ArmRun], published: Collection[tuple[str, int]]) 
         if (run.arm, run.seed) not in published or (is_parent and run.status() != "done"):
             needed.insert(0, run)
     return needed
+
+
+def without_published_evaluations(runs: Sequence[ArmRun], published: Collection[tuple[str, int]]) -> list[ArmRun]:
+    """Return copies of `runs` in which a stage whose (arm, seed) is in `published` is trained only for its model."""
+    parents = {run.parent.path for run in runs if run.parent}
+    copies: dict[Path, ArmRun] = {}
+    for run in runs:
+        copy = replace(run, parent=copies[run.parent.path] if run.parent else None)
+        if run.path in parents and (run.arm, run.seed) in published and _can_skip_evaluation(run):
+            copy = replace(copy, is_model_only=True, overrides=(*run.overrides, NO_EVALUATION))
+        copies[run.path] = copy
+    return list(copies.values())
+
+
+def _can_skip_evaluation(run: ArmRun) -> bool:
+    """Return whether `run` exports the same model without evaluations, and has not already started with them."""
+    config = run.config
+    if config.run.auto or config.selects_model or config.checkpoint.keep_best or config.guard.actions:
+        return False
+    return not ((run.path / "run.json").is_file() and stored_config(run.path).evaluation.data)
 
 
 def check_stages(runs: Sequence[ArmRun], selected: Sequence[ArmRun]) -> None:

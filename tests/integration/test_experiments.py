@@ -101,3 +101,11 @@ def test_stages_continue_from_the_exported_model_and_are_published(tmp_path: Pat
 
     elsewhere = quorum("experiment", str(file), "--out", str(tmp_path / "other"), "--publish", cwd=tmp_path)
     assert "Skipping 4 of 4 runs" in elsewhere.output and elsewhere.result["lead"] == done.result["lead"]
+
+    file.write_text(write_yaml(FILE | {"arms": arms | {"fourth": arms["third"]}, "figures": figures}))
+    other = tmp_path / "other"
+    extended = quorum("experiment", str(file), "--out", str(other), "--publish", cwd=tmp_path)
+    assert extended.code == 0, extended.output[-3000:]
+    assert not RunReader(other / "second/seed-0").evaluations and extended.result["lead"] == done.result["lead"]
+    assert history(other / "fourth/seed-0").weights == history(out / "third/seed-0").weights
+    assert "trained more than once" not in extended.output

@@ -1,5 +1,8 @@
 """Tests for arms that start from another arm's model."""
 
+import json
+from dataclasses import replace
+
 import pyarrow.parquet as pq
 import pytest
 
@@ -8,9 +11,9 @@ from quorum.configs.identity import result_fields
 from quorum.configs.load import write_yaml
 from quorum.errors import ConfigError, StageError
 from quorum.experiments.figures import FIGURES, RunCurves
-from quorum.experiments.report import Provenance, Results
+from quorum.experiments.report import Provenance, Results, gather
 from quorum.experiments.runner import arm_runs, cells_of, run_all, run_on_cluster
-from quorum.experiments.stages import check_stages, needed_runs
+from quorum.experiments.stages import check_stages, needed_runs, without_published_evaluations
 from quorum.experiments.stored_runs import curves_table, stored_runs
 from quorum.orchestration.jobs import client
 from quorum.utils.progress import open_tasks
@@ -129,6 +132,55 @@ def test_published_stages_are_repeated_only_if_their_model_is_needed(load):
     assert needed_runs(runs, published) == runs[:3]
     finish(runs[1])
     assert needed_runs(runs, published) == [runs[2]]
+
+
+def test_published_stage_trains_again_without_evaluation(load, monkeypatch):
+    runs = without_published_evaluations(load()[1], {("easy", 0), ("other", 0)})
+    is_evaluated = {}
+
+    def train(config, overrides, resume):
+        run = next(run for run in runs if run.path == config.run_path)
+        is_evaluated[run.arm] = bool(config.evaluation.data)
+        finish(replace(run, config=config))
+
+    monkeypatch.setattr("quorum.experiments.runner.train", train)
+    assert [outcome.error for outcome in run_all(runs, str)] == [None] * 4
+    assert is_evaluated == {"easy": False, "medium": True, "hard": True, "other": True}
+    assert without_published_evaluations(load()[1], {("easy", 0)})[0].status() == "done"
+
+
+def test_job_of_a_published_stage_has_no_evaluation(load, ray, jobs):
+    experiment, runs = load()
+    ray.ends = [("SUCCEEDED", None, 0)]
+    easy = without_published_evaluations(runs, {("easy", 0)})[0]
+    run_on_cluster("x", experiment, [easy], jobs, str, at_once=1, working_dir=None)
+    assert "evaluation.data=[]" in ray.sent[0]["entrypoint"]
+
+
+@pytest.mark.parametrize("override", ["checkpoint.export=best", "guard.on_alarm=[stop]", "run.auto=true"])
+def test_stage_keeps_evaluations_that_can_change_its_model(load, override):
+    assert not without_published_evaluations(load(easy=[override])[1], {("easy", 0)})[0].is_model_only
+
+
+def test_stage_that_was_evaluated_on_this_machine_is_still_accepted(load):
+    _, runs = load()
+    finish(runs[0])
+    easy = without_published_evaluations(runs, {("easy", 0)})[0]
+    assert not easy.is_model_only and easy.status() == "done"
+
+
+@pytest.mark.parametrize(("grad_norm", "num_warnings"), [(0.25, 0), (0.2500001, 1)])
+def test_repeated_stage_keeps_its_published_results_and_is_compared_with_them(load, grad_norm, num_warnings):
+    experiment, runs = load()
+    published = RunCurves("easy", 0, {"learn/grad_norm": {0: 0.25}}, run_id="published")
+    runs = without_published_evaluations(runs, {("easy", 0)})
+    row = {"step": 0, "branch": 0, "incarnation": 0, "learn/grad_norm": grad_norm}
+    for run in runs[:2]:
+        finish(replace(run, config=run.trained_config))
+        (run.path / "metrics.jsonl").write_text(json.dumps(row) + "\n")
+    results = gather("x", experiment, runs, command="", machine="", earlier={("easy", 0): published})
+    assert results.runs["easy"] == [published]
+    assert sum("trained more than once" in line for line in results.lines()) == num_warnings
 
 
 def test_changed_stage_invalidates_the_published_stages_after_it(load, tmp_path):
