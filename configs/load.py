@@ -5,6 +5,7 @@ from __future__ import annotations
 import glob
 import importlib
 import json
+import os
 import re
 import sys
 import traceback
@@ -389,9 +390,9 @@ def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset
     folders = {name.partition("/")[0] for name in names if "/" in name}
     is_name = len(path.parts) == 1 or (len(path.parts) == 2 and path.parts[0] in folders)
     is_path = isinstance(source, Path) or path.suffix.lower() in (".yaml", ".yml") or not is_name
-    if is_path and path.is_file():
+    if is_path and os.path.isfile(path):
         return path
-    beside = [path.with_name(one.name).as_posix() for one in path.parent.glob("*.y*ml")]
+    beside = [path.with_name(name).as_posix() for name in glob.glob("*.y*ml", root_dir=path.parent)]
     guess = nearest(path.as_posix(), beside if is_path else names)
     hint = f"; did you mean {guess}?" if guess else ""
     shipped = ", ".join(dict.fromkeys(f"{name.partition('/')[0]}/..." if "/" in name else name for name in names))

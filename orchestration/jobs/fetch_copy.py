@@ -9,6 +9,7 @@ The exit code is 0 if the run was restored or there is nothing to restore.
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -30,7 +31,7 @@ _LOG = logging.getLogger(__name__)
 def main(arguments: Sequence[str]) -> int:
     """Fetch the remote copy if there is one, and return the exit code."""
     run_dir, *words = arguments
-    config = words.pop(0) if words and ("=" not in words[0] or Path(words[0]).is_file()) else None
+    config = words.pop(0) if words and ("=" not in words[0] or os.path.isfile(words[0])) else None
     try:
         url = load_run_config(config, words).run.copy_to
         if url and holds_run(url):

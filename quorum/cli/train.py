@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -62,8 +62,9 @@ def train(
     runs/NAME-TIME.
     """
     words = list(overrides or [])
-    if config is not None and "=" in config and not Path(config).is_file():
+    if config is not None and "=" in config and not os.path.isfile(config):
         # CONFIG is optional, so the first positional argument may already be an override.
+        # `Path.is_file` would raise an error for an override that is longer than a file name can be.
         words, config = [config, *words], None
     typed = words
     if model is not None or data or gpus:

@@ -383,3 +383,9 @@ def test_every_alias_leads_to_a_setting_and_hides_none():
         section, dot, _ = ours.rpartition(".")
         assert ours in settings and f"{section}{dot}{alias}" not in settings
         assert canonical_name(f"{section}{dot}{alias}") == ours
+
+
+@pytest.mark.parametrize("source", ["x" * 300 + ".yaml", "x" * 300 + "/my.yaml"], ids=["file", "folder"])
+def test_name_that_is_too_long_for_a_file_is_reported_as_missing(source: str) -> None:
+    with pytest.raises(ConfigError, match="no such file"):
+        load_config(source)

@@ -51,6 +51,13 @@ def test_old_configuration_keeps_its_original_settings(expected: dict[str, Any])
     assert read_info(Path(RUN)).quorum_version == "0.1.0"
 
 
+def test_first_override_of_a_resume_can_be_longer_than_a_file_name(expected: dict[str, Any]) -> None:
+    folder = "b" * 250
+    command = ["train", "--resume", RUN, f"run.baseline_dir={folder}", "run.num_steps=5", "--dry-run"]
+    result = CliRunner().invoke(app, command)
+    assert result.exit_code == 0 and f"baseline_dir: {folder}" in result.output, result.output
+
+
 def test_dry_run_of_a_resume_applies_the_resume_checks(expected: dict[str, Any]) -> None:
     """The prompts are rendered as in the old release, and changed training data is rejected."""
     finished = CliRunner().invoke(app, ["train", "--resume", RUN, "--dry-run"])

@@ -38,6 +38,11 @@ def fetch_finished_run(tmp_path: Path, *, has_model: bool, mode: str = "train") 
     return run
 
 
+def test_first_override_can_be_longer_than_a_file_name(tmp_path: Path) -> None:
+    words = [f"data.system_prompt={'x' * 300}", "model.path=base", "data.train.0.path=prompts.jsonl", "run.dir=run"]
+    assert fetch_copy.main([str(tmp_path / "run"), *words]) == 0
+
+
 def test_retry_of_a_finished_run_succeeds(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run = fetch_finished_run(tmp_path, has_model=True)
     assert "no checkpoint of step" in caplog.text
