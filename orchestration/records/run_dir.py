@@ -377,15 +377,24 @@ def _lock(path: Path) -> IO[str]:
 
 
 def commit() -> str:
-    """Return the Git commit of Quorum's source, with "-dirty" for local changes, or "unknown" outside a repository."""
+    """Return the Git commit of Quorum's source, with "-dirty" for local changes, or "unknown" outside a repository.
+
+    Changes in docs/results do not count, because an experiment publishes there between its runs.
+    """
     if told := os.environ.get(COMMIT):
         return told
-    root = Path(__file__).parents[1]
     try:
-        words = ["git", "-C", str(root), "describe", "--always", "--abbrev=40", "--dirty", "--exclude=*"]
-        done = subprocess.run(
-            words, capture_output=True, text=True, env=copy_environment(), timeout=_GIT_SECONDS, check=True
-        )
+        head = _git("rev-parse", "HEAD")
+        changes = _git("status", "--porcelain", "--untracked-files=no", "--", ":/", ":(top,exclude)docs/results")
     except (OSError, subprocess.SubprocessError):
         return "unknown"
+    return f"{head}-dirty" if changes else head
+
+
+def _git(*arguments: str) -> str:
+    """Run a Git command in the repository that holds Quorum's source, and return its output."""
+    command = ["git", "--no-optional-locks", "-C", str(Path(__file__).parent), *arguments]
+    done = subprocess.run(
+        command, capture_output=True, text=True, env=copy_environment(), timeout=_GIT_SECONDS, check=True
+    )
     return done.stdout.strip()

@@ -19,7 +19,7 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
-from quorum.orchestration.records import start_times
+from quorum.orchestration.records import run_dir, start_times
 from quorum.orchestration.records.run_dir import RunDir, is_locked, read_info, resolve_run
 from quorum.orchestration.records.start_times import (
     ACTORS,
@@ -192,3 +192,28 @@ def test_startup_timing_stops_after_the_first_update(clock: Clock, tmp_path: Pat
     times.end(tmp_path)
     assert read_start(tmp_path) == before and len(said) == 1
     assert StartTimes.over().phases == {}
+
+
+@pytest.mark.parametrize(
+    ("edited", "suffix"),
+    [
+        ("docs/results/summary.json", ""),
+        ("untracked.txt", ""),
+        ("orchestration/run_dir.py", "-dirty"),
+        ("configs/stable.yaml", "-dirty"),
+    ],
+)
+def test_commit_is_dirty_after_a_change_outside_the_published_results(tmp_path, monkeypatch, edited, suffix):
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=Test", "-c", "user.email=test@example.com"]
+    for name in ("docs/results/summary.json", "orchestration/run_dir.py", "configs/stable.yaml"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text("old")
+    for command in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "-m", "First"]):
+        subprocess.run([*git, *command], check=True, capture_output=True)
+    head = subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+    monkeypatch.setattr(run_dir, "__file__", str(tmp_path / "orchestration/run_dir.py"))
+    monkeypatch.delenv(run_dir.COMMIT, raising=False)
+
+    (tmp_path / edited).write_text("changed")
+
+    assert run_dir.commit() == head + suffix
