@@ -34,10 +34,14 @@ class SharedBaseline:
     def __init__(self, config: RunConfig, prompts: Sequence[Prompt], passes: Mapping[Role, SamplingSettings]) -> None:
         self._run_path, self._num_prompts = config.run_path, len(prompts)
         self._folder = (config.run_path / config.run.baseline_dir).resolve()
-        self.paths = {
-            role: self._folder / f"{role.value}-{_pass_hash(config, prompts, sampling)}.parquet"
-            for role, sampling in passes.items()
-        }
+        self.paths: dict[Role, Path] = {}
+        for role, sampling in passes.items():
+            # Earlier versions hashed a local model's path as it was written, and their files are still used.
+            as_written, resolved = (
+                self._folder / f"{role.value}-{_pass_hash(model, config, prompts, sampling)}.parquet"
+                for model in (config.model.path, _resolved_name(config.model))
+            )
+            self.paths[role] = as_written if as_written.is_file() else resolved
 
     def load(self, branch: int) -> list[RecoveredGroups]:
         """Return the groups of each pass that a run has stored. `branch` is the number of rollbacks so far."""
@@ -61,9 +65,15 @@ class SharedBaseline:
                 shutil.copyfile(own, temporary)
 
 
-def _pass_hash(config: RunConfig, prompts: Sequence[Prompt], sampling: SamplingSettings) -> str:
+def _resolved_name(model: ModelSection) -> str:
+    """Return the absolute path of a local model without symbolic links, or the name of a model on the Hub."""
+    path = Path(model.path)
+    return str(path.resolve()) if path.is_dir() else model.path
+
+
+def _pass_hash(model: str, config: RunConfig, prompts: Sequence[Prompt], sampling: SamplingSettings) -> str:
     parts = [
-        config.model.path,
+        model,
         _model_version(config.model),
         config.rollout.model_dump(mode="json", include={"dtype", "engine", "fleet", "tools", "tool_calls"}),
         config.voting.model_dump(mode="json", include={"extractor", "keep_stop_string"}),  # These affect decoding.
