@@ -78,7 +78,7 @@ def test_offline_arm_trains_on_base_model_groups_and_is_evaluated_like_other_arm
 
 
 def test_stages_continue_from_the_exported_model_and_are_published(tmp_path: Path) -> None:
-    file, out = tmp_path / "stages.yaml", tmp_path / "stages"
+    file, out = tmp_path / "stages.yaml", tmp_path / "runs/experiments/stages"
     worked = ["voting.rule=format_only", 'voting.rewards=[vote, "quorum.experiments.rewards:shows_work"]']
     arms = {
         "untrained": ["run.mode=rollout_only", *worked],
@@ -88,16 +88,16 @@ def test_stages_continue_from_the_exported_model_and_are_published(tmp_path: Pat
     }
     figures = {"lead": {"name": "lead_over_best", "options": {"arm": "second", "of": "untrained"}}}
     file.write_text(write_yaml(FILE | {"arms": arms, "figures": figures}))
-    done = quorum("experiment", str(file), "--out", str(out), "--publish", cwd=tmp_path)
+    done = quorum("experiment", str(file), "--publish", cwd=tmp_path)
     assert done.code == 0, done.output[-3000:]
     untrained, first, second, third = (RunReader(out / arm / "seed-0") for arm in arms)
-    assert second.config.model.path == str(out / "first/seed-0/model") and not first.evaluations
+    assert tmp_path / second.config.model.path == out / "first/seed-0/model" and not first.evaluations
     base, trained = (run.series("eval/average_accuracy") for run in (untrained, second))
     assert trained[0] != base[0], "the second stage started from the base model"
     assert done.result["lead"] == pytest.approx(trained[2] - base[0], abs=1e-4)
     assert done.output.count("Reusing the base model's completions") == 2, "the two passes of the third stage"
     assert third.series("eval/average_accuracy")[0] == trained[2] != trained[0]
-    assert str(out).encode() not in pq.read_schema(tmp_path / "docs/results/stages.parquet").metadata[b"quorum.runs"]
+    assert b"runs/experiments" not in pq.read_schema(tmp_path / "docs/results/stages.parquet").metadata[b"quorum.runs"]
 
     elsewhere = quorum("experiment", str(file), "--out", str(tmp_path / "other"), "--publish", cwd=tmp_path)
     assert "Skipping 4 of 4 runs" in elsewhere.output and elsewhere.result["lead"] == done.result["lead"]
