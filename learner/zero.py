@@ -557,10 +557,18 @@ def check_safe_to_load(file: Path) -> None:
     from deepspeed.runtime.zero.config import ZeroStageEnum
     from deepspeed.utils.tensor_fragment import fragment_address
 
+    def get_stage(*arguments: object) -> object:
+        """Stand in for `getattr`, with which some Pythons, such as 3.11.2, pickle the members of an enum."""
+        match arguments:
+            case (owner, str(name)) if owner is ZeroStageEnum and name in ZeroStageEnum.__members__:
+                return ZeroStageEnum[name]
+        raise pickle.UnpicklingError("GLOBAL getattr may only select a ZeRO stage")
+
+    allowed = [LossScaler, ZeroStageEnum, fragment_address, (get_stage, "builtins.getattr")]
     try:
-        with torch.serialization.safe_globals([LossScaler, ZeroStageEnum, fragment_address]):
+        with torch.serialization.safe_globals(allowed):
             torch.load(file, weights_only=True, mmap=True, map_location="cpu")
-    except (pickle.UnpicklingError, RuntimeError) as error:
+    except (pickle.UnpicklingError, RuntimeError, TypeError) as error:
         named = re.search(r"GLOBAL (\S+)", str(error))
         raise LearnerError(
             f"Refusing to load {file}: it contains more than tensors and plain data"

@@ -15,8 +15,14 @@ NEXT_GROUPS = ARCHIVE.with_name("run-5283677-step-3.parquet")
 """The completions of the step after the checkpoint. vLLM 0.36 would draw others from the same seeds."""
 
 
+def extract(path: Path, folder: Path) -> None:
+    """Extract one of the tests' archives into `folder`."""
+    with tarfile.open(path) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.
+        archive.extractall(folder)
+
+
 def unpack(folder: Path) -> dict[str, Any]:
     """Unpack runs/old, labels/, base/ and prompts.jsonl into `folder`, and return the expected results."""
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(folder, filter="data")
+    extract(ARCHIVE, folder)
     return json.loads((folder / "expected.json").read_text())
