@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -384,15 +385,15 @@ def _store_and_compare(
 
 
 def _list_modes() -> str:
-    """Return the list of benchmark modes for `--help`, indented so that it can be appended to `bench.__doc__`."""
+    """Return the list of benchmark modes for `--help`."""
     lines = ["\b", "Modes:"]
     for mode, (_, description) in BENCHES.items():
         if mode != TRL_NATURAL:  # The help of --workload covers this variant.
             lines += wrap(f"{mode:<25}  {description}", 78, initial_indent="  ", subsequent_indent=" " * 29)
-    return "\n".join(f"    {line}" for line in lines)
+    return "\n".join(lines)
 
 
-bench.__doc__ = f"{bench.__doc__}\n{_list_modes()}\n"
+bench.__doc__ = f"{inspect.getdoc(bench)}\n\n{_list_modes()}"
 
 
 def _with_workload(flags: Mapping[str, bool], name: str, workload: str | None) -> dict[str, bool]:

@@ -16,13 +16,15 @@ from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 ALL_NAMES = "*"
 """A name that reaches every function and class."""
 # Code that uses one of these can call a function without mentioning its name.
 _DYNAMIC = frozenset({ALL_NAMES, "globals", "getattr", "getmembers", "__subclasses__"})
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
+# From Python 3.13, `ast.dump` omits empty lists by default. A hash must not depend on the version of Python.
+_DUMP_OPTIONS: dict[str, Any] = {"show_empty": True} if sys.version_info >= (3, 13) else {}
 
 
 class SourceHash(NamedTuple):
@@ -121,6 +123,7 @@ class SourceReader:
 
 
 def _hash(module: _Module) -> str:
-    text = "\n".join(ast.dump(module.statements[index]) for index in sorted(module.reached))
+    statements = [module.statements[index] for index in sorted(module.reached)]
+    text = "\n".join(ast.dump(statement, **_DUMP_OPTIONS) for statement in statements)
     text = text.replace(", type_params=[]", "")  # Python 3.12 added this field.
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections import deque
+from itertools import chain
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationInfo, field_validator
@@ -116,6 +117,8 @@ def read_answer_tags(text: str) -> tuple[str | None, bool]:
 
 _OBJECT = re.compile(r'\{\s*+"')
 _DECODER = json.JSONDecoder(strict=False)
+_MAX_DEPTH = 1000
+"""The most levels of a JSON answer. Python 3.11 cannot parse more, and newer versions must give the same answers."""
 _MISSING = object()
 
 
@@ -172,8 +175,19 @@ def _leaf(value: Any, path: list[str]) -> Any:
     return value
 
 
+def _is_too_deep(value: Any) -> bool:
+    """Return whether a JSON value has more than `_MAX_DEPTH` levels."""
+    level = [value]
+    for _ in range(_MAX_DEPTH):
+        containers = [one.values() if isinstance(one, dict) else one for one in level if isinstance(one, dict | list)]
+        level = list(chain.from_iterable(containers))
+        if not level:
+            return False
+    return True
+
+
 def _as_answer(value: Any) -> str | None:
-    if value is None:
+    if value is None or _is_too_deep(value):
         return None
     if not isinstance(value, str):
         try:
