@@ -129,6 +129,8 @@ class SamplerInfo:
     started_at: str | None
     """The start time of the actor's process, which distinguishes it from a later process that reuses its process ID."""
     start_seconds: float
+    backends: Mapping[str, str] = field(default_factory=dict)
+    """The engine's kernel back end for each kind of layer. It is empty if the engine has no `backends` method."""
 
 
 class Engine(Protocol):

@@ -122,7 +122,9 @@ class Sampler:
             raise ResourceError(f"{self._name}: its {starting} did not start: {exc}").of_kind(exc.kind) from exc
         self._engine = engine
         seconds = time.perf_counter() - began
-        return SamplerInfo(node_id=node_id, pid=pid, started_at=watchdog.started_at(pid), start_seconds=seconds)
+        started_at = watchdog.started_at(pid)
+        backends = await engine.backends() if hasattr(engine, "backends") else {}
+        return SamplerInfo(node_id=node_id, pid=pid, started_at=started_at, start_seconds=seconds, backends=backends)
 
     async def _start_tools(self, tools: ToolSettings, engine: Engine) -> None:
         tokenizer = tokenizer_of(self._settings)

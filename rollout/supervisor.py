@@ -34,7 +34,7 @@ from quorum.errors import (
     translate,
     was_killed,
 )
-from quorum.utils.worker_log import Message, relay
+from quorum.utils.worker_log import LOG_ONLY, Message, relay
 
 from . import watchdog
 from .engine import NO_VERSION, SamplerInfo, SamplerSettings
@@ -654,6 +654,9 @@ class SamplerSupervisor:
             self._start_failed(sampler, ResourceError(why).of_kind(kind), is_actor_gone=is_actor_death(error))
             return
         self._relay_messages(sampler)
+        if info is not None and info.backends:
+            backends = "; ".join(f"{kind}: {name}" for kind, name in info.backends.items())
+            _LOG.info(f"Sampler {sampler.sampler_id} uses these back ends. {backends}", extra=LOG_ONLY)
         sampler.info, sampler.version = info, sampler.settings.initial_version
         sampler.enter(SamplerState.STALE if sampler.version == NO_VERSION else SamplerState.READY)
         sampler.record_progress()

@@ -21,11 +21,12 @@ from quorum.configs.safe_mode import EFFECTS
 from quorum.errors import LearnerOutOfMemory, QuorumError, first_line
 from quorum.utils.signals import StopSignals
 from quorum.utils.terminal import counted
+from quorum.utils.worker_log import LOG_ONLY
 
 from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
 from ..cluster.scaling import Scaling
 from ..monitoring.audit.audit import AuditProcess
-from ..monitoring.display import LOG_ONLY, Display
+from ..monitoring.display import Display
 from ..monitoring.run_status import StatusExporter
 from ..records.checkpoint import checkpoint_of_step, checkpoint_steps
 from ..records.guard_record import GuardRecord

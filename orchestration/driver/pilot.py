@@ -17,10 +17,11 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import NothingToLearn
 from quorum.types import GroupKey, Outcome, Role, Tally
 from quorum.utils.progress import format_duration
+from quorum.utils.worker_log import LOG_ONLY
 from quorum.voting.rewards.reward_functions import load_functions
 
 from ..guard.probe_set import majority_texts
-from ..monitoring.display import LASTING, LOG_ONLY
+from ..monitoring.display import LASTING
 from ..records.choice_files import logged_choices
 from ..records.group_table import list_group_files
 from ..records.log_client import WriteAheadLog

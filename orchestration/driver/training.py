@@ -26,10 +26,11 @@ from quorum.errors import (
 from quorum.utils.signals import StopSignals, signals_postponed
 from quorum.utils.storage import write_atomic
 from quorum.utils.terminal import counted
+from quorum.utils.worker_log import LOG_ONLY
 
 from ..cluster.actors import OpenActors
 from ..cluster.diagnostics import has_bfloat16_units
-from ..monitoring.display import LASTING, LOG_FILE, LOG_ONLY, Display
+from ..monitoring.display import LASTING, LOG_FILE, Display
 from ..records.choice_files import append_choices
 from ..records.copy_process import background_copy
 from ..records.run_dir import SAMPLE_FILE, RunDir

@@ -61,8 +61,6 @@ PLAIN = (
 """The metrics in each step's progress line when the output is plain text instead of a live panel."""
 LASTING = {"is_lasting": True}
 """The `extra` of a log message that stays on the screen, as every warning does."""
-LOG_ONLY = {"is_log_only": True}
-"""The `extra` of a log message that goes only to `run.log`."""
 EVENTS_SHOWN = 6
 REFRESHES_PER_SECOND = 1
 """How often the panel is redrawn. A redraw takes about 20 ms of CPU time, during which it competes for the GIL."""

@@ -13,6 +13,8 @@ KEPT_MESSAGES = 100
 """The most messages that a worker keeps until the driver fetches them."""
 EXAMPLE = "\nFirst occurrence: "
 """Starts the part of a message that may differ between workers without making it a new message."""
+LOG_ONLY = {"is_log_only": True}
+"""The `extra` of a driver's log message that goes only to `run.log`."""
 
 _RELAYED = logging.getLogger("quorum.workers")
 

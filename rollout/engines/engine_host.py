@@ -212,6 +212,9 @@ class HostedEngine:
     async def update_weights(self, update: WeightUpdate, sampler_id: str) -> WeightReceipt:
         return cast(WeightReceipt, await self._client.call("update_weights", update, sampler_id))
 
+    async def backends(self) -> dict[str, str]:
+        return cast(dict[str, str], await self._client.call("backends"))
+
     async def profile(self, folder: str | None) -> None:
         await self._client.call("profile", folder)
 

@@ -335,6 +335,11 @@ class VllmEngine:
             is_limited, num_preempted = stats.num_skipped_waiting_reqs > 0, stats.num_preempted_reqs
             self._cache_use = self._cache_use.plus(CacheUse(1, stats.kv_cache_usage, is_limited, num_preempted))
 
+    async def backends(self) -> dict[str, str]:
+        """Return the back ends of the first worker. See `SamplerInfo.backends`."""
+        replies = await self._answer(self._llm.collective_rpc("quorum_backends"), _REPLY_SECONDS)
+        return dict(replies[0])
+
     async def profile(self, folder: str | None) -> None:
         """Start or finish a PyTorch profile in every worker. See `Sampler.profile`."""
         call = self._llm.collective_rpc("quorum_profile", args=(folder, self._settings.sampler_id))

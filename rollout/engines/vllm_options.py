@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import importlib.util
 import os
 import sys
 from collections.abc import Mapping, MutableMapping
@@ -19,7 +18,7 @@ from quorum.sync.wire import select_nccl_interface
 from quorum.types import Device
 from quorum.utils.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 
-from .. import cpu_platform
+from .. import cpu_platform, vllm_backends
 from ..engine import SamplerSettings
 from ..transfer import ENGINE_NAMES
 from .vision import model_arguments
@@ -63,12 +62,6 @@ It applies when the fraction cannot be computed, because the size of the GPU or 
 """
 SCHEDULER = "quorum.rollout.engines.vllm_scheduler.create_scheduler"
 RECEIPT_EXTENSION = "quorum.rollout.transfer.receiver.ReceiptExtension"
-READY_KERNELS = "flashinfer_jit_cache"
-"""The name of the package that provides FlashInfer's precompiled all-reduce kernels.
-
-If the package is not installed, Quorum selects other kernels. vLLM would otherwise spend minutes at startup compiling
-FlashInfer's kernels, without any message.
-"""
 
 OWNED = {
     "model": "model.path",
@@ -101,7 +94,9 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
     environ["PYTHONFAULTHANDLER"] = "1"  # A crash of vLLM's processes then leaves a report, unlike a kill.
     if settings.is_batch_invariant:
         environ["VLLM_BATCH_INVARIANT"] = "1"
-    if _would_compile(settings):
+    if settings.device == "cuda":
+        environ.update(vllm_backends.ENVIRONMENT)
+    if _avoids_flashinfer_all_reduce(settings):
         environ.setdefault("VLLM_ALLREDUCE_USE_FLASHINFER", "0")
     if "TMPDIR" in environ:
         environ["VLLM_RPC_BASE_PATH"] = environ["TMPDIR"]  # vLLM does not remove its socket files.
@@ -128,9 +123,13 @@ def can_fork(settings: SamplerSettings) -> bool:
     return settings.device == "cpu" and not has_workers and os.environ.get("VLLM_WORKER_MULTIPROC_METHOD") != "spawn"
 
 
-def _would_compile(settings: SamplerSettings) -> bool:
+def _avoids_flashinfer_all_reduce(settings: SamplerSettings) -> bool:
+    """Return whether to turn off FlashInfer's all-reduce, which vLLM would silently compile for minutes at startup."""
+    match settings.engine_options:
+        case {"compilation_config": {"pass_config": {"fuse_allreduce_rms": True}}}:
+            return False
     is_on_gpus = settings.device == "cuda" and settings.tensor_parallel_size > 1
-    return is_on_gpus and importlib.util.find_spec(READY_KERNELS) is None
+    return is_on_gpus and not vllm_backends.has_ready_kernels()
 
 
 def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
@@ -153,7 +152,7 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
         arguments["distributed_executor_backend"] = "mp"
     if settings.is_batch_invariant:
         arguments.pop("hf_overrides", None)  # Batch-invariant matrix products cannot output float32.
-    if _would_compile(settings):
+    if _avoids_flashinfer_all_reduce(settings):
         arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
     arguments |= model_arguments(settings.model, settings.revision)
     return merged(arguments, settings.engine_options) | {

@@ -66,6 +66,16 @@ USED = {
             block_hashes num_prompt_tokens num_output_tokens max_tokens arrival_time sampling_params
         """,
     },
+    "rollout/vllm_backends.py": {
+        "vllm.config.compilation": "FI_ALLREDUCE_FUSION_MAX_SIZE_MB",
+        "vllm.platforms.cuda.CudaPlatformBase": "get_valid_backends(device_capability, attn_selector_config, ...)",
+        "vllm.platforms.cuda._BackendCandidate": "backend priority",
+        "vllm.platforms.interface.Platform": "get_mla_prefill_backend_cls(mla_selector_config)",
+        "vllm.utils.flashinfer": "_flashinfer_nvcc_path()",
+        "vllm.v1.attention.selector.AttentionSelectorConfig": "kv_cache_dtype",
+        "vllm.v1.attention.backends.mla.prefill.base.MLAPrefillBackend": "get_name() validate_configuration(...)",
+        "vllm.v1.attention.backends.mla.prefill.registry.MLAPrefillBackendEnum": "FLASH_ATTN FLASHINFER TRTLLM_RAGGED",
+    },
     "rollout/transfer/__init__.py": {
         f"{_TRANSFER}.factory.WeightTransferEngineFactory": "register_engine(name, module_path_or_cls, class_name)",
     },
@@ -89,7 +99,7 @@ USED = {
         "vllm.model_executor.model_loader.reload.layerwise": "get_layerwise_info(layer)",
         "vllm.model_executor.model_loader.reload.types.LayerReloadingInfo": "can_load() loaded_weights load_numel",
         "vllm.v1.core.sched.output.SchedulerOutput": "total_num_scheduled_tokens",
-        "vllm.v1.worker.gpu.model_runner.GPUModelRunner": "kv_caches execute_model(scheduler_output, ...)",
+        "vllm.v1.worker.gpu.model_runner.GPUModelRunner": "kv_caches get_model() execute_model(scheduler_output, ...)",
         "vllm.v1.worker.gpu_worker.Worker": """
             rank model_runner weight_transfer_engine update_weights(update_info) _end_weight_update(refresh)
         """,

@@ -185,7 +185,7 @@ def test_evicted_sampler_waits_for_its_own_replacement(monkeypatch: pytest.Monke
     assert states_after_eviction(supervisor) == {0: READY, 1: READY, 3: STARTING}
     replacement = supervisor.samplers[-1]
     replacement.settings = replace(replacement.settings, initial_version=NO_VERSION)
-    supervisor._started(replacement, SimpleNamespace(), None)
+    supervisor._started(replacement, SimpleNamespace(backends={}), None)
     assert "is waiting for the current weights" in supervisor.history[-1]
     assert states_after_eviction(supervisor) == {0: READY, 1: READY, 3: STALE}
     supervisor.samplers[-1].enter(READY)

@@ -42,7 +42,8 @@ def test_engine_omits_a_vision_tower_that_the_learner_omits(tmp_path: Path, fami
 def test_gpu_environment_keeps_vllm_defaults() -> None:
     environ: dict[str, str] = {}
     set_environment(settings(device="cuda"), environ)
-    assert set(environ) == {"PYTHONFAULTHANDLER", "VLLM_LOGGING_LEVEL", "VLLM_MAX_STOP_STRINGS", "VLLM_NO_USAGE_STATS"}
+    of_vllm = {"VLLM_LOGGING_LEVEL", "VLLM_MAX_STOP_STRINGS", "VLLM_NO_USAGE_STATS"}
+    assert set(environ) == {"PYTHONFAULTHANDLER", "QUORUM_GPU_SAMPLER", *of_vllm}
 
 
 @pytest.mark.parametrize(
@@ -78,14 +79,16 @@ def test_samplers_on_gpus_compute_logits_in_float32_as_the_learner_does() -> Non
 
 
 def test_uncompiled_allreduce_kernels_are_disabled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fusions(workers: int) -> tuple[object, str | None]:
+    def fusions(workers: int, **options: object) -> tuple[object, str | None]:
         environ: dict[str, str] = {}
-        two = settings(device="cuda", tensor_parallel_size=workers)
+        two = settings(device="cuda", tensor_parallel_size=workers, engine_options=options)
         set_environment(two, environ)
         return engine_arguments(two).get("compilation_config"), environ.get("VLLM_ALLREDUCE_USE_FLASHINFER")
 
     assert fusions(1) == (None, None)
     assert fusions(2) == ({"pass_config": {"fuse_allreduce_rms": False}}, "0")
+    wanted = {"pass_config": {"fuse_allreduce_rms": True}}
+    assert fusions(2, compilation_config=wanted) == (wanted, None)
     (tmp_path / "flashinfer_jit_cache.py").touch()
     monkeypatch.syspath_prepend(tmp_path)
     assert fusions(2) == (None, None)

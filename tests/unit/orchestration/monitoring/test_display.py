@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from quorum.errors import Interrupted, RolloutError
-from quorum.orchestration.monitoring.display import LASTING, LOG_ONLY, PLAIN, SHOWN, Display, format_value
+from quorum.orchestration.monitoring.display import LASTING, PLAIN, SHOWN, Display, format_value
 from quorum.orchestration.monitoring.metrics import METRICS
 from quorum.utils.signals import StopSignals
+from quorum.utils.worker_log import LOG_ONLY
 from tests.support.builders import run_config
 
 CONFIG = run_config(run={"num_steps": 4})
