@@ -17,7 +17,7 @@ PAIRS := -n 2 --dist loadgroup --no-loadscope-reorder --durations=25
 help: ## Show this list
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
 
-setup: ## Install the pinned CPU stack into .venv (Python 3.11 or 3.12, no compiler)
+setup: ## Install the pinned CPU stack into .venv (Python 3.11 to 3.14, or PYTHON=...; no compiler)
 	@scripts/setup.sh
 
 demo: setup ## Train a tiny model to stop guessing, without labels (2 samplers, 2 learner ranks)
@@ -47,7 +47,7 @@ test-all: setup ## Run the slow tests that CI leaves out, in one resumable sessi
 test-release: setup ## Run the tutorial, the examples, runs of pretrained models and the planted faults
 	@$(PYTEST) -m "release and not gpu" $(PAIRS) -v -rfEs $(ARGS)
 
-test-312: setup ## Test the base package and the lock files on Python 3.12
+test-312: setup ## Test the base package on Python 3.12, and check the lock files
 	@scripts/test_312.sh
 
 chaos: setup ## Repeat the fault tests with a new seed, then kill a run's processes for 40 minutes (or MINUTES=N)
@@ -63,10 +63,10 @@ fmt: setup ## Format the code and apply automatic lint fixes
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
 
 lock: setup ## Resolve requirements/*.in into the lock files
-	@scripts/lock.sh
+	@$(BIN)/python scripts/lock.py
 
-lock-check: setup ## Check that the lock files contain only pins and resolve on the supported Pythons
-	@scripts/lock.sh --check
+lock-check: setup ## Check that the lock files contain only pins and resolve on every supported Python and architecture
+	@$(BIN)/python scripts/lock.py --check
 
 bundle: setup ## Build an offline installer for a GPU machine (ARGS="--set NAME", --list, --verify)
 	@$(BIN)/python scripts/bundle.py $(ARGS)
@@ -74,11 +74,11 @@ bundle: setup ## Build an offline installer for a GPU machine (ARGS="--set NAME"
 gpu-check: ## Run GPU tests and benchmarks in resumable stages (python3, or PYTHON=...; ARGS="--list")
 	@$${PYTHON:-python3} -m quorum.benchmarks.gpu_check $(ARGS)
 
-rehearse-gpu: setup ## Simulate the GPU code path without a GPU (installs 9 GB; ARGS="--only qwen2.5-7b")
+rehearse-gpu: ## Simulate the GPU code path without a GPU (installs 9 GB; ARGS="--only qwen2.5-7b")
 	@bash scripts/rehearse_gpu.sh $(ARGS)
 
 clean: ## Remove caches and build output
 	@rm -rf build dist bundle *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis && find . -name __pycache__ -not -path './.venv*' -prune -exec rm -rf {} +
 
 distclean: clean ## Remove the virtual environments too
-	@rm -rf .venv .venv-312 .venv-312-stack .venv-rehearsal
+	@rm -rf .venv .venv-*

@@ -1,4 +1,4 @@
-"""Install the pinned `cpu` or `cuda` dependencies into the current Python environment, without confirmation."""
+"""Install the pinned `cpu` or `cuda` dependencies and this source tree into the current Python environment."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import sys
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-from quorum.stack_install import InstallError, install  # noqa: E402
+ROOT = Path(__file__).resolve().parents[1]
+sys.path.insert(0, str(ROOT))
+from quorum.stack_install import InstallError, install, install_editable  # noqa: E402
 
 
 def main() -> int:
@@ -16,6 +17,7 @@ def main() -> int:
     try:
         for step in install(sys.argv[1]):
             print(f"setup: {step} ({time.monotonic() - began:.0f} s)", flush=True)
+        install_editable(ROOT)
     except InstallError as error:
         print(f"setup: {error}", file=sys.stderr)
         return 4

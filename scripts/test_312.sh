@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# Check on Python 3.12 that the base package installs from source, its tests pass and both locks resolve. If there is
-# no Python 3.12, print a note and succeed.
+# Check the lock files. Then check that the base package installs from source on Python 3.12, and that its tests pass.
+# Without Python 3.12, print a note and skip that part.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-source scripts/find_python312.sh
-python=$python312
-if [[ -z $python ]]; then
-  echo "test-312: skipped, no working python3.12 with venv on PATH (set PYTHON312 to one)"
+.venv/bin/python scripts/lock.py --check
+if ! python=$(scripts/find_python.sh 3.12); then
+  echo "test-312: skipped the tests of the base package"
   exit 0
 fi
 environment=.venv-312
@@ -21,4 +20,3 @@ wanted=(--constraint "$environment/constraints.txt" . pytest pytest-timeout pyte
   -m "not stack and not ci and not all and not gpu" \
   tests/unit/quorum tests/unit/configs tests/unit/data tests/unit/test_errors.py \
   tests/unit/voting/test_{extract,tally,election,rules,prompt_weights}.py tests/contracts/test_vote_rules.py
-bash scripts/lock.sh --check

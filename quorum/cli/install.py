@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import platform
 import shutil
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ from quorum.orchestration.cluster.diagnostics import check_host, missing
 
 from .. import stack_install
 from ..errors import ConfigError, ResourceError
+from ..platforms import platform_problem
 from ..stack_install import GIGABYTES, LOCKS, Change, InstallError, changes, pins
 from ..utils.terminal import print_escaped
 
@@ -37,12 +37,8 @@ def install(
         raise ConfigError(
             f"Cannot install dependencies for the unknown device {device!r}. Choose one of: {', '.join(LOCKS)}."
         )
-    if platform.machine() != "x86_64" or sys.platform != "linux" or not (3, 11) <= sys.version_info[:2] <= (3, 12):
-        raise ResourceError(
-            f"Training needs x86-64 Linux with Python 3.11 or 3.12, but this is {platform.machine()} {sys.platform} "
-            f"with Python {platform.python_version()}. To submit jobs to a cluster from here, run "
-            "`pip install '.[client]'` in Quorum's source tree instead."
-        )
+    if problem := platform_problem(device):
+        raise ResourceError(problem)
     found = changes(device)
     print_escaped("\n".join([*describe_changes(device, found), *stopping(device)]))
     if not found:

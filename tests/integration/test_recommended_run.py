@@ -7,7 +7,7 @@ schedules asynchronously, as it does on GPUs.
 from __future__ import annotations
 
 import os
-import subprocess
+import re
 import sys
 import time
 from collections import Counter
@@ -23,6 +23,7 @@ from quorum.orchestration.records.jsonl import read_ledger
 from quorum.types import EndState
 from tests.support.integration.chaos import TITLES, processes
 from tests.support.integration.exact_runs import data_folder
+from tests.support.integration.newest_python import newest_python
 from tests.support.integration.reference_gap import assert_gap_is_only_rounding
 from tests.support.integration.run_helpers import ROOT, RUN_SECONDS, finish, quorum, start
 from tests.support.kinds import others
@@ -32,8 +33,6 @@ pytestmark = [pytest.mark.stack, pytest.mark.timeout(1800)]
 BASE = ROOT / "data/demo/base"
 STEPS = 4
 PROMPTS = 16
-NO_INTERPRETER = 4
-"""The exit code of scripts/setup_312.sh on a machine without Python 3.12."""
 
 
 @dataclass(frozen=True)
@@ -45,20 +44,9 @@ class Run:
     """The title of the process that started each vLLM core."""
 
 
-def python_312() -> str:
-    """Return the interpreter of an environment with the whole stack on Python 3.12 and the torch of GPUs."""
-    if sys.version_info[:2] == (3, 12):
-        return sys.executable
-    done = subprocess.run([ROOT / "scripts/setup_312.sh"], capture_output=True, text=True, timeout=1200)
-    if done.returncode == NO_INTERPRETER:
-        pytest.skip(done.stderr)
-    assert done.returncode == 0, done.stderr[-3000:]
-    return str(ROOT / ".venv-312-stack/bin/python")
-
-
-@pytest.fixture(scope="module", params=["one worker", *others("two tensor-parallel workers", "Python 3.12")])
+@pytest.fixture(scope="module", params=["one worker", *others("two tensor-parallel workers", "newest Python")])
 def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    python = python_312() if request.param == "Python 3.12" else sys.executable
+    python = newest_python() if request.param == "newest Python" else sys.executable
     num_workers = 2 if request.param == "two tensor-parallel workers" else 1
     path = tmp_path_factory.mktemp("auto") / "run"
     began = time.monotonic()
@@ -95,6 +83,10 @@ def test_every_group_is_used_once_and_is_at_most_one_version_old(run: Run) -> No
     assert Counter(row.step for row in rows) == dict.fromkeys(range(STEPS), PROMPTS)
     assert {row.end_state for row in rows} <= {EndState.TRAINED, EndState.NO_LABEL}
     assert {row.step - min(row.versions) for row in rows} == {0, 1}
+
+
+def test_run_log_names_the_samplers_back_ends(run: Run) -> None:
+    assert re.search(r"Sampler \S+ uses these back ends. attention: \w+", (run.path / "run.log").read_text())
 
 
 def test_sampler_and_learner_agree(run: Run) -> None:

@@ -1,9 +1,12 @@
 """The checks and messages of `quorum install`. `make setup` uses the same installer."""
 
 import os
+import re
 import subprocess
 import sys
+import venv
 import zipfile
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +16,8 @@ from quorum.cli.install import describe_changes, install
 from quorum.cli.main import _unforeseen
 from quorum.errors import ConfigError
 from quorum.stack_install import Change, InstallError, changes, pins
+from tests.support.kinds import others
+from tests.support.source_rules import ROOT
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
@@ -63,13 +68,13 @@ def test_pip_constraints_in_the_environment_are_ignored(wheel, tmp_path, monkeyp
     """NVIDIA's PyTorch images set such constraints."""
     (tmp_path / "constraint.txt").write_text("own==2\n")
     monkeypatch.setenv("PIP_CONSTRAINT", str(tmp_path / "constraint.txt"))
-    stack_install._pip_install(["own==1"], "--no-deps", "--target", str(tmp_path / "there"))
+    stack_install._install(["own==1"], "--no-deps", "--target", str(tmp_path / "there"))
     assert (tmp_path / "there/own.py").is_file()
 
 
 def test_missing_package_is_named_with_the_index_and_a_fix(wheel, tmp_path):
     with pytest.raises(InstallError, match=f"^Could not install Not_There==2.0 from {tmp_path}. .*PIP_INDEX_URL"):
-        stack_install._pip_install(["own==1", "Not_There==2.0", "there==2.0"], "--target", str(tmp_path / "there"))
+        stack_install._install(["own==1", "Not_There==2.0", "there==2.0"], "--target", str(tmp_path / "there"))
 
 
 def test_indexes_in_pips_variables_reach_uv_and_are_shown_without_credentials(wheel, monkeypatch):
@@ -80,7 +85,7 @@ def test_indexes_in_pips_variables_reach_uv_and_are_shown_without_credentials(wh
     errors = f"ERROR: HTTP error 403 while getting {url} (Max retries exceeded with url: /secret/own)"
     monkeypatch.setattr(stack_install, "_run_installer", lambda *_: errors)
     with pytest.raises(InstallError, match="own==1 from https://mirror.invalid:8443, .*HTTP error 403") as raised:
-        stack_install._pip_install(["own==1"])
+        stack_install._install(["own==1"])
     assert "cret" not in str(raised.value)
 
 
@@ -89,9 +94,9 @@ def installer(monkeypatch):
     """Replace pip by a mock that records each requirement line with its command, and cannot find torch's CPU build."""
     calls = {}
 
-    def run(command, requirements, env):
+    def run(command, requirements):
         calls.update(dict.fromkeys(requirements, command))
-        return "ERROR: No matching distribution" if requirements[0].startswith("torch==") else None
+        return "ERROR: No matching distribution" if requirements[0].endswith("+cpu") else None
 
     monkeypatch.setattr(stack_install, "_run_installer", run)
     monkeypatch.setattr(stack_install, "_start_background", lambda command: SimpleNamespace(wait=lambda seconds: 1))
@@ -101,13 +106,37 @@ def installer(monkeypatch):
     return calls
 
 
-def test_unavailable_cpu_build_of_torch_offers_a_way_forward_that_works(installer, monkeypatch):
-    standard = pins("cuda")["torch"]
-    with pytest.raises(InstallError, match=f"mirror.invalid or from .*pytorch.org.*`pip install torch=={standard}`"):
-        list(stack_install.install("cpu"))
-    monkeypatch.setattr(stack_install, "_installed", lambda: {"torch": standard})
-    assert any(step.startswith("Keeping the installed torch") for step in list(stack_install.install("cpu")))
+def test_unavailable_cpu_build_of_torch_is_announced_and_replaced_by_the_standard_build(installer):
+    standard = f"torch=={pins('cuda')['torch']}"
+    steps = "\n".join(stack_install.install("cpu"))
+    assert re.search(f"mirror.invalid or from .*pytorch.org.* Using the standard build, {standard}", steps)
+    assert "--constraint" in installer[standard] and "--no-deps" not in installer[standard]
     assert f"deepspeed=={pins('cpu')['deepspeed']}" in installer
+
+
+@pytest.mark.parametrize("has_uv", [True, *others(False)])
+def test_environment_without_pip_gets_its_packages(wheel, tmp_path, has_uv):
+    """`uv venv` makes such an environment. Without uv, the installer adds pip."""
+    uv = Path(sys.executable).with_name("uv")
+    if has_uv and not uv.exists():
+        pytest.skip("uv is not installed")
+    venv.create(tmp_path / "bare", symlinks=True)
+    program = "from quorum.stack_install import _ensure_installer, _install\n"
+    program += "_ensure_installer(); _install(['own==1'], '--no-index')"
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "UV": str(uv if has_uv else tmp_path / "no-uv")}
+    words = [tmp_path / "bare/bin/python", "-c", program]
+    done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr[-2000:]
+    packages = next(tmp_path.glob("bare/lib/*/site-packages"))
+    assert (packages / "own.py").is_file()
+    assert (packages / "pip").exists() != has_uv
+
+
+def test_unsupported_system_is_refused_before_anything_is_installed(installer, monkeypatch):
+    monkeypatch.setattr("platform.libc_ver", lambda: ("glibc", "2.28"))
+    with pytest.raises(InstallError, match="glibc"):
+        list(stack_install.install("cuda"))
+    assert installer == {}
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
@@ -146,7 +175,7 @@ def test_install_error_reports_the_cause_from_pip(monkeypatch):
     monkeypatch.setattr(stack_install, "_PIP", (sys.executable, "-c", f"import sys; sys.exit({chr(10).join(words)!r})"))
     monkeypatch.setattr(stack_install, "_pip_settings", dict)
     with pytest.raises(InstallError, match="own==1 from .* reported: own.MissingCUDAException: no CUDA_HOME. If"):
-        stack_install._pip_install(["own==1"])
+        stack_install._install(["own==1"])
 
 
 @pytest.mark.ci
