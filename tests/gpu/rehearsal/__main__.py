@@ -7,24 +7,44 @@ import json
 import os
 import sys
 import tempfile
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, field, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from quorum.benchmarks.harness import BenchProcess
+from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
 
-MODELS = {"qwen2.5-7b": 4, "qwen3-14b": 8}
-"""The models to simulate, each with the number of learner ranks that train it."""
+
+@dataclass(frozen=True)
+class Learner:
+    """A training step to simulate."""
+
+    shape: str
+    num_gpus: int
+    preset: str = "srt"
+    must_use: dict[str, Any] = field(default_factory=dict)
+    """The ZeRO stage and the use of LoRA that `auto` must choose, so that the step covers them."""
+
+
+LEARNERS = {
+    "qwen2.5-7b": Learner("qwen2.5-7b", 4),
+    "qwen3-14b": Learner("qwen3-14b", 8),
+    "auto-zero2": Learner("qwen2.5-7b", 8, "auto", {"zero_stage": 2, "has_lora": False}),
+    "auto-lora": Learner("qwen2.5-7b", 1, "auto", {"zero_stage": 2, "has_lora": True}),
+}
+BACKENDS = ("a100", "h100", "b200", "b200-toolkit")
+"""The nodes for which vLLM's back ends are checked."""
 TOKENS, COMPLETIONS = 1600, 10
 """The number of tokens per completion, and the number of completions per prompt.
 
-Each rank trains on one prompt. These sizes make that prompt's completions fill one micro-batch.
+Each rank trains on one prompt per update. These sizes make that prompt's completions fill one micro-batch.
 """
 GIB = 2**30
 ENGINES, KERNELS, LIGER = "engines", "kernels", "liger"
+PARTS = [ENGINES, *BACKENDS, KERNELS, LIGER, *LEARNERS]
 MAX_PLANNER_ERROR = 0.03
 """The largest accepted relative difference between the planner's FLOPs and the counted ones."""
 PART_SECONDS = 1800
@@ -84,48 +104,77 @@ def engines() -> dict[str, Any]:
     return {**made, "problems": problems}
 
 
-def update(shape: str, overrides: list[str]) -> dict[str, Any]:
-    """Simulate one rank's training step on a fake GPU, and return its FLOPs and memory.
+def configure(learner: Learner, overrides: list[str]) -> RunConfig:
+    """Return the configuration of a simulated step. `auto` makes its choices for H100 GPUs."""
+    from quorum.benchmarks.models import save_shape
+    from quorum.configs.load import load_config
+    from quorum.orchestration.planning.fit_suggestions import Hardware
+    from quorum.orchestration.planning.shape import DEVICES
+    from quorum.orchestration.setup.machine import Machine
+    from quorum.orchestration.setup.resolve import resolve
+    from tests.gpu.rehearsal.update import GPU
 
-    `shape` names the model architecture. The settings are those of the preset `srt`, changed by `overrides`.
-    """
+    if learner.preset != "auto":
+        return load_config(learner.preset, overrides=[f"learner.num_ranks={learner.num_gpus}", *overrides])
+    machine = Machine.of(Hardware(gpus=learner.num_gpus, gpu_bytes=GPU.total_memory, device=DEVICES["h100"]))
+    with tempfile.TemporaryDirectory() as directory:
+        save_shape(Path(directory), learner.shape)
+        workload = [
+            f"model.path={directory}",
+            "data.train.0.path=prompts.jsonl",  # A described machine needs no data.
+            f"rollout.max_completion_tokens={TOKENS}",
+            f"rollout.completions_per_prompt={COMPLETIONS}",
+        ]
+        return resolve("auto", [*workload, *overrides], machine).config
+
+
+def update(learner: Learner, overrides: list[str]) -> dict[str, Any]:
+    """Simulate one rank's training step on a fake GPU, and return its FLOPs and memory."""
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     from quorum.learner.zero import prepare_deepspeed
 
     prepare_deepspeed("cuda")
     from quorum.benchmarks.models import PROMPT_TOKENS, SHAPES, SyntheticBatch
-    from quorum.configs.load import load_config
     from quorum.configs.sections import changed
     from quorum.orchestration.planning.operations import learner_flops_per_token, recomputed_layers
     from quorum.orchestration.planning.shape import make_shape
     from tests.gpu.rehearsal.update import GPU, rehearse_step
 
-    config = load_config("srt", overrides=[f"learner.num_ranks={MODELS[shape]}", *overrides])
-    counted = rehearse_step(config, shape, SyntheticBatch(MODELS[shape], COMPLETIONS, tokens=TOKENS))
-    sizes = make_shape(shape, SHAPES[shape])
+    config = configure(learner, overrides)
+    num_updates = config.learner.updates_per_step
+    work = SyntheticBatch(config.learner.num_ranks * num_updates, COMPLETIONS, tokens=TOKENS)
+    counted = rehearse_step(config, learner.shape, work)
+    sizes = make_shape(learner.shape, SHAPES[learner.shape])
     recomputed = sizes.layers - counted.layers_kept if config.learner.gradient_checkpointing else 0
     short_prompts = changed(config, {"data.max_prompt_tokens": 2 * PROMPT_TOKENS})  # The planner assumes half of this.
-    planned = COMPLETIONS * TOKENS * learner_flops_per_token(short_prompts, sizes, TOKENS, recomputed)
-    problem = f"The planner expects {planned:.3g} FLOPs, but the step took {counted.operations:.3g}."
+    planned = num_updates * COMPLETIONS * TOKENS * learner_flops_per_token(short_prompts, sizes, TOKENS, recomputed)
+    uses = {"zero_stage": config.learner.stage, "has_lora": config.learner.lora.rank > 0}
+    problems = []
+    training = counted.operations - counted.kl_operations
+    if abs(planned / training - 1) > MAX_PLANNER_ERROR:
+        problems.append(f"The planner expects {planned:.3g} FLOPs, but the step took {training:.3g}.")
+    if learner.must_use and not overrides and uses != learner.must_use:
+        problems.append(f"This part must cover {learner.must_use}, but `auto` chose {uses}. Change its model or GPUs.")
     return {
+        **uses,
         **asdict(counted),
         "planned_operations": planned,
         "planned_layers_kept": sizes.layers - recomputed_layers(config, sizes, GPU.total_memory),
         "operations_per_token": counted.operations / counted.num_tokens,
         "peak_gib": counted.peak_bytes / GIB,
         "kept_gib": counted.kept_bytes / GIB,
-        "problems": [problem] if abs(planned / counted.operations - 1) > MAX_PLANNER_ERROR else [],
+        "problems": problems,
     }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="make rehearse-gpu", description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("rehearsal.json"), help="JSON file for the results")
-    parser.add_argument("--only", choices=[ENGINES, KERNELS, LIGER, *MODELS], help="run only this part")
-    parser.add_argument("overrides", nargs="*", help="overrides for the preset srt, as section.name=value")
+    parser.add_argument("--only", choices=PARTS, help="run only this part")
+    parser.add_argument("overrides", nargs="*", help="overrides for the training steps, as section.name=value")
     options = parser.parse_args()
     results = {}
-    for name in [options.only] if options.only else [ENGINES, KERNELS, LIGER, *MODELS]:
+    for name in [options.only] if options.only else PARTS:
         with BenchProcess(name, serve_part, name, options.overrides) as side:
             try:
                 results[name] = side.wait_for_reply(PART_SECONDS)
@@ -140,10 +189,14 @@ def main() -> None:
 def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
     """Run one GPU simulation in a child process, and send its result through `pipe`.
 
-    `name` is a model whose training step to simulate, `ENGINES` to check vLLM's configuration, `KERNELS` to compile
-    the fused kernels, or `LIGER` to run Liger's kernels. Each needs a separate process, because it patches libraries.
+    `name` is in `LEARNERS` or `BACKENDS`, `ENGINES` to check vLLM's configuration, `KERNELS` to compile the fused
+    kernels, or `LIGER` to run Liger's kernels. Each needs a separate process, because it patches libraries.
     """
-    if name == KERNELS:
+    if name in BACKENDS:
+        from tests.gpu.rehearsal.backends import check_backends
+
+        pipe.send(check_backends(name))
+    elif name == KERNELS:
         from tests.gpu.rehearsal.kernels import compile_kernels
 
         pipe.send(compile_kernels())
@@ -153,7 +206,7 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
 
         pipe.send(check_liger())
     else:
-        pipe.send(engines() if name == ENGINES else update(name, overrides))
+        pipe.send(engines() if name == ENGINES else update(LEARNERS[name], overrides))
 
 
 if __name__ == "__main__":

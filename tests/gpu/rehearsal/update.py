@@ -34,6 +34,7 @@ GPU = SimpleNamespace(
     multi_processor_count=132,
     max_threads_per_multi_processor=2048,
     regs_per_multiprocessor=65536,
+    shared_memory_per_block_optin=232448,
     warp_size=32,
     uuid="GPU-00000000-0000-0000-0000-000000000000",
 )
@@ -42,8 +43,6 @@ _ANSWERS = {
     "is_available": True,
     "device_count": 8,
     "_lazy_init": None,
-    "get_device_properties": GPU,
-    "get_device_capability": (GPU.major, GPU.minor),
     "get_device_name": GPU.name,
     "mem_get_info": (GPU.total_memory, GPU.total_memory),
     "synchronize": None,
@@ -55,10 +54,12 @@ _ANSWERS = {
 
 
 @contextmanager
-def patched_cuda() -> Iterator[None]:
-    """Patch `torch.cuda` to report H100 GPUs."""
+def patched_cuda(capability: int = GPU.major) -> Iterator[None]:
+    """Patch `torch.cuda` to report H100 GPUs, whose compute capability has the major version `capability`."""
+    properties = SimpleNamespace(**vars(GPU) | {"major": capability})
+    answers = _ANSWERS | {"get_device_properties": properties, "get_device_capability": (capability, GPU.minor)}
     with ExitStack() as stack:
-        for name, answer in _ANSWERS.items():
+        for name, answer in answers.items():
             stack.enter_context(mock.patch(f"torch.cuda.{name}", lambda *_, answer=answer, **__: answer))
         yield
 
@@ -86,6 +87,7 @@ def fake_gpu(world_size: int = 1) -> Iterator[None]:
         stack.enter_context(mock.patch.dict(os.environ, ranks))
         stack.enter_context(patched_cuda())
         stack.enter_context(mock.patch("torch.tensor", _tensor))
+        stack.enter_context(mock.patch.object(nn.Module, "_apply", _convert_tensors))
         for name, function in numbers.items():
             stack.enter_context(mock.patch.object(FakeTensor, name, function, create=True))
         dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=world_size, timeout=timedelta(seconds=60))
@@ -94,15 +96,21 @@ def fake_gpu(world_size: int = 1) -> Iterator[None]:
         yield
 
 
-def move(module: nn.Module, device: str) -> nn.Module:
-    """Move a module to a device. `module.to` does not work with fake parameters."""
-    for part in module.modules():
+@torch.no_grad()
+def _convert_tensors(module: nn.Module, convert: Callable[[Tensor], Tensor], recurse: bool = True) -> nn.Module:
+    """Implement `Module.to` and its relatives, which reject fake parameters. Tied parameters stay tied."""
+    converted: dict[Tensor, Tensor] = {}
+    for part in module.modules() if recurse else [module]:
         for name, own in part._parameters.items():
-            if own is not None:
-                part._parameters[name] = nn.Parameter(torch.empty_like(own, device=device), own.requires_grad)
+            if own is None:
+                continue
+            if own not in converted:
+                data = convert(own)
+                converted[own] = own if data is own else nn.Parameter(data, own.requires_grad)
+            part._parameters[name] = converted[own]
         for name, buffer in part._buffers.items():
             if buffer is not None:
-                part._buffers[name] = buffer.to(device)
+                part._buffers[name] = convert(buffer)
     return module
 
 
@@ -245,6 +253,8 @@ class Counted:
     num_tokens: int
     """The number of prompt and completion tokens in the rank's sequences."""
     operations: int
+    kl_operations: int
+    """The part of `operations` that measures the updates' KL divergence, which the planner's count omits."""
     logit_bytes: int
     """The bytes of logits and their gradients that were read and written."""
     peak_bytes: int
@@ -279,18 +289,36 @@ def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counte
             rank.step(orders, groups)
         memory.forget_peak()
         traffic.num_bytes = 0
-        with count_operations() as operations, traffic:
+        with count_operations() as operations, traffic, _counting_kl(operations) as kl_operations:
             rank.step(orders, groups)
         rows = [row for share in orders.updates for row in share.rows]
         chosen = rank._recomputation
         return Counted(
             num_tokens=sum(row.num_tokens for row in rows),
             operations=operations.get_total_flops(),
+            kl_operations=sum(kl_operations),
             logit_bytes=traffic.num_bytes,
             peak_bytes=memory.peak,
             kept_bytes=memory.now,
             layers_kept=chosen.num_kept if chosen else 0,
         )
+
+
+@contextmanager
+def _counting_kl(operations: FlopCounterMode) -> Iterator[list[int]]:
+    """Yield a list that receives the FLOPs of each measurement of an update's KL divergence."""
+    from quorum.learner.update_size import UpdateKL
+
+    counts, measure = [], UpdateKL.measure
+
+    def counted(*arguments: Any) -> float:
+        before = operations.get_total_flops()
+        divergence = measure(*arguments)
+        counts.append(operations.get_total_flops() - before)
+        return divergence
+
+    with mock.patch.object(UpdateKL, "measure", counted):
+        yield counts
 
 
 @contextmanager
@@ -356,7 +384,7 @@ def _random_models(shape: str) -> Iterator[None]:
         model = AutoModelForCausalLM.from_config(transformers_config(SHAPES[shape]), dtype=dtype)
         if gradient_checkpointing:
             model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": use_reentrant})
-        return move(model, "cuda").train()
+        return model.to("cuda").train()
 
     coordinator = "deepspeed.runtime.zero.partitioned_param_coordinator"
     found: dict[str, Callable[..., Any]] = {
