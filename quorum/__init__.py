@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from ._compat.importer import install as _install_compat
 from .telemetry import opt_out as _opt_out
+from .utils.caches import move_unwritable_caches as _move_unwritable_caches
+from .utils.scratch import repair_temporary_directories as _repair_temporary_directories
 
 if TYPE_CHECKING:
     from quorum.orchestration.config_loader import load_run_config as load_config
@@ -36,7 +38,10 @@ _HOMES = {
     "vote": "voting.api:vote",
 }
 _install_compat()
-_opt_out()  # Libraries read these variables when they are imported, in the driver and in every worker.
+# These calls set environment variables that libraries read when they are imported, in the driver and in every worker.
+_opt_out()
+_repair_temporary_directories()
+_move_unwritable_caches()
 
 
 def __getattr__(name: str) -> Any:

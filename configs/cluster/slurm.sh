@@ -59,7 +59,13 @@ while read -r names resources; do
 done < <(scontrol --details show job "$SLURM_JOB_ID" | grep '^ *Nodes=')
 
 # Each job gets a new Ray token. It is passed in a private file and never appears on a command line.
-token_dir=${QUORUM_TOKEN_DIR:-$HOME/.quorum}
+token_parent=${HOME:-}
+# All nodes must see the file. Without a writable home, it lies beside the run directory.
+if [[ ! -w $token_parent && -z ${QUORUM_TOKEN_DIR:-} ]]; then
+  token_parent=$(dirname "$run_dir")
+  mkdir -p "$token_parent"
+fi
+token_dir=${QUORUM_TOKEN_DIR:-$token_parent/.quorum}
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN_PATH="$token_dir/token-$SLURM_JOB_ID"
 # The subshell confines the strict umask, so that the run's files get the user's usual permissions.
 (

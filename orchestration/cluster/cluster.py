@@ -25,6 +25,7 @@ from quorum.utils.machine import KEPT_MEMORY, disable_spinning_if_busy
 from quorum.utils.ray_job import without_job_config
 from quorum.utils.signals import HANDLED, signals_blocked_in_children, signals_postponed
 
+from .local_token import private_token
 from .resources import Demand, NodeResources, ResourcePlan, least_used, most_used, shortfall
 
 _LOG = logging.getLogger(__name__)
@@ -95,6 +96,8 @@ class Cluster:
     """Maps the ID of each node that cannot host actors to the reason. New placement groups avoid these nodes."""
     downloaded: set[tuple[str, tuple[str, str | None]]] = field(default_factory=set)
     """The completed model downloads. Each entry has the form (node ID, (model name, revision))."""
+    is_hub_unreachable: bool = False
+    """Whether a node could not reach the Hugging Face Hub when it was to download a model."""
     _draining: frozenset[str] = frozenset()
     _draining_polled_at: float = -math.inf
     _announced: frozenset[str] = frozenset()
@@ -435,7 +438,7 @@ def start_ray(mark: str, **options: Any) -> None:
     for attempt in range(1, START_ATTEMPTS + 1):
         try:
             environment = watchdog.marking(mark, defaults=LOCAL_RAY_ENVIRONMENT)
-            with environment, signals_blocked_in_children(), _private_token(), without_job_config():
+            with environment, signals_blocked_in_children(), private_token(), without_job_config():
                 ray.init(address="local", _node_ip_address="127.0.0.1", include_dashboard=False, **options)
             _kill_on_shutdown(mark)
             return
@@ -444,18 +447,6 @@ def start_ray(mark: str, **options: Any) -> None:
                 raise
         ray.shutdown()
         watchdog.end_marked(mark)
-
-
-@contextmanager
-def _private_token() -> Iterator[None]:
-    """Make Ray's token file readable only by its owner, if Ray creates it inside this block."""
-    token = Path.home() / ".ray" / "auth_token"
-    was_there = token.exists()
-    try:
-        yield
-    finally:
-        if not was_there and token.is_file():
-            token.chmod(0o600)
 
 
 def _own_node() -> Any:

@@ -27,6 +27,7 @@ from ..records.run_dir import RunInfo, is_locked, read_info
 from .actors import RunActors
 from .autoscaler import Autoscaler
 from .forecast import Forecaster, StepLoad
+from .local_token import use_spare_token
 
 REACH_SECONDS, CONNECT_SECONDS = 5.0, 30.0
 """Timeouts in seconds: REACH_SECONDS for a TCP connection to Ray's port, CONNECT_SECONDS for `ray.init`."""
@@ -235,6 +236,8 @@ def _check_reachable(run: Path, info: RunInfo) -> None:
 def _join(info: RunInfo) -> None:
     import ray
 
+    if info.address.startswith("127.0.0.1:"):  # The run has started its own Ray on this machine.
+        use_spare_token()
     try:
         ray.init(address=info.address, namespace=info.namespace, log_to_driver=False, logging_level="ERROR")
     except (ConnectionError, RuntimeError, ray.exceptions.RayError) as exc:

@@ -227,6 +227,14 @@ def test_slurm_script_keeps_the_token_private_and_leaves_the_umask_unchanged(sta
     assert set((tmp_path / "masks").read_text().split()) == {"0027"}
 
 
+def test_slurm_script_puts_the_token_beside_the_run_without_a_home(stand_ins, tmp_path):
+    del stand_ins["QUORUM_TOKEN_DIR"]
+    done = slurm(stand_ins | {"HOME": "/dev/null/home"}, "my.yaml", f"run.dir={tmp_path}/runs/a")
+    assert done.returncode == 7, done.stderr
+    assert (tmp_path / "token_mode").read_text() == "600\n"
+    assert (tmp_path / "runs/.quorum").stat().st_mode & 0o777 == 0o700
+
+
 def test_the_slurm_script_starts_head_and_workers_submits_and_returns_the_exit_code(stand_ins, tmp_path):
     done = slurm(stand_ins, "my.yaml", "run.dir=/shared/a")
     calls = (tmp_path / "calls").read_text()
