@@ -10,13 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 from quorum.configs.schema import ModelSection
 from quorum.configs.trust import PLACEHOLDER, check_name
 from quorum.errors import DataError, join_names, one_line
-from quorum.utils.deadline import run_within
+from quorum.utils.hub import use_cache_if_offline
 from quorum.utils.tokenizer import find_model_file, open_tokenizer
 
 from .prepare.hints import how_to_make
@@ -28,8 +26,6 @@ The preferred format comes first. For sharded weights, the index file has that n
 """
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "tokenizer_config.json")
 """A model directory has a tokenizer if it contains any of these files."""
-HUB_SECONDS = 5.0
-"""Timeout for checking that the Hugging Face Hub is reachable."""
 # Each pair is a pattern for the Hub name of a quantized model, and the name of the same model in bfloat16.
 _BFLOAT16_COPIES = (
     (re.compile(r"(?:.*/)?(gpt-oss-\d+b)"), r"unsloth/\1-BF16"),
@@ -309,46 +305,20 @@ def read_safetensors_header(file: Path) -> dict[str, Any]:
 def require_hub(model: ModelSection) -> None:
     """Raise an error within seconds if the model must be downloaded and the Hugging Face Hub is unreachable.
 
-    Without this check, the Hub client would retry for about a minute. The check is skipped for local directories, for
-    cached models and in offline mode.
+    A cached model is then read from the cache alone. The check is skipped for local directories and if the user has
+    turned on offline mode.
 
     Raises:
         DataError: The model is not available locally and the Hub is unreachable.
         ValueError: The path is not a valid Hub name.
     """
-    if Path(model.path).is_dir():
+    problem = None if Path(model.path).is_dir() else use_cache_if_offline()
+    if problem is None:
         return
-    try:
-        from huggingface_hub import constants, try_to_load_from_cache
-    except ImportError:  # base install: the code that loads the model reports the missing package
-        return
-    is_cached = isinstance(try_to_load_from_cache(model.path, "config.json", revision=model.revision), str)
-    if constants.HF_HUB_OFFLINE or is_cached:
-        return
-    try:
-        ping_hub()
-    except OSError as exc:
+    from huggingface_hub import try_to_load_from_cache
+
+    if not isinstance(try_to_load_from_cache(model.path, "config.json", revision=model.revision), str):
         raise DataError(
-            f"{model.path}: no such model directory, and the Hugging Face Hub is unreachable at {constants.ENDPOINT} "
-            f"({one_line(exc)}). Set model.path to the directory of a downloaded model."
-        ) from exc
-
-
-def ping_hub() -> None:
-    """Check that the Hub is reachable.
-
-    Raises OSError in offline mode or if it does not respond within `HUB_SECONDS`.
-    """
-    from huggingface_hub import constants
-
-    if constants.HF_HUB_OFFLINE:
-        raise OSError("offline mode")
-    run_within(HUB_SECONDS, lambda: _send_head_request(constants.ENDPOINT), "a response from the Hub")
-
-
-def _send_head_request(url: str) -> None:
-    """Send a HEAD request. Any HTTP response counts as success; raises OSError if there is none."""
-    try:
-        urlopen(Request(url, method="HEAD"), timeout=HUB_SECONDS).close()
-    except HTTPError as exc:
-        exc.close()
+            f"{model.path}: no such model directory or cached model, and {problem}. Run `hf download {model.path}` on "
+            "a machine that has a network and shares this cache, or use the directory of a downloaded model."
+        )

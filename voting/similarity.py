@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
@@ -26,6 +27,7 @@ from quorum.configs.voting_sections import ElectionSection, VotingSection
 from quorum.errors import VotingError
 from quorum.registry import Options, built_in_name
 from quorum.types import Float32Array, Outcome, Resolution, Tally
+from quorum.utils.hub import use_cache_if_offline
 from quorum.utils.strict_json import parse_json
 
 from .election import NOBODY, Ballots, elect_shared
@@ -329,6 +331,8 @@ def chrf(answer: str, others: Sequence[str]) -> list[float]:
 def _embedding_model(name: str) -> Any:
     from sentence_transformers import SentenceTransformer
 
+    if not Path(name).is_dir():
+        use_cache_if_offline()
     try:
         return SentenceTransformer(name, device="cpu")
     except (OSError, ValueError) as error:

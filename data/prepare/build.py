@@ -38,6 +38,7 @@ from ..sources.columns import (
     missing_header_hint,
 )
 from ..sources.conversation import ParsedPrompt, read_prompt
+from ..sources.hub_datasets import load_hub_dataset
 from ..sources.prompt_template import check_template
 from ..sources.questions import part_cells, read_whole_question
 from ..sources.reasoning_gym_source import FAMILY_TASK, NUM_WRONG, PREFIX, generate_rows, has_wrong_answer
@@ -160,7 +161,7 @@ def read_hub(
     for origin in origins[:1] if revision else origins:  # a revision belongs to one repository
         origin = replace(origin, split=split or origin.split)
         try:
-            loaded = datasets.load_dataset(origin.hub, origin.configuration, split=origin.split, revision=revision)
+            loaded = load_hub_dataset(origin.hub, origin.configuration, split=origin.split, revision=revision)
         except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as error:
             tried.append(f"{origin}: {one_line(error)[:300]}")
             continue

@@ -46,6 +46,7 @@ from .columns import (
 )
 from .conversation import is_conversation
 from .holdout import rows_in_part
+from .hub_datasets import load_hub_dataset
 from .json_escapes import escape_latex
 from .prompt_template import check_template, template_fields
 from .questions import PART_COLUMNS, part_cells, whole_question_columns
@@ -687,7 +688,7 @@ def _load_hub(path: str, split: str) -> Any:
     datasets = import_datasets(path)
     name, _, configuration = path.partition(":")
     try:
-        return datasets.load_dataset(name, configuration or None, split=split)
+        return load_hub_dataset(name, configuration or None, split=split)
     except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as exc:
         raise DataError(
             f"{path}: not a local file, and loading split {split!r} from the Hugging Face Hub failed: {one_line(exc)}"

@@ -16,10 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import RunConfig
-from quorum.data.model_files import ping_hub
 from quorum.errors import DataError, ResourceError, translate
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
+from quorum.utils.hub import ping_hub
+from quorum.utils.scratch import is_writable
 from quorum.utils.storage import nearest_folder
 
 from .cluster import Cluster
@@ -68,7 +69,11 @@ def fetch_models(wanted: Mapping[str, Sequence[Model]], cluster: Cluster) -> Non
         for node in cluster.count_groups_by_node(kind)
         for model in models
     }
-    Downloads.start(jobs - cluster.downloaded).finish()
+    downloads = Downloads.start(jobs - cluster.downloaded)
+    downloads.finish()
+    if downloads.is_hub_unreachable and not cluster.is_hub_unreachable and not cluster.is_local:
+        _LOG.info("A node cannot reach the Hugging Face Hub, so the actors load its cached models.")
+    cluster.is_hub_unreachable |= downloads.is_hub_unreachable
     cluster.downloaded |= jobs
 
 
@@ -82,6 +87,7 @@ class Downloads:
         value is the model's name.
         """
         self._streams, self._count = streams, len(streams)
+        self.is_hub_unreachable = False
         self._progress: dict[Any, tuple[int, int]] = {}
         self._began = self._progressed_at = time.monotonic()
         self._logged_at = -math.inf
@@ -143,7 +149,11 @@ class Downloads:
         import ray
 
         try:
-            self._progress[stream] = ray.get(next(stream), timeout=STALLED_SECONDS)
+            progress = ray.get(next(stream), timeout=STALLED_SECONDS)
+            if progress is None:
+                self.is_hub_unreachable = True
+            else:
+                self._progress[stream] = progress
         except StopIteration:
             self._streams.pop(stream)
             self._progress.pop(stream, None)
@@ -162,24 +172,28 @@ class Downloads:
             _LOG.info(f"The model download finished in {now - self._began:.0f} s.")
 
 
-def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
+def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int] | None]:
     """Download a model's missing weight files to this machine's Hub cache.
 
     An unreachable Hub is not an error here, because the cache may already be complete.
 
     Yields:
-        (bytes downloaded, total bytes), whenever more data has arrived.
+        (bytes downloaded, total bytes), whenever more data has arrived. None if the Hub is unreachable.
 
     Raises:
-        ResourceError: the cache's disk is too small.
+        ResourceError: the cache is read-only, or its disk is too small.
         OSError: the Hub client failed.
     """
     from huggingface_hub import constants, snapshot_download
     from huggingface_hub.file_download import repo_folder_name
 
+    try:
+        ping_hub()
+    except OSError:
+        yield None
+        return
     found: list[Any] = []
     with suppress(OSError):
-        ping_hub()
         found = snapshot_download(name, revision=revision, allow_patterns=["*.safetensors", "*.bin"], dry_run=True)
     files = [file for file in found if "/" not in file.filename]
     files = [file for file in files if file.filename.endswith(".safetensors")] or files
@@ -187,6 +201,11 @@ def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
     if not size:
         return
     folder = Path(constants.HF_HUB_CACHE, repo_folder_name(repo_id=name, repo_type="model"), "blobs")
+    if not is_writable(folder):
+        raise ResourceError(
+            f"The weights of {name} are missing from {folder.parent.resolve()}, which is read-only. Run `hf download "
+            f"{name}` where that cache is writable, or set HF_HOME to a writable folder."
+        )
     free = shutil.disk_usage(nearest_folder(folder)).free
     if free < size:
         raise ResourceError(

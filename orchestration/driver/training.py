@@ -23,6 +23,7 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
+from quorum.utils.hub import hub_problem, temporary_offline_mode
 from quorum.utils.signals import StopSignals, signals_postponed
 from quorum.utils.storage import write_atomic
 from quorum.utils.terminal import counted
@@ -84,7 +85,7 @@ def run_training(
     """
     times = times or StartTimes()
     times.mark(IMPORTS)
-    with StopSignals() as signals:
+    with StopSignals() as signals, temporary_offline_mode():
         run = check_run(config, overrides, resume)
         resolved, checked = run.config, run.checked
         run_dir = (
@@ -120,6 +121,8 @@ def _announce(run: CheckedRun, path: Path) -> None:
             _LOG.info(line, extra=LASTING)
         for line in describe_choices(choices):
             _LOG.info(line, extra=LOG_ONLY)
+        if problem := hub_problem():  # The terminal has shown this before the run's log existed.
+            _LOG.info(f"Only cached models and data sets are used, because {problem}.", extra=LOG_ONLY)
         for line in warnings:
             _LOG.warning(f"warning: {line}")
     if checked.sample is not None:

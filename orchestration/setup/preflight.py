@@ -43,6 +43,7 @@ from .checks.adaptive_checks import adaptive_problems
 from .checks.balance_checks import check_balance
 from .checks.database_checks import check_databases, sql_notes
 from .checks.engine_checks import check_sampling, early_stop_notes
+from .checks.hub_checks import check_cached_models
 from .checks.lora_checks import check_lora
 from .checks.model_checks import (
     check_fit,
@@ -151,7 +152,7 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
     if plan is not None:
         attempt(check_gpu_dtypes, config, plan, gpus, model.model_type if model else "")
     if model is not None:
-        _check_model(config, model, mode, problems)
+        _check_model(config, model, teacher, mode, purpose, problems)
     tokenizer = attempt(_checked_tokenizer, config, problems) if model is not None else None
     train, evaluation, dispenser, source = PromptSet((), 0), None, None, None
     base: Mapping[str, float] = {}
@@ -226,9 +227,13 @@ def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None
     return notes + (unwatched_notes(config) if train.prompts else [])
 
 
-def _check_model(config: RunConfig, model: ModelFacts, mode: str, problems: _Problems) -> None:
+def _check_model(
+    config: RunConfig, model: ModelFacts, teacher: Teacher | None, mode: str, purpose: Purpose, problems: _Problems
+) -> None:
     """Check that the learner and the samplers support the model, and add the errors to `problems`."""
     problems.attempt(check_fit, config, model)
+    if purpose != "preview":
+        problems.attempt(check_cached_models, config, teacher, with_learner=mode != "rollout_only")
     problems.attempt(check_weights, config, mode)
     if mode != "train_only":
         problems.attempt(check_torchvision, config, model)

@@ -36,6 +36,7 @@ from quorum.orchestration.setup.checked_run import check_run
 
 from ..errors import DataError, StageError
 from ..types import Prompt, Role
+from ..utils.hub import temporary_offline_mode
 from ..utils.progress import track
 from ..utils.signals import StopSignals
 from .majority_check import MajorityCheck, check_majority
@@ -89,7 +90,7 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         ConfigError, DataError, ResourceError: a check failed before anything started.
         StageError: generation or voting failed.
     """
-    with StopSignals() as signals, ExitStack() as cleanup:
+    with StopSignals() as signals, temporary_offline_mode(), ExitStack() as cleanup:
         given = config
         run = check_run(given, purpose="evaluate")
         config, checked = run.config, run.checked

@@ -8,6 +8,8 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
+from .hub import use_cache_if_offline
+
 PLAIN_MARKER = "{#- This model is prompted with plain text. -#}\n"
 """Starts an exported chat template that only lets chat clients send plain text. Quorum ignores such a template."""
 _PROBE = "What is 0 plus 3?\nSay why."
@@ -21,6 +23,8 @@ def open_tokenizer(path: str, revision: str | None, trust_remote_code: bool, pre
     """
     from transformers import AutoTokenizer, LlamaTokenizer, PreTrainedTokenizerFast
 
+    if not Path(path).is_dir():
+        use_cache_if_offline()
     options: dict[str, Any] = {"revision": revision, "trust_remote_code": trust_remote_code}
     if predates_version_8:
         tokenizer = AutoTokenizer.from_pretrained(path, **options)
@@ -59,6 +63,7 @@ def find_model_file(path: str, revision: str | None, name: str) -> Path | None:
         return Path(path, name) if Path(path, name).is_file() else None
     from transformers.utils import cached_file
 
+    use_cache_if_offline()
     try:
         found = cached_file(path, name, revision=revision)
     except OSError:

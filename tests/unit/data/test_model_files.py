@@ -12,6 +12,7 @@ from quorum.configs.schema import ModelSection
 from quorum.data.model_files import PLACEHOLDER, bfloat16_copy, check_model_dir, check_trainable, load_tokenizer
 from quorum.errors import DataError
 from quorum.orchestration.planning.shape import read_shape
+from quorum.utils.hub import temporary_offline_mode
 
 CONFIG = {"model_type": "qwen2", "max_position_embeddings": 256, "vocab_size": 104, "num_attention_heads": 4}
 
@@ -125,13 +126,14 @@ def test_damaged_tokenizer_gives_a_one_line_error(directory):
 
 
 def test_unreachable_hub_is_reported_within_seconds(monkeypatch):
-    constants = pytest.importorskip("huggingface_hub").constants
+    constants = pytest.importorskip("huggingface_hub.constants")
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr(constants, "ENDPOINT", "http://127.0.0.1:1")
     began = time.monotonic()
     for look in (check_model_dir, read_shape):
-        with pytest.raises(DataError, match=r"owner/none: no such model directory.*Hub is unreachable at http://127"):
+        message = r"owner/none: no such model directory.*Hub is unreachable at http://127"
+        with temporary_offline_mode(), pytest.raises(DataError, match=message):
             look(ModelSection(path="owner/none"))
     assert time.monotonic() - began < 10
 
