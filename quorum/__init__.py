@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from ._compat.importer import install as _install_compat
+from .caches import move_unwritable_caches as _move_unwritable_caches
+from .scratch import repair_temporary_directories as _repair_temporary_directories
 from .telemetry import opt_out as _opt_out
-from .utils.caches import move_unwritable_caches as _move_unwritable_caches
-from .utils.scratch import repair_temporary_directories as _repair_temporary_directories
 
 if TYPE_CHECKING:
     from quorum.orchestration.config_loader import load_run_config as load_config

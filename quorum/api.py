@@ -12,12 +12,16 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.cluster.actors import OpenActors, open_run_actors
 from quorum.orchestration.driver.callbacks import Callbacks, Step
 from quorum.orchestration.driver.training import run_training
+from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
+from quorum.orchestration.records.remote_copy import check_copy_to
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.start_times import StartTimes
+from quorum.orchestration.setup.finished_run import finished_config
 
 from .analysis.evaluation import read_evaluation
 from .analysis.report.report import write_report
 from .inputs.arguments import resolve_arguments
+from .utils.terminal import print_status
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +108,8 @@ def train(
         resume: the directory or name of a run to continue, or the URL of its remote copy (`run.copy_to`), which is
             downloaded first. The run keeps its stored configuration. Overrides may change operational settings such as
             samplers, steps, paths and timeouts, but not settings that affect what the run learns. True resumes the run
-            in `run.dir` if there is one, and starts it otherwise.
+            in `run.dir` if there is one, and starts it otherwise. If that run is done and has all its steps, its result
+            is returned.
         live: whether to show the live display. With None, the configuration and the terminal decide.
         times: startup timings that the caller began to measure before this call.
         open_stack: a function that provides the run's Ray actors, such as samplers and learner ranks. By default, the
@@ -122,8 +127,30 @@ def train(
     source, words, resumed = resolve_arguments(
         config, overrides, resume=resume, model=model, rewards=rewards, tools=tools, **datasets
     )
+    if resume is True and resumed is not None and (finished := finished_config(source, words, Path(resumed))):
+        return finished_result(finished, Path(resumed), began)
     with run_training(
         source, words, resume=resumed, live=live, times=times, open_stack=open_stack, callbacks=on_step
     ) as run:
         report = write_report(run.path)
     return RunResult(run.path, run.num_steps, run.path / "model", report, time.monotonic() - began, run.seed)
+
+
+def finished_result(config: RunConfig, path: Path, began: float) -> RunResult:
+    """Return the result of a run that is done. A missing report is written, and an incomplete upload is finished.
+
+    `began` is the `time.monotonic()` value from which the duration counts.
+
+    Raises:
+        ResourceError: The remote storage cannot be reached.
+        StorageError: The upload is still incomplete.
+    """
+    report = path / "report.html"
+    if config.run.copy_to and (path / PENDING_FILE).exists():
+        check_copy_to(config, new_run=False)
+        with background_copy(config, path, lambda _, detail: print_status(f"Training has already finished; {detail}.")):
+            write_report(path)
+    elif not report.exists():
+        write_report(path)
+    num_steps = RunReader(path).steps_done  # A collapse or a callback can end a run before its last step.
+    return RunResult(path, num_steps, path / "model", report, time.monotonic() - began, config.run.seed)

@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from quorum.utils.caches import spare_folder
+from quorum.caches import spare_folder
+from quorum.scratch import is_writable
 from quorum.utils.hub import use_cache_if_offline
-from quorum.utils.scratch import is_writable
 
 
 def load_hub_dataset(name: str, configuration: str | None, **options: Any) -> Any:

@@ -19,8 +19,8 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import DataError, ResourceError, translate
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
+from quorum.scratch import is_writable
 from quorum.utils.hub import ping_hub
-from quorum.utils.scratch import is_writable
 from quorum.utils.storage import nearest_folder
 
 from .cluster import Cluster

@@ -24,7 +24,7 @@ from quorum.learner.checkpoint import MANIFEST
 from quorum.utils.ray_job import refuse_run_dir_in_upload
 from quorum.utils.storage import storage_errors
 
-from .run_dir import SUBDIRECTORIES, already_exists_error, read_info
+from .run_dir import FETCH_FOLDER, SUBDIRECTORIES, already_exists_error, is_vacant, read_info
 from .selection_record import FILE_NAME as SELECTION_FILE
 
 # ---- Access to an object store or any other file system that fsspec supports
@@ -432,7 +432,7 @@ def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
 
     Raises:
         ConfigError: The URL is invalid, or its fsspec package is missing. It is also raised if the local directory
-            exists without this run in it, or lies inside a Ray job's temporary working directory.
+            holds something other than this run, or lies inside a Ray job's temporary working directory.
         ResourceError: The store is unreachable or denies access.
         DataError: The store has no usable run at this URL.
         StorageError: The local directory cannot be written.
@@ -444,13 +444,14 @@ def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
     path = Path(named[-1] if named else f"runs/{PurePosixPath(store.url).name}").expanduser().absolute()
     refuse_run_dir_in_upload(path)
     held = _require_remote_info(store)
-    if path.exists():
+    if not is_vacant(path):
         if not (path / "run.json").is_file() or read_info(path).run_id != held["run_id"]:
             raise already_exists_error(path)
         _LOG.info(f"{path} already contains the run, so nothing is fetched.")
         return path, words
     _LOG.warning(f"Fetching {store.url} into {path}.")  # Only warnings are visible before the display starts.
-    beside = path.with_name(f".{path.name}.fetched.tmp")
+    is_in_place = path.exists()  # An empty directory may be a mount point, which no rename can replace.
+    beside = path / FETCH_FOLDER if is_in_place else path.with_name(f".{path.name}{FETCH_FOLDER}")
     try:
         with storage_errors(path):
             shutil.rmtree(beside, ignore_errors=True)  # A killed driver may have left it behind.
@@ -459,7 +460,11 @@ def fetch_run(url: str, overrides: Sequence[str]) -> tuple[Path, list[str]]:
         with _store_errors(store):
             _fetch(store, beside)
         with storage_errors(path):
-            beside.rename(path)
+            if is_in_place:
+                for entry in sorted(beside.iterdir(), key=lambda entry: entry.name == "run.json"):  # That goes last.
+                    entry.rename(path / entry.name)
+            else:
+                beside.rename(path)
     finally:
         shutil.rmtree(beside, ignore_errors=True)
     return path, words

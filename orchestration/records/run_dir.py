@@ -10,7 +10,7 @@ import subprocess
 import time
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import IO, Any
@@ -47,6 +47,12 @@ _GIT_SECONDS = 10.0
 SAMPLE_FILE = "first_prompt.json"
 """The name of the file in the run directory that shows the first prompt as the model sees it."""
 SUBDIRECTORIES = ("groups", "audit", "checkpoints")
+TRACKERS_FILE = "sinks.json"
+"""The file in the run directory that records what each experiment tracker has received, for use after a resume."""
+FETCH_FOLDER = ".fetched.tmp"
+"""The folder that receives a remote copy before its files move into an existing, empty run directory."""
+# A new volume has the first of these entries. A start that failed can leave the others.
+_IN_EMPTY_DIRECTORY = frozenset({"lost+found", "lock", FETCH_FOLDER})
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +97,8 @@ class RunInfo:
     """
     restarts: int = 0
     """The number of attempts that followed a failure. A rollback or a resume after a stop does not count."""
+    copy_id: str = ""
+    """The ID that replaces `run_id` in experiment trackers if this directory is a copy of a run, otherwise empty."""
 
     def resume_command(self, path: Path) -> str:
         """Return the shell command that resumes the run stored in `path`."""
@@ -113,38 +121,61 @@ class RunDir:
 
     @classmethod
     def create(cls, config: RunConfig, prompts_hash: str = "", overrides: Sequence[str] = ()) -> RunDir:
-        """Atomically create and lock a new run directory.
+        """Create and lock a new run directory, or fill an empty one. It counts as a run once it has `run.json`.
 
         Raises:
-            ConfigError: the directory already exists, possibly because another driver has just created it.
-            ResourceError: the directory cannot be created.
+            ConfigError: the directory is not empty, possibly because another driver has just created it.
+            ResourceError: the directory cannot be created, or another driver is filling it.
         """
         path = config.run_path.absolute()
-        if path.exists():
+        if not is_vacant(path):
             raise already_exists_error(path)
+        create = cls._create_in_place if path.exists() else cls._create_atomically
         run_id = uuid.uuid4().hex[:12]
         words, ours = tuple(overrides), _driver_fields(run_id, 0, config)
         info = RunInfo(
             run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=EXTRACTION_VERSION, overrides=words, **ours
         )
-        beside = path.with_name(f".{path.name}.{info.run_id}.tmp")
         try:
-            for name in SUBDIRECTORIES:
-                (beside / name).mkdir(parents=True)
-            run = cls(beside, info, _lock(beside))
-            run._record_inputs(config, Places().with_current(path, config))
-            write_atomic(beside / "config.yaml", dump_config(config))
-            run._write_info()
-            beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
+            return create(path, info, config)
         except (OSError, StorageError) as exc:
-            if path.exists():
+            if not is_vacant(path):
                 raise already_exists_error(path) from exc
             cause = exc.__cause__ or exc
             raise cannot_create_error(path, getattr(cause, "strerror", None) or cause) from exc
+
+    @classmethod
+    def _create_atomically(cls, path: Path, info: RunInfo, config: RunConfig) -> RunDir:
+        beside = path.with_name(f".{path.name}.{info.run_id}.tmp")
+        try:
+            beside.mkdir(parents=True)
+            run = cls(beside, info, _lock(beside))
+            run._write_first_files(path, config)
+            beside.rename(path)  # The lock moves with the directory. The rename fails if another run took the path.
         finally:
             shutil.rmtree(beside, ignore_errors=True)  # The temporary directory exists only after a failure.
         run.path = path
         return run
+
+    @classmethod
+    def _create_in_place(cls, path: Path, info: RunInfo, config: RunConfig) -> RunDir:
+        """Fill an empty directory. A rename would fail for a mount point, and would lose its permissions."""
+        run = cls(path, info, _lock(path))
+        with ExitStack() as on_failure:
+            on_failure.callback(run.close)
+            if not is_vacant(path):  # Another run has started and ended since the first check.
+                raise already_exists_error(path)
+            on_failure.callback(_remove_run_files, path)
+            run._write_first_files(path, config)
+            on_failure.pop_all()
+        return run
+
+    def _write_first_files(self, final_path: Path, config: RunConfig) -> None:
+        for name in SUBDIRECTORIES:
+            (self.path / name).mkdir()
+        self._record_inputs(config, Places().with_current(final_path, config))
+        write_atomic(self.path / "config.yaml", dump_config(config))
+        self._write_info()
 
     @classmethod
     def resume(cls, path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunDir:
@@ -158,7 +189,12 @@ class RunDir:
         ours = _driver_fields(old.run_id, old.incarnation + 1, config)
         ours["restarts"] = old.restarts + (old.state in ("failed", "running"))  # A killed run is still "running".
         run = cls(path, replace(old, state="running", message="", overrides=(*old.overrides, *overrides), **ours), lock)
-        run._record_inputs(config, read_places(path).with_current(path, config))
+        places = read_places(path)
+        if _is_copy(path, old, places):  # This comes first, because recording the new place hides the original.
+            with storage_errors(path / TRACKERS_FILE):
+                (path / TRACKERS_FILE).unlink(missing_ok=True)
+            run._write_info(copy_id=uuid.uuid4().hex[:12])
+        run._record_inputs(config, places.with_current(path, config))
         write_atomic(path / "config.yaml", dump_config(as_stored(path, config)))
         run._write_info()
         return run
@@ -255,19 +291,36 @@ def end_state(error: BaseException | None) -> str:
     return "done" if error is None else "failed"
 
 
+def is_vacant(path: Path) -> bool:
+    """Return whether a new run may use `path`, because nothing is there or it is an empty directory."""
+    try:
+        return _IN_EMPTY_DIRECTORY.issuperset(os.listdir(path))
+    except OSError:
+        return not os.path.exists(path)
+
+
+def _remove_run_files(path: Path) -> None:
+    """Empty a directory again after a run could not be created in it."""
+    for name in set(os.listdir(path)) - _IN_EMPTY_DIRECTORY:
+        if name in SUBDIRECTORIES:
+            (path / name).rmdir()
+        else:
+            (path / name).unlink()
+
+
 def cannot_create_error(path: Path, why: object) -> ResourceError:
     """Return the error to raise when a run directory cannot be created."""
     return ResourceError(
         f"Cannot create run directory {path} ({why}). Nothing was started. Choose another directory with run.dir=..., "
-        "or make its parent directory writable."
+        "or make it or its parent directory writable."
     )
 
 
 def already_exists_error(path: Path) -> ConfigError:
-    """Return the error to raise when a run directory already exists. For a training run, it suggests resuming."""
+    """Return the error to raise when a run directory is taken. For a training run, it suggests resuming."""
     is_training = (path / "run.json").is_file() and read_info(path).prompts_hash
     way_on = f", or continue that run with `quorum train --resume {shell_quote(path)}`" if is_training else ""
-    return ConfigError(f"Run directory {path} already exists. Choose another with run.dir=...{way_on}")
+    return ConfigError(f"Run directory {path} already exists. Choose a new or empty one with run.dir=...{way_on}")
 
 
 def resolve_run(run: str) -> Path:
@@ -325,6 +378,17 @@ def read_info(path: Path) -> RunInfo:
         raise DataError(
             f"Run directory {path} has no readable run.json ({exc}). Check the path, or restore the file."
         ) from exc
+
+
+def _is_copy(path: Path, info: RunInfo, places: Places) -> bool:
+    """Return whether the run in `path` last ran in another directory that still holds it. A moved run leaves none."""
+    if not places.history:
+        return False
+    last_path = places.history[-1].run_dir
+    try:
+        return not last_path.samefile(path) and read_info(last_path).run_id == info.run_id
+    except (OSError, DataError):
+        return False
 
 
 def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str, Any]:

@@ -38,7 +38,7 @@ from ..planning.capacity import (
     with_gpu_budget,
 )
 from ..records.run_config import stored_config
-from ..records.run_dir import already_exists_error, cannot_create_error
+from ..records.run_dir import already_exists_error, cannot_create_error, is_vacant
 from .checks.adaptive_checks import adaptive_problems
 from .checks.balance_checks import check_balance
 from .checks.database_checks import check_databases, sql_notes
@@ -335,10 +335,11 @@ def _check_run_dir(config: RunConfig) -> None:
             "Use a file system path. On a cluster, it must be mounted on all nodes."
         )
     path = config.run_path.absolute()
-    if path.exists():
+    if not is_vacant(path):
         raise already_exists_error(path)
-    if path.parent.is_dir() and not os.access(path.parent, os.W_OK | os.X_OK):
-        raise cannot_create_error(path, f"{path.parent} is not writable")
+    folder = path if path.is_dir() else path.parent
+    if folder.is_dir() and not os.access(folder, os.W_OK | os.X_OK):
+        raise cannot_create_error(path, f"{folder} is not writable")
 
 
 def _check_engine(config: RunConfig, plan: ResourcePlan | None) -> None:

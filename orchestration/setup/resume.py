@@ -125,15 +125,7 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str) -> list[str]:
         DataError: the training prompts differ from those that the run started with.
         ConfigError: the run is already finished, or its new context length would change the position encoding.
     """
-    held = read_info(path).prompts_hash
-    if not held:
-        raise DataError(f"{path} contains an evaluation, not a training run, so there is nothing to resume.")
-    if held != prompts_hash:
-        where = "data.groups" if new.run.mode == "train_only" else "data.train"
-        raise DataError(
-            f"The training prompts in {where} differ from those that run {path} started with, so its saved groups "
-            "would not match them. Restore the original data, or start a new run from this run's model/ directory."
-        )
+    check_same_prompts(path, new, prompts_hash)
     found = latest_checkpoint(path)
     notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
     if read_info(path).readers < SINGLE_FORMAT_VERSION:
@@ -159,6 +151,19 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str) -> list[str]:
                 "Later updates will round differently."
             )
     return [*notes, *_describe_changes(path, old, new), *code_changes(path, old, new, read_info(path).started_at)]
+
+
+def check_same_prompts(path: Path, new: RunConfig, prompts_hash: str) -> None:
+    """Raise DataError unless the run in `path` started with the training prompts that have this hash."""
+    held = read_info(path).prompts_hash
+    if not held:
+        raise DataError(f"{path} contains an evaluation, not a training run, so there is nothing to resume.")
+    if held != prompts_hash:
+        where = "data.groups" if new.run.mode == "train_only" else "data.train"
+        raise DataError(
+            f"The training prompts in {where} differ from those that run {path} started with, so its saved groups "
+            "would not match them. Restore the original data, or start a new run from this run's model/ directory."
+        )
 
 
 def _check_selection(old: RunConfig, new: RunConfig) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Annotated
 
@@ -10,6 +9,7 @@ import typer
 
 from ..errors import ConfigError
 from ..utils.result_line import print_result_line
+from ..utils.run_names import unique_name
 from ..utils.terminal import print_escaped
 from .common import Overrides, Prompts
 
@@ -135,7 +135,7 @@ def label(
         )
     from ..offline.label_model import label as run_labelling
 
-    where = out or Path("runs") / time.strftime("label-%Y%m%d-%H%M%S")
+    where = out or Path("runs") / unique_name("label")
     result = run_labelling(
         model, data, num_completions=n, temperature=temperature, out=where, preset=preset, overrides=overrides or ()
     )
@@ -181,7 +181,7 @@ def probe(
     """
     from ..offline.probe import default_preset, run_trial
 
-    where = out or Path("runs") / time.strftime("probe-%Y%m%d-%H%M%S")
+    where = out or Path("runs") / unique_name("probe")
     preset = preset or default_preset(overrides or ())
     found = run_trial(
         model, data, num_steps=steps, num_prompts=prompts, out=where, preset=preset, overrides=overrides or ()

@@ -105,15 +105,13 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         ResourceError: The remote storage cannot be reached.
         StorageError: The upload is still incomplete.
     """
-    from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
-    from quorum.orchestration.records.remote_copy import check_copy_to, is_url
+    from quorum.orchestration.records.copy_process import PENDING_FILE
+    from quorum.orchestration.records.remote_copy import is_url
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
-    from quorum.orchestration.records.run_reader import RunReader
     from quorum.orchestration.setup.resume import resumed_config
 
-    from ..analysis.report.report import write_report
-    from ..api import RunResult
+    from ..api import finished_result
 
     began = time.monotonic()
     if is_url(resume):
@@ -124,13 +122,7 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
     resolved, _ = resumed_config(config, overrides, resume)
     if not resolved.run.copy_to or resolved.run.num_steps != stored_config(path).run.num_steps:
         return None
-    check_copy_to(resolved, new_run=False)
-    with background_copy(
-        resolved, path, lambda name, detail: print_status(f"Training has already finished; {detail}.")
-    ):
-        report = write_report(path)
-    num_steps = RunReader(path).steps_done  # A collapse or a callback can end a run before its last step.
-    return RunResult(path, num_steps, path / "model", report, time.monotonic() - began, resolved.run.seed)
+    return finished_result(resolved, path, began)
 
 
 def _job_overrides(resume: str, *, has_config: bool) -> list[str]:

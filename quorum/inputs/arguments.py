@@ -20,11 +20,12 @@ from quorum.configs.saved_functions import INPUTS_FOLDER
 from quorum.configs.schema import RunConfig
 from quorum.orchestration.records.remote_copy import is_url
 from quorum.orchestration.records.run_config import stored_config
-from quorum.orchestration.records.run_dir import resolve_run
+from quorum.orchestration.records.run_dir import is_vacant, resolve_run
 from quorum.rollout.tools.schemas import describe_tool
 from quorum.voting.rewards.reward_functions import name_callables
 
 from ..errors import ConfigError
+from ..scratch import is_writable
 from .datasets import list_datasets, save_dataset
 
 _LOG = logging.getLogger(__name__)
@@ -124,14 +125,20 @@ class _Run:
 
     def _folder(self) -> Path:
         path = self.path
-        if self.resume is None and path.exists():
+        if self.resume is None and not is_vacant(path):
             raise ConfigError(
                 f"Run directory {path} already exists. Pass resume=True to continue that run, or set another run.dir."
             )
-        return path.parent / INPUTS_FOLDER / path.name
+        folder = path.parent / INPUTS_FOLDER / path.name
+        if self.resume is None and path.is_dir() and not is_writable(folder):
+            raise ConfigError(
+                f"Cannot save the run's data sets and functions in {folder}, beside the run directory. Set run.dir to "
+                f"a folder inside {path}, such as {path / 'run'}."
+            )
+        return folder
 
     def _stored(self) -> RunConfig | None:
-        return stored_config(self.path) if self.path.exists() else None
+        return None if is_vacant(self.path) else stored_config(self.path)
 
     def saved_datasets(self, argument: str, data: Any) -> list[str]:
         """Save the value of `train_dataset` or `eval_dataset`, and return the path of each data set in it."""

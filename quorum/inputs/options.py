@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -14,6 +13,8 @@ from quorum.configs.schema import DataSource
 from quorum.configs.sections import merged
 from quorum.data.sources.columns import path_name
 from quorum.data.sources.rows import check_source_exists, format_of_name
+
+from ..utils.run_names import unique_name
 
 
 def with_options(
@@ -33,7 +34,7 @@ def with_options(
 
     Args:
         locate: Returns the name under which the run finds a path, which can differ inside a Ray job.
-        run_name: The default directory under `runs/`. None names it after the data and the time.
+        run_name: The default directory under `runs/`. None makes a unique name from the data and the time.
     """
     files = [data] if isinstance(data, str) else list(data or ())
     paths = {"model.path": model} | {f"data.train.{index}.path": file for index, file in enumerate(files)}
@@ -44,7 +45,7 @@ def with_options(
         return words
     if own_value(config, "run.dir") is None and given_value(None, overrides, "run.dir") is None:
         name = re.sub(r"[^\w-]", "", path_name(files[0] if files else config or "")) or "run"
-        folder = run_name or f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"
+        folder = run_name or unique_name(name)
         words.append(as_override(("run.dir", f"runs/{folder}")))
     if files:
         shared = own_source_options(config, "data.train")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -38,6 +37,7 @@ from ..errors import DataError, StageError
 from ..types import Prompt, Role
 from ..utils.hub import temporary_offline_mode
 from ..utils.progress import track
+from ..utils.run_names import unique_name
 from ..utils.signals import StopSignals
 from .majority_check import MajorityCheck, check_majority
 
@@ -174,7 +174,7 @@ def evaluate(
             ground-truth answer.
         StageError: generation, voting or scoring failed.
     """
-    out = out or Path("runs") / time.strftime("eval-%Y%m%d-%H%M%S")
+    out = out or Path("runs") / unique_name("eval")
     config = config_for(model, data, out, preset, overrides, is_evaluated=True)
     section = config.evaluation
     count = num_completions or section.completions_per_prompt

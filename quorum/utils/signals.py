@@ -21,9 +21,19 @@ _STOPPED_MESSAGE = "quorum: stopped by {}\n"
 _STOPPING_MESSAGE = "stopping at the next safe point to save a checkpoint; a second signal stops now without saving"
 
 
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
 @contextmanager
 def _handled_by(handler: Any) -> Iterator[None]:
-    """Install a handler for the stop signals within the context. SIGHUP stays ignored if `nohup` ignored it."""
+    """Install a handler for the stop signals within the context. SIGHUP stays ignored if `nohup` ignored it.
+
+    Only the main thread can handle signals. In any other thread, the program's own handlers stay in place.
+    """
+    if not _is_main_thread():
+        yield
+        return
     ignores_sighup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     handled = [number for number in HANDLED if number != signal.SIGHUP or not ignores_sighup]
     before = {number: signal.signal(number, handler) for number in handled}
@@ -127,8 +137,9 @@ class StopSignals:
 
     def __enter__(self) -> StopSignals:
         self._cleanup.enter_context(_handled_by(self._handle))
-        self._cleanup.callback(setattr, sys, "unraisablehook", self._usual_hook)
-        sys.unraisablehook = self._resend_if_discarded
+        if _is_main_thread():
+            self._cleanup.callback(setattr, sys, "unraisablehook", self._usual_hook)
+            sys.unraisablehook = self._resend_if_discarded
         return self
 
     def __exit__(self, kind: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None) -> None:

@@ -198,3 +198,8 @@ def test_dry_run_in_a_terminal_is_short_and_ends_with_warnings(model, capsys, mo
     output = capsys.readouterr().out
     assert yaml.safe_load(output) is None
     assert "my_answer" in output.partition("# summary")[2].partition("# notes and warnings")[2]
+
+
+def test_runs_that_start_in_the_same_second_get_different_directories(monkeypatch):
+    monkeypatch.setattr("time.strftime", lambda _: "20270104-153000")
+    assert configure().run.dir != configure().run.dir

@@ -43,7 +43,7 @@ def test_existing_directory_is_rejected_with_the_applicable_fixes(tmp_path: Path
     RunDir.create(run_config(tmp_path / "run"), "hash of its training prompts").close()
     with pytest.raises(ConfigError, match=r"exists.*run\.dir=.*--resume"):
         RunDir.create(run_config(tmp_path / "run"))
-    (tmp_path / "evaluation").mkdir()
+    RunDir.create(run_config(tmp_path / "evaluation")).close()
     with pytest.raises(ConfigError, match=r"exists.*run\.dir=") as caught:
         RunDir.create(run_config(tmp_path / "evaluation"))
     assert "--resume" not in str(caught.value)

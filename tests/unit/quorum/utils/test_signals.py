@@ -13,7 +13,7 @@ import pytest
 
 from quorum.errors import Interrupted
 from quorum.utils.deadline import poll, run_within
-from quorum.utils.signals import HANDLED, StopSignals
+from quorum.utils.signals import HANDLED, StopSignals, signals_postponed
 
 
 @pytest.fixture(autouse=True)
@@ -154,3 +154,11 @@ def test_a_first_signal_inside_a_finalizer_does_not_count_as_a_second_one():
             time.sleep(0.3)
         with pytest.raises(Interrupted):
             signals.check()
+
+
+def test_run_in_a_thread_leaves_the_programs_handlers_alone() -> None:
+    def handlers_in_a_run() -> list[object]:
+        with StopSignals() as signals, signals.deferred(), signals_postponed(), signals.ignored():
+            return [sys.unraisablehook, *map(signal.getsignal, HANDLED)]
+
+    assert run_within(60, handlers_in_a_run, "the run") == [sys.unraisablehook, *map(signal.getsignal, HANDLED)]

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from quorum import caches, scratch
 from quorum.orchestration.cluster import diagnostics, local_token
-from quorum.utils import caches, scratch
 from tests.support.read_only import make_read_only
 
 RAY_SOCKET = "ray/session_2027-01-04_03-52-53_123456_4194304/sockets/plasma_store"

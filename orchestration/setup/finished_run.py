@@ -1,0 +1,35 @@
+"""Recognizes a run that has nothing left to train, so that a restarted loop over runs can pass it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from quorum.configs.schema import RunConfig
+from quorum.data.model_files import load_tokenizer
+from quorum.utils.hub import temporary_offline_mode
+
+from ..records.run_dir import read_info
+from ..records.run_reader import RunReader
+from .inputs import load_training_prompts
+from .resume import check_same_prompts, resumed_config
+
+
+def finished_config(source: str | Path | RunConfig | None, overrides: Sequence[str], path: Path) -> RunConfig | None:
+    """Return the configuration of the run in `path` if it is done and has all requested steps, otherwise None.
+
+    The run needs no checkpoint, and this machine need not be able to train it.
+
+    Raises:
+        ConfigError, DataError: the settings or the training prompts differ from those of the run.
+    """
+    if read_info(path).state != "done":
+        return None
+    config, _ = resumed_config(source, overrides, path)
+    if RunReader(path).steps_done != config.run.num_steps:
+        return None
+    with temporary_offline_mode():
+        prompts, groups = load_training_prompts(config, load_tokenizer(config.model))
+    prompts_hash = prompts.content_hash() if groups is None else groups.content_hash
+    check_same_prompts(path, config, prompts_hash)
+    return config
