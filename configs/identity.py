@@ -105,6 +105,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "learner.max_update_kl": None,
     "learner.dither": False,
     "report.profile_steps": [],
+    "report.prometheus_in_jobs": True,
     "SOURCE.part": "all",
     "SOURCE.prompt_template": None,
     "SOURCE.system_prompt": None,

@@ -322,9 +322,11 @@ class ReportSection(Section):
     """Whether to write TensorBoard event files in the run directory."""
     sinks: tuple[Plugin, ...] = ()
     """Additional experiment trackers that receive the metrics: `wandb`, `mlflow`, `prometheus`, or `tensorboard` with a
-    custom directory. A failing tracker never stops the run; it is retried and receives the metrics it missed. A Ray
-    job always exports to `prometheus`. Alias: `trackers`.
+    custom directory. A failing tracker never stops the run; it is retried and receives the metrics it missed. Alias:
+    `trackers`.
     """
+    prometheus_in_jobs: bool = True
+    """Whether a run that is a Ray job exports to Prometheus even if `sinks` does not list `prometheus`."""
     trace: NonNegativeInt = 0
     """Write a Perfetto timeline of every Nth step to `trace/` for profiling. 0 disables tracing."""
     profile_steps: tuple[NonNegativeInt, ...] = ()

@@ -52,7 +52,8 @@ class StepReporter:
         """
         self._run, self._config, self._guard, self._rollout, self._tracer = run, run.config, guard, rollout, tracer
         self._branch, self._incarnation = state.branch, run.run_dir.info.incarnation
-        self._metrics = MetricsWriter(run.run_dir.path, run.config, run.run_dir.info.run_id)
+        info = run.run_dir.info
+        self._metrics = MetricsWriter(run.run_dir.path, run.config, info.copy_id or info.run_id)
         self._num_done = self._next_audited = state.step
         pool = run.actors.pool
         self._num_lost, self._num_requeued = (0, 0) if pool is None else (pool.supervisor.num_lost, pool.num_requeued)

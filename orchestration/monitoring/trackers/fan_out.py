@@ -23,6 +23,7 @@ from quorum.registry import Registry
 from quorum.utils.storage import write_atomic
 
 from ...records.jsonl import append_rows, rows_from
+from ...records.run_dir import TRACKERS_FILE
 from ...records.run_reader import METRICS_FILE
 from ..metrics import check_names
 from ..source_metrics import split_source
@@ -32,8 +33,6 @@ from .tensorboard import TensorBoardOptions, TensorBoardSink
 
 _LOG = logging.getLogger(__name__)
 
-PROGRESS_FILE = "sinks.json"
-"""The file in the run directory that records what each experiment tracker has received, for use after a resume."""
 FIRST_PAUSE, LONGEST_PAUSE = 5.0, 300.0
 """The first and the longest delay, in seconds, before retrying a tracker. Each failure doubles the delay.
 
@@ -141,7 +140,7 @@ class SinkThread:
             self._has_open_returned = True
         if kept != self.place.kept:
             if self.place.kept:
-                self.messages.append("no longer has this run. All metrics so far are sent to a new run.")
+                self.messages.append("does not continue its earlier run. All metrics so far are sent to a new run.")
             self.place = Place(kept, 0)
 
     def _feed(self) -> None:
@@ -257,7 +256,7 @@ class MetricsWriter:
         self._run_dir = Path(run_dir)
         self._path = self._run_dir / METRICS_FILE
         try:
-            found = json.loads((self._run_dir / PROGRESS_FILE).read_text(encoding="utf-8"))
+            found = json.loads((self._run_dir / TRACKERS_FILE).read_text(encoding="utf-8"))
         except (OSError, ValueError):
             found = None
         self._places: dict[str, Any] = found if isinstance(found, dict) else {}
@@ -334,4 +333,4 @@ class MetricsWriter:
         if places != self._places:
             self._places = places
             with suppress(StorageError):  # At worst, a tracker receives some rows again after a resume.
-                write_atomic(self._run_dir / PROGRESS_FILE, json.dumps(places, indent=2) + "\n")
+                write_atomic(self._run_dir / TRACKERS_FILE, json.dumps(places, indent=2) + "\n")

@@ -37,12 +37,13 @@ def has_prometheus(sinks: Iterable[Plugin]) -> bool:
 
 
 def active_sinks(config: RunConfig) -> tuple[Plugin, ...]:
-    """Return `report.sinks`, with `prometheus` added in a Ray job, whose cluster already serves metrics.
+    """Return `report.sinks`, with `prometheus` added in a Ray job unless `report.prometheus_in_jobs` is false.
 
     A cluster recipe cannot add the sink with an override, because that would replace the user's own trackers.
     """
     sinks = config.report.sinks
-    return (*sinks, Plugin(name="prometheus")) if is_ray_job() and not has_prometheus(sinks) else sinks
+    is_wanted = is_ray_job() and config.report.prometheus_in_jobs
+    return (*sinks, Plugin(name="prometheus")) if is_wanted and not has_prometheus(sinks) else sinks
 
 
 def temporary_store_problems(sinks: Iterable[Plugin], folder: Path) -> list[str]:

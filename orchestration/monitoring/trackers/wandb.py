@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import sys
 from collections.abc import Mapping
 from typing import Any, Literal
 
@@ -30,6 +31,8 @@ since a step's accuracy against ground truth can arrive after later steps have b
 _FLUSH = "WANDB__TRANSACTION_LOG_FLUSH_INTERVAL", "0.5"
 # Part of the server's error message for the ID of a deleted run. Such an ID can never be reused.
 _DELETED = "previously created and deleted"
+# The IDs of the wandb runs that Quorum has opened in this process and not finished. Any other open run is the user's.
+_OWN_IDS: set[str] = set()
 
 
 class WandbOptions(Options):
@@ -49,7 +52,10 @@ class WandbOptions(Options):
 
 
 class WandbSink:
-    """Logs a Quorum run to one wandb run. A resumed run continues the same wandb run."""
+    """Logs a Quorum run to one wandb run. A resumed run continues the same wandb run.
+
+    If the user's script has opened a wandb run, the metrics go there, and that run stays open.
+    """
 
     package = "wandb"
 
@@ -63,8 +69,20 @@ class WandbSink:
         # Whether this Quorum run has connected to wandb before. WANDB_RESUME applies only to the first connection.
         self._is_continued = bool(run.kept)
         self._wandb: Any = None
+        self._users_run = _run_of_user()
+        # The place of a run that the user opened. A later resume continues the run there, whatever the options say.
+        self._users_place = {name: run.kept[name] for name in ("entity", "project") if "entity" in run.kept}
+        self._defined_names: set[str] = set()
 
     def open(self) -> Kept:
+        return self._open_own_run() if self._users_run is None else self._join_users_run()
+
+    def _join_users_run(self) -> Kept:
+        self._wandb = self._users_run
+        self._wandb.config.setdefaults(dict(self._run.config))
+        return {"id": self._wandb.id, "entity": self._wandb.entity or "", "project": self._wandb.project or ""}
+
+    def _open_own_run(self) -> Kept:
         os.environ.setdefault(*_FLUSH)
         if self._wandb is not None:
             self._teardown()
@@ -78,14 +96,16 @@ class WandbSink:
         self._wandb.define_metric(STEP)
         self._wandb.define_metric("*", step_metric=STEP)
         self._is_continued = True
-        return {"id": self._id} | ({"project": project} if (project := self._project_from_environment) else {})
+        project = {"project": self._project_from_environment} if self._project_from_environment else {}
+        return {"id": self._id} | project | self._users_place
 
     def _init(self, run_id: str) -> Any:
         import wandb
 
+        _OWN_IDS.add(run_id)
         return wandb.init(
-            entity=self._options.entity,
-            project=self._project_from_environment or self._options.project,
+            entity=self._users_place.get("entity") or self._options.entity,
+            project=self._users_place.get("project") or self._project_from_environment or self._options.project,
             dir=os.environ.get("WANDB_DIR") or str(self._run.path),
             id=run_id,
             name=os.environ.get("WANDB_NAME") or self._run.name,
@@ -110,6 +130,10 @@ class WandbSink:
             _LOG.debug(f"wandb's background process did not shut down cleanly: {error!r}")
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
+        if self._users_run is not None:  # A pattern would also change the x axis of the user's own metrics.
+            for name in values.keys() - self._defined_names:
+                self._wandb.define_metric(name, step_metric=STEP)
+                self._defined_names.add(name)
         self._wandb.log({STEP: step, **values})
 
     def observe(self, facts: StepFacts) -> None:
@@ -117,5 +141,12 @@ class WandbSink:
             self.write(facts.step, facts.rates)
 
     def close(self, is_failed: bool) -> None:
-        if self._wandb is not None:
+        if self._wandb is not None and self._users_run is None:
             self._wandb.finish(exit_code=int(is_failed))
+            _OWN_IDS.discard(self._id)
+
+
+def _run_of_user() -> Any:
+    """Return the open wandb run of this process, unless there is none or Quorum has opened it."""
+    current = getattr(sys.modules.get("wandb"), "run", None)
+    return None if current is None or current.id in _OWN_IDS else current

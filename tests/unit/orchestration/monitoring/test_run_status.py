@@ -112,6 +112,13 @@ def test_ray_job_exports_to_prometheus_and_keeps_its_trackers(tmp_path, monkeypa
     assert [sink.name for sink in active_sinks(config)] == ["wandb", "prometheus"]
 
 
+@pytest.mark.parametrize("sinks", [[], ["prometheus"]])
+def test_jobs_automatic_export_can_be_turned_off(tmp_path, monkeypatch, sinks):
+    monkeypatch.setenv(JOB_CONFIG, "{}")
+    config = run_config(tmp_path, report={"sinks": sinks, "prometheus_in_jobs": False})
+    assert [sink.name for sink in active_sinks(config)] == sinks
+
+
 def test_rules_use_exported_gauges_and_both_are_documented():
     assert set(re.findall(r"ray_quorum_(\w+)", RULES.read_text())) <= GAUGES.keys()
     page = (ROOT / "docs/how-to/monitor-a-run.md").read_text()

@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from quorum.orchestration.monitoring.trackers.sink import SinkRun
+from quorum.orchestration.monitoring.trackers.wandb import WandbOptions, WandbSink
 from tests.unit.orchestration.monitoring.trackers.sink_runs import log, places, table_size
 
 
@@ -96,6 +98,29 @@ def test_wandb_recovers_after_its_background_process_dies(tmp_path: Path, monkey
     fake.is_dead = True
     log(tmp_path / "run", "wandb")
     assert len(fake.inits) == 2 and len(fake.logged) == 4
+
+
+def test_wandb_run_of_the_user_gets_the_metrics_and_stays_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake, users, settings = FakeWandb(), FakeWandb(), {}
+    vars(users).update(id="theirs", entity="team", project="sweep", config=SimpleNamespace(setdefaults=settings.update))
+    vars(fake)["run"] = users
+    monkeypatch.setitem(sys.modules, "wandb", fake)
+    assert log(tmp_path / "run", "wandb") == []
+    assert len(users.logged) == 4 and "learner" in settings
+    assert not fake.inits and not users.exit_codes and not fake.exit_codes
+    assert ("learn/loss", "step") in users.axes and ("*", "step") not in users.axes
+    vars(fake)["run"] = None
+    assert log(tmp_path / "run", "wandb") == []
+    assert [(one["id"], one["entity"], one["project"]) for one in fake.inits] == [("theirs", "team", "sweep")]
+
+
+def test_wandb_run_that_quorum_left_open_is_not_the_users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake = FakeWandb()
+    monkeypatch.setitem(sys.modules, "wandb", fake)
+    WandbSink(SinkRun(tmp_path, "abandoned"), WandbOptions()).open()
+    vars(fake)["run"] = SimpleNamespace(id="abandoned")
+    log(tmp_path / "run", "wandb")
+    assert [one["id"] for one in fake.inits] == ["abandoned", "abc123"]
 
 
 class FakeMlflowError(Exception):
