@@ -280,9 +280,9 @@ def _reserve(
     if any(models.values()):
         fetch_models(models, cluster)
         times.mark(MODELS)
-    if cluster.is_hub_unreachable and not cluster.is_local:  # The processes of a local Ray inherit the driver's mode.
-        for options in places.ranks:  # A sampler tests the Hub itself, because it may start later on another node.
-            options["runtime_env"] = {"env_vars": {OFFLINE: "1"}}
+        if cluster.is_hub_unreachable and not cluster.is_local:  # A local Ray inherits the driver's offline mode.
+            for options in places.ranks:  # A sampler tests the Hub itself, because it may start later on another node.
+                options["runtime_env"] = {"env_vars": {OFFLINE: "1"}}
     return places
 
 

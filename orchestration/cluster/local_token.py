@@ -35,7 +35,13 @@ def spare_token() -> Path | None:
 
 
 def use_spare_token() -> None:
-    """Make this process and its children use the spare token, if they need one. Create it if it does not exist."""
+    """Make this process and its children use the spare token, if they need one and a run has created it."""
+    token = spare_token()
+    if token is not None and token.is_file():
+        os.environ[TOKEN_PATH] = str(token)
+
+
+def _create_spare_token() -> None:
     token = spare_token()
     if token is None:
         return
@@ -44,12 +50,12 @@ def use_spare_token() -> None:
         file.flush()
         with suppress(FileExistsError):  # Other runs use the existing token.
             os.link(file.name, token)
-    os.environ[TOKEN_PATH] = str(token)
 
 
 @contextmanager
 def private_token() -> Iterator[None]:
     """Provide a Ray instance that starts inside this block with a token that only its owner can read."""
+    _create_spare_token()
     use_spare_token()
     token = _usual_token()
     was_there = os.path.exists(token)

@@ -236,8 +236,7 @@ def _check_reachable(run: Path, info: RunInfo) -> None:
 def _join(info: RunInfo) -> None:
     import ray
 
-    if info.address.startswith("127.0.0.1:"):  # The run has started its own Ray on this machine.
-        use_spare_token()
+    use_spare_token()
     try:
         ray.init(address=info.address, namespace=info.namespace, log_to_driver=False, logging_level="ERROR")
     except (ConnectionError, RuntimeError, ray.exceptions.RayError) as exc:

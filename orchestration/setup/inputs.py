@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
+from quorum.caches import spare_folder
 from quorum.configs.legacy import LATEX_REPAIR_VERSION
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
@@ -16,6 +18,7 @@ from quorum.data.prompts.table import FOLDER
 from quorum.data.sources.json_escapes import latex_repair
 from quorum.data.sources.voting_columns import require_columns
 from quorum.errors import ConfigError, DataError
+from quorum.scratch import is_writable
 from quorum.types import Prompt
 from quorum.voting.resolve import check as check_voting
 from quorum.voting.resolve import needs_scores
@@ -109,11 +112,17 @@ def load_run_prompts(config: RunConfig, sources: Sequence[DataSource], tokenizer
             tokenizer,
             max_prompt_tokens=config.data.max_prompt_tokens,
             stop=config.rollout.stop,
-            folder=config.run_path.absolute().parent / FOLDER,
+            folder=_prompt_cache(config),
             extractor=suffix_reader(config),
             columns=config.voting.columns,
             tools=prompt_tools(config, tokenizer),
         )
+
+
+def _prompt_cache(config: RunConfig) -> Path:
+    """Return the folder for tokenized prompts. The parent of a run directory that is a mount point may be read-only."""
+    folder = config.run_path.absolute().parent / FOLDER
+    return folder if is_writable(folder) else spare_folder("prompts")
 
 
 def with_teacher_prompts(config: RunConfig, teacher: Teacher | None) -> Teacher | None:

@@ -97,8 +97,8 @@ def test_usual_machine_keeps_its_environment(home, short):
     before = dict(os.environ)
     scratch.repair_temporary_directories()
     caches.move_unwritable_caches()
-    local_token.use_spare_token()
-    assert os.environ == before
+    with local_token.private_token():
+        assert os.environ == before
     assert not list(short.iterdir())
 
 
@@ -126,12 +126,22 @@ def test_read_only_home_gets_one_private_ray_token(home, monkeypatch):
     make_read_only(home, monkeypatch)
     tokens = []
     for _ in range(2):
-        local_token.use_spare_token()
-        file = Path(os.environ.pop(local_token.TOKEN_PATH))
+        with local_token.private_token():
+            file = Path(os.environ.pop(local_token.TOKEN_PATH))
         assert file.stat().st_mode & 0o777 == 0o600
         tokens.append(file.read_text())
     assert tokens[0] == tokens[1] and len(tokens[0]) == 64
     assert "RAY_AUTH_MODE" not in os.environ
+
+
+def test_client_finds_the_spare_token_but_creates_none(home, monkeypatch):
+    make_read_only(home, monkeypatch)
+    local_token.use_spare_token()
+    assert local_token.TOKEN_PATH not in os.environ
+    with local_token.private_token():
+        drivers = os.environ.pop(local_token.TOKEN_PATH)
+    local_token.use_spare_token()
+    assert os.environ[local_token.TOKEN_PATH] == drivers
 
 
 def test_token_in_a_read_only_home_is_kept(home, monkeypatch):
@@ -149,3 +159,11 @@ def test_importing_quorum_repairs_a_missing_home_and_a_long_tmpdir(long_folder):
     assert len(found["TMPDIR"]) <= scratch.MAX_TEMPORARY_BYTES
     assert Path(found["HOME"]).resolve().is_relative_to(long_folder)
     Path(found["TMPDIR"]).unlink()
+
+
+def test_doctor_is_not_ready_inside_a_read_only_home(home, monkeypatch):
+    monkeypatch.chdir(home)
+    make_read_only(home, monkeypatch)
+    caches.move_unwritable_caches()
+    assert "run directory" in [check.name for check in diagnostics.missing(diagnostics.check_machine())]
+    assert "run directory" not in [check.name for check in diagnostics.blocking_problems("cpu")]

@@ -7,6 +7,7 @@ import pytest
 from quorum.errors import ConfigError, ResourceError, StorageError
 from quorum.orchestration.records.remote_copy import RemoteCopy, Store, fetch_run
 from quorum.orchestration.records.run_dir import TRACKERS_FILE, RunDir, is_locked, is_vacant, read_info
+from quorum.orchestration.setup.inputs import _prompt_cache
 from quorum.orchestration.setup.preflight import _check_run_dir
 from tests.support.builders import run_config
 from tests.support.read_only import make_read_only
@@ -42,6 +43,14 @@ def test_read_only_empty_directory_is_refused(volume, monkeypatch):
     make_read_only(volume, monkeypatch)
     with pytest.raises(ResourceError, match="volume is not writable"):
         _check_run_dir(run_config(volume))
+
+
+def test_prompt_cache_moves_if_the_directorys_parent_is_read_only(volume, tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert _prompt_cache(run_config(volume / "run")) == volume / ".prompts"
+    make_read_only(volume, monkeypatch)
+    folder = _prompt_cache(run_config(volume / "run"))
+    assert folder.is_dir() and not folder.is_relative_to(volume)
 
 
 def test_failed_start_leaves_the_directory_usable(volume, monkeypatch):
