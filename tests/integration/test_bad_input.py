@@ -81,7 +81,7 @@ def test_incomplete_model_directory_is_named(
 
 
 def test_every_problem_is_reported_at_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "run").mkdir()
+    (tmp_path / "run/taken").mkdir(parents=True)
     words = train(tmp_path, tmp_path / "nowhere.jsonl", "rollout.max_completion_tokens=4000")
     check(quorum(capsys, *words), 2, "run.dir=", "4,000", "nowhere.jsonl")
 
