@@ -21,7 +21,7 @@ setup: ## Install the pinned CPU stack into .venv (Python 3.11 to 3.14, or PYTHO
 	@scripts/setup.sh
 
 demo: setup ## Train a tiny model to stop guessing, without labels (2 samplers, 2 learner ranks)
-	@$(BIN)/python -m quorum train guessing run.dir=runs/demo-$$(date +%Y%m%d-%H%M%S) $(ARGS)
+	@$(BIN)/python -m quorum train guessing run.dir=runs/demo-$$(date +%Y%m%d-%H%M%S)-$$$$ $(ARGS)
 
 train: setup ## Train with CONFIG=file.yaml or a preset name, and ARGS="section.field=value ..."
 	@$(BIN)/python -m quorum train $(CONFIG) $(ARGS)

@@ -19,6 +19,7 @@ from quorum.utils.storage import nearest_folder
 from ..cluster.gpus import BFLOAT16_CAPABILITY, Gpu
 from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
 from ..records.group_table import GroupFile, closed_files
+from ..records.run_dir import is_vacant
 from .estimate import Planner, faster_layout, fp8_note
 from .fit_suggestions import (
     GB,
@@ -80,7 +81,7 @@ def check_disk_space(config: RunConfig, model: ModelFacts | None, num_evaluation
     free = shutil.disk_usage(there).free + sum(file.stat().st_size for file in left)
     (one, exported), most = sizes or (0, 0), max_checkpoints_on_disk(config)
     lie_there = len(list(path.glob("checkpoints/step-*")))
-    if free < one and not path.exists():  # A resumed run may not need to write another checkpoint.
+    if free < one and is_vacant(path):  # A resumed run may not need to write another checkpoint.
         raise ResourceError(
             f"run.dir: {there} has {free / GB:.1f} GB free, but one checkpoint of this model takes about "
             f"{_format_size(one)}. Free some space, or choose a directory on a larger disk."

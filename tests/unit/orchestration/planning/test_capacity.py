@@ -70,6 +70,9 @@ def test_disk_without_space_for_one_checkpoint_is_refused(tmp_path: Path, free: 
     with pytest.raises(ResourceError, match=r"100\.0 GB free, but one checkpoint of this model takes about 106\.4"):
         check_disk_space(config_of(tmp_path), model(SEVEN))
     (tmp_path / "runs" / "new").mkdir(parents=True)
+    with pytest.raises(ResourceError, match="one checkpoint"):
+        check_disk_space(config_of(tmp_path), model(SEVEN))
+    (tmp_path / "runs" / "new" / "run.json").touch()
     assert len(check_disk_space(config_of(tmp_path), model(SEVEN))) == 1, "a resumed run may be nearly finished"
     assert check_disk_space(config_of(tmp_path), None) == check_disk_space(config_of(tmp_path), model(None)) == []
 
