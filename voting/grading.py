@@ -26,7 +26,7 @@ _CHOICE = re.compile(r"(?i)(?:(?:option|choice) )?\(?([A-Z])[.):]*")
 _CHOICE_WITH_TEXT = re.compile(r"\(?([A-Z])[.):] (?!.*(?<!\w)[A-Z][.)](?: |\Z))(?!or |and )\S.*")
 _PADDING = re.compile(r"\A([-+]?)0+(?=[0-9]+(?:\.[0-9]+)?\Z)")
 _MEASURE = re.compile(r"(-?[1-9][0-9]*(?:\.[0-9]+)?) ?(?:\^ ?(?:\\circ|\{\\circ\})|°|\\?%)")
-_PROSE = re.compile(r"(?:[^\W\d_]{1,2} )*+[^\W\d_]{3}")
+_PROSE = re.compile(r"(?>[^\W\d_]{1,2} )*+[^\W\d_]{3}")
 _WORDING = re.compile(
     r"(?<![\w\\])[a-zA-Z] ?=|\A[^=]*=(?!.*=)|(?<![\w\\])[^\W\d_]{2,}+(?:/\w+)?(?![({\w])|(?<=[0-9] )[^\W\d_]\Z"
     r"""|[\u0900-\u0eff\u3040-\u9fff]|°[CF]|\\?[$€£¥₹¢]|(?<![0-9])\*\*|\*\*\Z|[\s,.()"`]"""

@@ -30,10 +30,10 @@ _OPENING = "|".join(map(re.escape, MARKERS))
 _CLOSING = "|".join(map(re.escape, MARKERS.values())) + r"|\\end\{think>?"
 _DATA = "|".join(
     (
-        r"<tool_call>(?:(?!</?tool_call>).)*+</tool_call>",
-        r"<\|tool_call>(?:(?!<\|?tool_call\|?>).)*+<tool_call\|>",
-        r"<parameter=(?:(?!</?parameter).)*+</parameter>",
-        r'(?:(?<=")[:,]|\[|(?<=\w)=) ?"(?:[^"\\\n]|\\.)*+"(?=\s*+[,)\]}])',
+        r"<tool_call>(?>(?!</?tool_call>).)*+</tool_call>",
+        r"<\|tool_call>(?>(?!<\|?tool_call\|?>).)*+<tool_call\|>",
+        r"<parameter=(?>(?!</?parameter).)*+</parameter>",
+        r'(?:(?<=")[:,]|\[|(?<=\w)=) ?"(?>[^"\\\n]|\\.)*+"(?=\s*+[,)\]}])',
         rf"to=[\w.-]++{re.escape(ANALYSIS_CHANNEL)}",  # A message with a recipient is a call, in any channel.
     )
 )

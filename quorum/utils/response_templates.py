@@ -47,7 +47,7 @@ class CallFormat(NamedTuple):
 def _tag_field(opening: str, argument: str, closing: str) -> dict[str, Any]:
     """Describe a call that has one tag per argument. The pattern `argument` has the groups `key` and `value`."""
     return {
-        "open_pattern": rf"{opening}(?=(?:\s*+{argument})*+\s*+{closing})",
+        "open_pattern": rf"{opening}(?=(?>\s*+{argument})*+\s*+{closing})",
         "close": closing,
         "content": "xml-inline",
         "content_args": {"tag_pattern": argument, "merge_duplicates": True},

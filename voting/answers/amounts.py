@@ -59,7 +59,7 @@ _SIGN = _any_of(_SIGNS)
 _MARKUP = re.compile(r"\\(?:text[a-z]{0,2}|mathrm|mbox)\s*\{([^{}]*)\}|\\[,;: ]|~")
 _AMOUNT = re.compile(
     rf"([-+]?)(?:[A-Z]{{0,2}}({_SIGN}) ?|(Rs|USD|EUR|GBP|INR|CHF)\.? ?)?(?>({SCALED})\.?|({_NUMBER}))"
-    rf"( ?)({_SIGN}|%|° ?[CF]?|(?:{_LETTER}++(?:\^[23])?\.?[ /']?){{0,4}})"
+    rf"( ?)({_SIGN}|%|° ?[CF]?|(?:(?>{_LETTER}+)(?:\^[23])?\.?[ /']?){{0,4}})"
 )
 _NOT_A_UNIT = re.compile("(?i)" + "|".join(WORDS["amounts"]["not_units"]))
 _MAX_CHARACTERS = 100

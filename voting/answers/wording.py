@@ -295,7 +295,7 @@ _SYNONYMS: dict[str, str] = WORDS["synonyms"]
 _TEXT = re.compile(r"\\(?:text|mathrm|textrm)\{([^{}]*)\}")
 _CONDITION = re.compile(r"[\s,;(]+(?:for|where|with|when)\s+(?=\S)", re.IGNORECASE)
 _DOMAIN_CONDITION = re.compile(
-    r"(?:(?<![A-Za-z])(?:any|all|every|each|some|arbitrary|real|complex|rational|positive|non-?negative|non-?zero"
+    r"(?>(?<![A-Za-z])(?:any|all|every|each|some|arbitrary|real|complex|rational|positive|non-?negative|non-?zero"
     r"|natural|integers?|numbers?|constants?|values?|is|are|an|of|and|in|be|[A-Za-z])(?![A-Za-z])"
     r"|\\(?:in|mathbb|ge|quad)(?![A-Za-z])|[\s,.;(){}0>^+*\u2208\u211d\u2124])++"
 )

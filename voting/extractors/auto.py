@@ -59,7 +59,7 @@ _FIELD = re.compile(r'"(?:final[ _]?)?answer"\s*:\s*(?:"((?:[^"\\]|\\.)*)"|([^",
 _RECORD_LIST = re.compile(r"""\[\s*+\{\s*+["']""")
 _ANSWER_KEY = re.compile(r"""["']\w*answer["']\s*:""", re.IGNORECASE)
 _RECORD_FIELD = re.compile(
-    r"""["']?(?<!\w)(\w++)["']?\s*+:\s*+(?:"((?:[^"\\]|\\.)*+)"|'((?:[^'\\]|\\.)*+)'|(?=([\[{]))|([^"',}\n]++))"""
+    r"""["']?(?<!\w)(\w++)["']?\s*+:\s*+(?:"((?>[^"\\]|\\.)*+)"|'((?>[^'\\]|\\.)*+)'|(?=([\[{]))|([^"',}\n]++))"""
 )
 _RESULT_KEY = re.compile(r"(?i)(?:final_?|correct_?)?(?:result|choice|solution|option)")
 _COMMENT_KEY = re.compile(
@@ -69,7 +69,7 @@ _COMMENT_KEY = re.compile(
 _TOTAL_KEY = re.compile(r"(?i)answer|result|total")
 _PLAIN_VALUE = re.compile(r"-?[0-9][0-9./]*%?|[A-J]|[A-Z][a-z]+")
 _BLANK = re.compile(
-    r"(?:\\(?:[hv]?phantom|hspace)\{[^{}]*\}|\\(?:boxed|fbox|framebox|text[a-z]*|math[a-z]+|q?quad|underline|displaystyle)"
+    r"(?>\\(?:[hv]?phantom|hspace)\{[^{}]*\}|\\(?:boxed|fbox|framebox|text[a-z]*|math[a-z]+|q?quad|underline|displaystyle)"
     r"|\\[,;:! ()\[\]_]|[\s{}$_~.*?])*+"
 )
 """Matches LaTeX that displays no value, such as an empty box or a blank to fill in."""
@@ -79,7 +79,7 @@ _TAG = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 """Matches `<answer>` tags, or a final call in the style of an agent, such as `Answer("B")` or `finish[7]`."""
-_SOLUTION = re.compile(r"<solution>((?:(?!</?solution>).)*+)(?:</solution>|\Z)", re.IGNORECASE | re.DOTALL)
+_SOLUTION = re.compile(r"<solution>((?>(?!</?solution>).)*+)(?:</solution>|\Z)", re.IGNORECASE | re.DOTALL)
 _TAGGED = ("nswer>", "NSWER>", "nswer(", "inish[")
 _HASHES = re.compile(r"####[ \t]*(\S[^\n]*)(?<!:)(?=\s*(?:\n|\Z))")
 _NO_VALUE = (
@@ -144,7 +144,7 @@ _LETTER_ALONE = re.compile(r"[*_(]*([A-J])[*_).:]*\s*")
 _FINAL_LETTER = re.compile(r"[*_(]*([A-HJ])[*_).]*")
 """Matches a line that holds only a multiple-choice letter. "I" is omitted, because it usually starts a sentence."""
 _BOLD_LETTER = re.compile(
-    r"(?:A )?[^\W\d_]{2}(?:(?!\bnot\b|[.!?] )[^\n*])*+(?:(?<=:)\s++)?\*\*(?:(?i:option|choice) )?\(?([A-J])"
+    r"(?:A )?[^\W\d_]{2}(?>(?!\bnot\b|[.!?] )[^\n*])*+(?:(?<=:)\s++)?\*\*(?:(?i:option|choice) )?\(?([A-J])"
     r"(?:[.)] (?![A-Z]\.)[^*\n]++\*\*|(?<![0-9°] \*\*.)(?<![0-9°]\*\*.)[.)]?\*\*(?=\.|[ \t]*+(?:\n|\Z)))"
     r"(?![^\n]*\*\*\(?[A-J]\b|\s*+\*\*\(?[A-J][.)])"
 )

@@ -42,12 +42,11 @@ def last_match(pattern: re.Pattern[str], text: str) -> re.Match[str] | None:
 
 _BRACED = "\\boxed{"
 _SPACED = "\\boxed "
-NUMBER = r"[-+\u2212]?[0-9]+(?:,[0-9]{3})*+(?:\.[0-9]+)?+(?=[\s$.,;:!?)\]}*]|\\[)\]]|\Z)"
+NUMBER = r"[-+\u2212]?[0-9]+(?>,[0-9]{3})*+(?>\.[0-9]+)?+(?=[\s$.,;:!?)\]}*]|\\[)\]]|\Z)"
 r"""The pattern for the number in a box without braces, such as `\boxed 7`."""
-_ARGUMENT = r"\s*+(?:\{(?:[^{}]|\{(?:[^{}]|\{[^{}]*+\})*+\})*+\}|\[[^\]\n]*+\])"
-_COMMAND = (
-    rf"[-+]?\\(?:[dt]?frac[ ]?[0-9]{{2}}|(?:[dt]?frac|sqrt|text|math[a-z]+|binom){_ARGUMENT}{{1,2}}+|(?:pi|infty)\b)"
-)
+_ARGUMENT = r"\s*+(?:\{(?>[^{}]|\{(?>[^{}]|\{[^{}]*+\})*+\})*+\}|\[[^\]\n]*+\])"
+_WITH_ARGUMENTS = rf"(?:[dt]?frac|sqrt|text|math[a-z]+|binom)(?>{_ARGUMENT}){{1,2}}+"
+_COMMAND = rf"[-+]?\\(?:[dt]?frac[ ]?[0-9]{{2}}|{_WITH_ARGUMENTS}|(?:pi|infty)\b)"
 _BOX = re.compile(rf"\\(?:boxed|fbox|framebox)(?:\s*+\{{|[ \t]*+({NUMBER}|{_COMMAND}))")
 # Maps the character before "box" in `\boxed`, `\fbox` and `\framebox` to the distance from "box" back to the backslash.
 _PREFIXES = {"\\": 1, "f": 2, "e": 6}
@@ -59,7 +58,7 @@ _PLACEHOLDER = re.compile(
     re.IGNORECASE,
 )
 _BETWEEN = re.compile(
-    r"(?:[ \t$,;&\u3001\uff0c]|\n(?!\s*\n)|\\[()\[\],;]|\\quad|\\(?:text|mathrm)\{[\s,]*(?:and|or)?[\s,]*\}"
+    r"(?>[ \t$,;&\u3001\uff0c]|\n(?!\s*\n)|\\[()\[\],;]|\\quad|\\(?:text|mathrm)\{[\s,]*(?:and|or)?[\s,]*\}"
     r"|(?:and|or)\b|[\u548c\u6216\u4e0e]|\\?[A-Za-z](?:_\{?\w\}?)?\s*=)*+"
 )
 r"""Matches the text allowed between the boxes of one list, as in `\boxed{3}, x = \boxed{5} and \boxed{7}`."""

@@ -31,7 +31,7 @@ RECORD_START = (
 )
 """Matches the start of a JSON object or list, even a malformed one. It does not match `{x}` or `[sic]`."""
 _RECORD_START = re.compile(RECORD_START)
-_TOKEN = re.compile(r""""(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|(?P<open>[\[{(])|(?P<close>[\]})])""", re.DOTALL)
+_TOKEN = re.compile(r""""(?>[^"\\]|\\.)*+"?|'(?>[^'\\]|\\.)*+'?|(?P<open>[\[{(])|(?P<close>[\]})])""", re.DOTALL)
 _AFTER_KEY = re.compile(r'[{,]\s*+"[^"]*+"\s*+:\s*+\Z')
 _LIST_END = re.compile(r"\s*+,?\s*+\]")
 _CITATION = re.compile(r"\[[0-9]{1,3}\]")

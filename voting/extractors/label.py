@@ -18,7 +18,7 @@ _MARKER = (
 )
 _END = r"(?=[.,](?![0-9])|[;!}<\r\n\u3002\uff0c\uff01]|\Z|(?<=[ (])(?:because|since)\b|(?<= )[-\u2013\u2014] )"
 _NEGATION = re.compile(
-    r"(?:\b(?:not|nothing|never|neither|cannot|whether|if)|n['\u2019]t)\b(?:(?!\bbut\b)[^.,;:!?\n])*+\Z"
+    r"(?:\b(?:not|nothing|never|neither|cannot|whether|if)|n['\u2019]t)\b(?>(?!\bbut\b)[^.,;:!?\n])*+\Z"
     r"|\b(?:incorrect|wrong) \Z",
     re.IGNORECASE,
 )

@@ -12,7 +12,7 @@ from .reply import after_thinking, around_reasoning
 from .stated import is_inline_math
 
 NUMBER = re.compile(
-    r"[0-9](?:[0-9]{0,2}(?:,[0-9]{3})+(?![0-9])|[0-9]*+)(?:\.[0-9]+)?+(?:[eE][+-]?[0-9]+)?+|(?<![0-9A-Za-z.)\]}])\.[0-9]++"
+    r"[0-9](?:[0-9]{0,2}(?:,[0-9]{3})+(?![0-9])|[0-9]*+)(?>\.[0-9]+)?+(?>[eE][+-]?[0-9]+)?+|(?<![0-9A-Za-z.)\]}])\.[0-9]++"
 )
 _BEFORE_BINARY_MINUS = re.compile(r"[0-9A-Za-z)\]}]")
 _MINUS = "-\u2212"

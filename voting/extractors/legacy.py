@@ -100,7 +100,7 @@ _MARKER = re.compile(rf"a{_ANSWER_IS}|A{_ANSWER_IS}|\n{HEADING}")
 
 The pattern lists "a" and "A" separately, because a case-insensitive search is much slower.
 """
-_SKIPPED = re.compile(r"(?:[\s}]|[*_]++(?=\s))*+")
+_SKIPPED = re.compile(r"(?>[\s}]|[*_]++(?=\s))*+")
 _END_OF_SENTENCE = re.compile(r"""\n|</|<\||[.!?](?=[*_"'\u201d]*+(?:\s|\Z|<))|\u3002""")
 _LOOSE = SPACE + "*_"
 _FINAL = _LOOSE + ".,;:"

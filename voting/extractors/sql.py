@@ -12,7 +12,7 @@ _QUERY_START = r"(?:select\b|with\s[^;()]{1,200}(?:\([^;()]{0,500}\)\s{0,20}as[^
 """Matches "SELECT", or "WITH name AS (" with an optional list of columns after the name."""
 _CODE_BLOCK = re.compile(r"```(?:(?:sqlite3?|\w{0,10}sql)\b)?(.*?)(```|\Z)", re.IGNORECASE | re.DOTALL)
 """Captures the content of a code block and its closing fence, which is empty if the model left it out."""
-_STARTS_WITH_QUERY = re.compile(rf"(?:\s|--[^\n]*|/\*.*?\*/)*+{_QUERY_START}", re.IGNORECASE | re.DOTALL)
+_STARTS_WITH_QUERY = re.compile(rf"(?>\s|--[^\n]*|/\*.*?\*/)*+{_QUERY_START}", re.IGNORECASE | re.DOTALL)
 _BARE_START = re.compile(
     rf"(?:^|:(?:\*\*)?|<\w{{1,20}}>|\bis(?= [SW]))[ \t]*+(?=SELECT|select|WITH|with)(?=(?i:{_QUERY_START}))", re.M
 )
@@ -25,7 +25,7 @@ _PROSE_LINE = r"\n(?=(?:This|The|It|Here) [a-z]|\*{0,2}(?:Explanation|Note|Outpu
 """Matches the line break before the usual openings of an explanation."""
 _TOKEN = re.compile(
     rf"""```|'[^']*'?|"[^"]*"?|`[^`]*`?|--[^\n]*|/\*.*?(?:\*/|\Z)|[();]|</\w|{_PROSE_LINE}"""
-    r"|\n[ \t\r]*+\n\s*+(?:--[^\n]*+\s*+|/\*.{0,500}?\*/\s*+){0,10}+",
+    r"|\n[ \t\r]*+\n\s*+(?>--[^\n]*+\s*+|/\*.{0,500}?\*/\s*+){0,10}+",
     re.DOTALL,
 )
 """Matches the parts of a query that can end it, and the quotes and comments inside which nothing ends it."""

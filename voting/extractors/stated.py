@@ -23,7 +23,7 @@ SPACE = "".join(char for char in map(chr, range(0x3001)) if char.isspace())
 _LOOSE = SPACE + "*_`"
 _FINAL = _LOOSE + "\u2713\u2714\u2705.,;:\u3002\uff0c\uff1b\uff1a"
 _BEFORE = re.compile(
-    r"(?:[\s}]|[*_]++(?=\s)|(?<=\n)(?:[-=*_][ \t]*){3,}+(?=\n)|(?<=\n)[ \t]*+(?:>|[-*+\u2022][ \t]|[0-9]\.[ \t])"
+    r"(?>[\s}]|[*_]++(?=\s)|(?<=\n)(?>[-=*_][ \t]*){3,}+(?=\n)|(?<=\n)[ \t]*+(?:>|[-*+\u2022][ \t]|[0-9]\.[ \t])"
     rf"|\\begin{_BLOCK}(?:\s*&)?"
     r"|(?:as follows|[a-z ]{0,40}?the following(?! reason)(?: [a-z]+)?"
     r"|equal to|given by|found to be|simply|therefore|thus|hence|exactly|just|clearly"
@@ -33,7 +33,7 @@ _BEFORE = re.compile(
     re.IGNORECASE,
 )
 """Matches filler between a phrase such as "the answer is" and the value, for example a bullet or "as follows"."""
-_FENCE = re.compile(r"(```|~~~|`)(?:(?<=[`~]{3})[ \t]*+[\w+-]*+[ \t]*+\n)?+")
+_FENCE = re.compile(r"(```|~~~|`)(?>(?<=[`~]{3})[ \t]*+[\w+-]*+[ \t]*+\n)?+")
 _BLOCK_END = re.compile(rf"\\end{_BLOCK}")
 EMPHASIS = re.compile(r"[*_]{1,3}")
 _SHORTENED = r"(?<!\b[DMS]r)(?<!\b[MS]t)(?<!\bMs)(?<!\bMrs)(?<!\bvs)(?<!\bapprox)"
@@ -249,8 +249,8 @@ def extract_final_answer(text: str, options: Options | None = None) -> str | Non
 
 # ---- Multiple-choice letters
 
-_OPEN = r"""(?:[\s*_"'(\[{$]|\\[(\[]|\\(?:text|mathrm|mathbf|rm|bf)[a-z]{0,2}\b|(?i:option|choice|letter)\b)*+"""
-_CLOSE = r"""(?:[\s*_"')\]}$.:!]|\\[)\]])*+"""
+_OPEN = r"""(?>[\s*_"'(\[{$]|\\[(\[]|\\(?:text|mathrm|mathbf|rm|bf)[a-z]{0,2}\b|(?i:option|choice|letter)\b)*+"""
+_CLOSE = r"""(?>[\s*_"')\]}$.:!]|\\[)\]])*+"""
 _PUNCTUATION = r"""(?:[,;:!?)\]}$"<\u2013\u2014]|\.(?!\d)|\*(?!\w)|_(?![\w{])|'(?!\w)|\\[)\]\\]|\s*+\Z|[ \t\r]*+\n)"""
 # The words that introduce a multiple-choice letter. The first letter is split off so that the pattern can start with a
 # literal, which is much faster than a case-insensitive search.

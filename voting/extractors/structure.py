@@ -25,12 +25,12 @@ _OBJECT = re.compile(
     r"""|(?<![\\\w}^]\{)\s*+(?:[A-Za-z_]\w{2,40}+:|id:|[0-9]++: ["'\[{]))"""
 )
 """Matches the start of a JSON object, a Python dict or an object with unquoted keys, but not a set such as {x: x>0}."""
-_ROW = re.compile(r"""[\[(]\s*+(?:["'][^"'\n]{1,80}+["'],\s*+)++-?[0-9]|\[\s*+[0-9.]++,\s*+["'][^"'\n]{1,80}+["']""")
+_ROW = re.compile(r"""[\[(]\s*+(?>["'][^"'\n]{1,80}+["'],\s*+)++-?[0-9]|\[\s*+[0-9.]++,\s*+["'][^"'\n]{1,80}+["']""")
 """Matches the start of a list that mixes strings and numbers, such as ["Ann", 31]."""
 _FIELDS = re.compile(
     r"""\s*+(?:"\w++"\s*+:[^\n]{1,200}?,\s*+"\w++"\s*+:|\{[0-9]++: """
     r"|(?=[a-z_ -]++: )(?=[^:]*+(?::[^:]*+)*?: [\"']?[A-Za-z])"
-    r"(?:[- ]*+(?!\w*(?:answer|result|total))[a-z_]++: [^\n=]{1,60}+(?:\n|\Z)){2,}+\s*+\Z)"
+    r"(?>[- ]*+(?!\w*(?:answer|result|total))[a-z_]++: [^\n=]{1,60}+(?:\n|\Z)){2,}+\s*+\Z)"
 )
 """Matches a text that consists of fields: JSON without its opening brace, a dict with number keys, or YAML."""
 _XML = re.compile(
@@ -56,24 +56,24 @@ _NOT_A_TOOL = re.compile(
 )
 """Matches the name of a mathematical function, or of a call that submits an answer, such as `final_answer`."""
 _KEYWORD_ARGUMENT = re.compile(r"[(,]\s*+[a-z_]\w++\s*+=(?!=)")
-_TEXT_ARGUMENT = re.compile(r"""[(,]\s*+(?:["']|[A-Za-z]{3,}+(?: [A-Z]\w++)*+\s*+[,)])""")
+_TEXT_ARGUMENT = re.compile(r"""[(,]\s*+(?:["']|[A-Za-z]{3,}+(?> [A-Z]\w++)*+\s*+[,)])""")
 _HAS_RESULT = re.compile(r"[`$* ]*+(?:[-+*/=≈→<>^]|(?:is|equals|returns|gives|evaluates)\b)")
 _OPENS_LINE = re.compile(r"(?:\A|[\n:`\[;]|\),)[ \t]*+\Z")
 _ONLY_CLOSES = re.compile(r"[\s`\];.]*+\Z")
 
 _SQL_HINTS = ("elect ", "ELECT", "nsert into", "NSERT", "pdate ", "PDATE", "elete from", "ELETE", " TABLE")
-_COLUMN = r"(?:[a-z_*][\w.*]*+(?:\([^()\n]{0,80}+\))?+(?: as \w++)?+)"
+_COLUMN = r"(?:[a-z_*][\w.*]*+(?>\([^()\n]{0,80}+\))?+(?> as \w++)?+)"
 _SQL = re.compile(
     r"\b(?:SELECT\s(?:[^;]{1,400}?\sFROM\s|[-0-9(']|[A-Z]++\()|INSERT INTO\s|UPDATE \S{1,80}+\s++SET\s|DELETE FROM\s"
     r"|(?:CREATE|ALTER|DROP) TABLE\s)|\A\s*+SELECT\s"
-    rf"|(?i:\b(?:select (?:distinct )?{_COLUMN}(?:,\s*+{_COLUMN}){{0,30}}+\s++from|delete from) [\w.]++"
+    rf"|(?i:\b(?:select (?:distinct )?{_COLUMN}(?>,\s*+{_COLUMN}){{0,30}}+\s++from|delete from) [\w.]++"
     r"(?:\s*+;|(?: (?:as )?\w{1,2})?\s++(?:where [\w.(]++\)? ?(?:[=<>!]|(?:in|like|between|is)\b)"
     r"|(?:\w++ )?join|group by|order by|limit [0-9]))"
     r"|\binsert into \w++ ?(?:\(|values)|\bupdate \w++ set \w++ ?=)"
 )
 """Matches the start of an SQL statement. In lower case it needs SQL syntax, unlike "select 2 from 5 people"."""
 _SQL_END = re.compile(r";|```|\n\s*\n|\Z")
-_BRACKET_OR_STRING = re.compile(r""""(?:[^"\\\n]|\\.)*+"?|(?<!\w)'(?:[^'\\\n]|\\.)*+'?|[()\[\]{}]""")
+_BRACKET_OR_STRING = re.compile(r""""(?>[^"\\\n]|\\.)*+"?|(?<!\w)'(?>[^'\\\n]|\\.)*+'?|[()\[\]{}]""")
 
 
 def find_structures(text: str) -> list[Structure]:
