@@ -237,6 +237,7 @@ def test_later_run_is_refused_before_the_first_one_starts(tmp_path: Path, monkey
     monkeypatch.setattr("quorum.benchmarks.run.group_by_run", lambda layouts: [[layout] for layout in layouts])
     monkeypatch.setattr("quorum.benchmarks.run.training_loop", start)
     (tmp_path / "samplers-1").mkdir()
+    (tmp_path / "samplers-1/notes.txt").touch()
     with pytest.raises(ConfigError, match="samplers-1"):
         measure("demo", [f"model.path={tmp_path / 'absent'}"], [1, 2], steps=1, warm_up=0, keep=tmp_path)
 

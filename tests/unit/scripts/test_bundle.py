@@ -1,6 +1,7 @@
 """Tests of the offline bundle: its contents, its parts, and the rejection of damaged parts before unpacking."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -18,6 +19,8 @@ FAKE_PYTHON = """#!/bin/sh
 @pytest.fixture
 def packed(tmp_path: Path) -> Path:
     """Pack a small folder of incompressible bytes into parts of 10,000 bytes."""
+    if shutil.which("xz") is None:
+        pytest.skip("`make bundle` needs xz")
     site = tmp_path / "site"
     (site / "package").mkdir(parents=True)
     (site / "package" / "data.bin").write_bytes(os.urandom(35_000))
