@@ -150,14 +150,20 @@ def update(learner: Learner, overrides: list[str]) -> dict[str, Any]:
     planned = num_updates * COMPLETIONS * TOKENS * learner_flops_per_token(short_prompts, sizes, TOKENS, recomputed)
     uses = {"zero_stage": config.learner.stage, "has_lora": config.learner.lora.rank > 0}
     problems = []
-    training = counted.operations - counted.kl_operations
-    if abs(planned / training - 1) > MAX_PLANNER_ERROR:
-        problems.append(f"The planner expects {planned:.3g} FLOPs, but the step took {training:.3g}.")
+    # Below ZeRO-3, a layer's recomputation stops before its last matrix product. The planner counts the whole layer.
+    last_product = 2 * sizes.hidden * sizes.intermediate * counted.num_tokens
+    skipped = recomputed * last_product if config.learner.stage < 3 else 0
+    comparable = counted.operations - counted.kl_operations + skipped
+    if abs(planned / comparable - 1) > MAX_PLANNER_ERROR:
+        problems.append(f"The planner expects {planned:.3g} FLOPs, but the same work took {comparable:.3g}.")
+    if counted.peak_bytes > GPU.total_memory:
+        problems.append(f"The step needs {counted.peak_bytes / GIB:.1f} GiB, which is more than the GPU has.")
     if learner.must_use and not overrides and uses != learner.must_use:
         problems.append(f"This part must cover {learner.must_use}, but `auto` chose {uses}. Change its model or GPUs.")
     return {
         **uses,
         **asdict(counted),
+        "skipped_operations": skipped,
         "planned_operations": planned,
         "planned_layers_kept": sizes.layers - recomputed_layers(config, sizes, GPU.total_memory),
         "operations_per_token": counted.operations / counted.num_tokens,

@@ -6,7 +6,7 @@ import os
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from types import MethodType, SimpleNamespace
 from typing import Any
@@ -265,9 +265,10 @@ class Counted:
 
 
 def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counted:
-    """Run three training steps on a fake GPU, and return the FLOPs and memory of the last.
+    """Run four training steps on a fake GPU, and return the memory of the third and the FLOPs of the fourth.
 
     The first two steps are a warm-up, in which the learner allocates optimizer state and measures its free memory.
+    The FLOP counter keeps activations alive, so it cannot run in the step whose memory is measured.
     """
     from quorum.learner.batching import plan_step
     from quorum.learner.rank import Rank, RankSettings
@@ -285,9 +286,12 @@ def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counte
         rank._build(lambda phase: None)
         batch = work.batch()
         orders, groups = plan_step(batch, config, "cuda")[0], dict(enumerate(batch.groups))
+        one_update = replace(orders, updates=orders.updates[:1])
         for _ in range(2):
-            rank.step(orders, groups)
+            rank.step(one_update, groups)
         memory.forget_peak()
+        rank.step(one_update, groups)
+        peak_bytes, kept_bytes = memory.peak, memory.now
         traffic.num_bytes = 0
         with count_operations() as operations, traffic, _counting_kl(operations) as kl_operations:
             rank.step(orders, groups)
@@ -298,8 +302,8 @@ def rehearse_step(config: RunConfig, shape: str, work: SyntheticBatch) -> Counte
             operations=operations.get_total_flops(),
             kl_operations=sum(kl_operations),
             logit_bytes=traffic.num_bytes,
-            peak_bytes=memory.peak,
-            kept_bytes=memory.now,
+            peak_bytes=peak_bytes,
+            kept_bytes=kept_bytes,
             layers_kept=chosen.num_kept if chosen else 0,
         )
 
