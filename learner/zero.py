@@ -557,11 +557,13 @@ def check_safe_to_load(file: Path) -> None:
     from deepspeed.runtime.zero.config import ZeroStageEnum
     from deepspeed.utils.tensor_fragment import fragment_address
 
+    stages = ZeroStageEnum.__members__
+
     def get_stage(*arguments: object) -> object:
         """Stand in for `getattr`, with which some Pythons, such as 3.11.2, pickle the members of an enum."""
         match arguments:
-            case (owner, str(name)) if owner is ZeroStageEnum and name in ZeroStageEnum.__members__:
-                return ZeroStageEnum[name]
+            case (owner, str(name)) if owner is ZeroStageEnum and name in stages:
+                return stages[name]
         raise pickle.UnpicklingError("GLOBAL getattr may only select a ZeRO stage")
 
     allowed = [LossScaler, ZeroStageEnum, fragment_address, (get_stage, "builtins.getattr")]

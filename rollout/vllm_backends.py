@@ -110,7 +110,7 @@ def describe_backends(model: Any) -> dict[str, str]:
 
 def _backends_of(layer: Any) -> Iterator[tuple[str, str]]:
     for kind, attribute in (("attention", "attn_backend"), ("latent prefill", "prefill_backend")):
-        backend = getattr(layer, attribute, None)
+        backend: Any = getattr(layer, attribute, None)
         if hasattr(backend, "get_name"):
             yield kind, backend.get_name()
     if linear_attention := getattr(layer, "gdn_prefill_backend", None):
