@@ -36,6 +36,8 @@ FLASH_ATTENTION_4 = "vllm.vllm_flash_attn.cute.interface"
 """The module of the FlashAttention 4 that vLLM's GPU package includes."""
 FLASH_ATTENTION_4_GPUS = (9, 10)
 """The major compute capabilities on which FlashAttention 4 can be used: Hopper, and Blackwell for data centers."""
+MAX_HEAD_DIM = 256
+"""The largest head dimension that the variable-length kernel supports."""
 _ALL_KERNELS = "its GPU kernels"
 
 
@@ -121,13 +123,17 @@ def attention_shapes(policy: Policy) -> list[AttentionShape]:
     is_packed = policy.model.config._attn_implementation in (attention.PACKED, attention.ULYSSES)
     if not is_packed or policy.compute_dtype != torch.bfloat16:
         return []
-    heads = config.num_attention_heads
-    key_heads = getattr(config, "num_key_value_heads", None) or heads
-    head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
     parallel = attention.groups()
     ranks = parallel.size if parallel else 1
-    windows = (False, True) if getattr(config, "sliding_window", None) else (False,)
-    return [AttentionShape(heads // ranks, max(1, key_heads // ranks), head_dim, one) for one in windows]
+    shapes = set()
+    for layer in config.per_layer_config:  # The layers of some models, such as Gemma 4, differ in their heads.
+        heads = layer.num_attention_heads
+        key_heads = getattr(layer, "num_key_value_heads", None) or heads
+        head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // heads
+        windows = (False, True) if getattr(layer, "sliding_window", None) else (False,)
+        if head_dim <= MAX_HEAD_DIM:
+            shapes |= {AttentionShape(heads // ranks, max(1, key_heads // ranks), head_dim, one) for one in windows}
+    return sorted(shapes)
 
 
 def enable_flash_attention(policy: Policy, device: str) -> bool:

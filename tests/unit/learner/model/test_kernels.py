@@ -228,3 +228,10 @@ def test_attention_shapes_cover_both_kinds_of_layer_and_need_bfloat16():
     assert kernels.attention_shapes(Policy(model, temperature=1.0)) == []
     shapes = kernels.attention_shapes(Policy(model, temperature=1.0, autocast=torch.bfloat16))
     assert shapes == [(2, 1, 8, False), (2, 1, 8, True)]
+
+
+def test_attention_shapes_are_read_per_layer_and_omit_heads_that_the_kernel_cannot_take():
+    layers = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"]}
+    model = make_family("gemma4_text", head_dim=8, global_head_dim=512, hidden_size_per_layer_input=0, **layers)
+    shapes = kernels.attention_shapes(Policy(model, temperature=1.0, autocast=torch.bfloat16))
+    assert {shape.head_dim for shape in shapes} == {8}
