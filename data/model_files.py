@@ -31,6 +31,12 @@ _BFLOAT16_COPIES = (
     (re.compile(r"(?:.*/)?(gpt-oss-\d+b)"), r"unsloth/\1-BF16"),
     (re.compile(r"((?:Qwen|unsloth|zai-org)/.+?)-(?:FP8|AWQ|GPTQ-Int[48]|(?:unsloth-)?bnb-4bit)"), r"\1"),
 )
+_CONVERT_MXFP4 = """, or make one in the folder bfloat16-model with these lines of Python:
+from transformers import AutoModelForCausalLM, AutoTokenizer, Mxfp4Config
+name, to_bfloat16 = {path!r}, Mxfp4Config(dequantize=True)
+model = AutoModelForCausalLM.from_pretrained(name, quantization_config=to_bfloat16, dtype="bfloat16")
+model.save_pretrained("bfloat16-model")
+AutoTokenizer.from_pretrained(name).save_pretrained("bfloat16-model")"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,10 +131,13 @@ def check_trainable(model: ModelSection) -> None:
 
 def quantized_error(model: ModelSection, evidence: str) -> DataError:
     """Return the error that refuses to train a quantized model."""
-    return DataError(
+    message = (
         f"{model.path}: its weights are quantized ({evidence}) and cannot be "
         f"trained. Use a bfloat16 copy, {bfloat16_copy(model.path) or 'if its authors publish one'}"
     )
+    if evidence == "mxfp4":
+        message += _CONVERT_MXFP4.format(path=model.path)
+    return DataError(message)
 
 
 def bfloat16_copy(path: str) -> str | None:

@@ -111,6 +111,33 @@ def test_bfloat16_copy_of_a_quantized_model_is_suggested(path, copy):
     assert bfloat16_copy(path) == copy
 
 
+@pytest.mark.all
+def test_lines_in_the_refusal_of_mxfp4_weights_convert_them(tmp_path, monkeypatch):
+    torch = pytest.importorskip("torch")
+    from safetensors.torch import load_file, save_file
+
+    from tests.support.families import SPECIAL_FAMILIES, save_family
+
+    published = tmp_path / "published"
+    save_family("gpt_oss", published, **SPECIAL_FAMILIES["gpt_oss"])
+    weights = load_file(published / "model.safetensors")
+    experts = [name for name in weights if name.endswith(("gate_up_proj", "down_proj"))]
+    for name in experts:  # Each byte holds the value 1.5 twice, and each block of 32 values has the scale 2.
+        count, inputs, outputs = weights.pop(name).shape
+        weights[f"{name}_blocks"] = torch.full((count, outputs, inputs // 32, 16), 0x33, dtype=torch.uint8)
+        weights[f"{name}_scales"] = torch.full((count, outputs, inputs // 32), 128, dtype=torch.uint8)
+    save_file(weights, published / "model.safetensors", {"format": "pt"})
+    config = json.loads((published / "config.json").read_text())
+    (published / "config.json").write_text(json.dumps(config | {"quantization_config": {"quant_method": "mxfp4"}}))
+    with pytest.raises(DataError) as refused:
+        check_trainable(ModelSection(path=str(published)))
+    monkeypatch.chdir(tmp_path)
+    exec(str(refused.value).partition("\n")[2], {})
+    check_trainable(ModelSection(path=str(tmp_path / "bfloat16-model")))
+    converted = load_file(tmp_path / "bfloat16-model/model.safetensors")
+    assert experts and all(converted[name].dtype == torch.bfloat16 and (converted[name] == 3).all() for name in experts)
+
+
 @pytest.mark.parametrize("call", [check_model_dir, load_tokenizer])
 def test_a_path_that_is_not_there_is_not_taken_for_a_hub_name(tmp_path, call):
     for path in (tmp_path / "nowhere", "./nowhere", "data/nowhere", "a/b/c"):
