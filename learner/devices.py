@@ -160,6 +160,11 @@ FLOAT32_LOGITS = "the float32 output layer"
 LIGER = "Liger's layers"
 COMPILED_HEAD = "the compiled log-probability kernel"
 FLASH_ATTENTION = "FlashAttention 4"
+DELTA_RULE = "the delta rule of flash-linear-attention"
+ON_BY_DEFAULT = frozenset({VARLEN_ATTENTION, FLOAT32_LOGITS, DELTA_RULE})
+"""The kernels that a model uses on a GPU unless they are disabled."""
+MAX_FLASH_HEAD_DIM = 256
+"""The largest head dimension that torch's FlashAttention supports, including the variable-length kernel."""
 disabled_kernels: set[str] = set()
 """The names of the kernels that this process must not use, because of safe mode or a failed check."""
 
@@ -167,7 +172,7 @@ disabled_kernels: set[str] = set()
 @contextmanager
 def only_kernels(names: Collection[str]) -> Iterator[None]:
     """Disable the kernels that are on by default inside the `with` block, except those in `names`."""
-    paused = {VARLEN_ATTENTION, FLOAT32_LOGITS} - disabled_kernels - {*names}
+    paused = ON_BY_DEFAULT - disabled_kernels - {*names}
     disabled_kernels.update(paused)
     try:
         yield
@@ -180,9 +185,18 @@ def has_varlen_kernel(device: torch.device, dtype: torch.dtype) -> bool:
     return DEVICES[device.type].has_fast_kernels and dtype.itemsize == 2 and VARLEN_ATTENTION not in disabled_kernels
 
 
-def supports_grouped_query_attention(query: Tensor, mask: Tensor | None) -> bool:
-    """Return whether torch's fused attention supports grouped-query attention for these inputs."""
-    return not query.is_cuda or (mask is None and query.dtype.itemsize == 2)
+def has_delta_kernel(device: torch.device, dtype: torch.dtype) -> bool:
+    """Return whether flash-linear-attention's delta rule is available. It needs a GPU and half precision."""
+    return device.type == "cuda" and dtype.itemsize == 2 and DELTA_RULE not in disabled_kernels
+
+
+def supports_grouped_query_attention(query: Tensor) -> bool:
+    """Return whether torch's fused attention supports grouped-query attention for this query.
+
+    On a GPU, only FlashAttention does. torch would otherwise compute and keep all scores.
+    """
+    suits_flash = query.dtype.itemsize == 2 and query.shape[-1] <= MAX_FLASH_HEAD_DIM
+    return suits_flash or not DEVICES[query.device.type].has_fast_kernels
 
 
 def has_float32_product(device: torch.device) -> bool:

@@ -1,8 +1,7 @@
 """Causal attention for sequence packing, in which several sequences are concatenated into one row without padding.
 
 Each token attends only to its own sequence. On a GPU in half precision, one call of a variable-length kernel handles
-the whole row. A GPU without that kernel processes adjacent sequences of equal length as one batch. A CPU uses
-`tiled_attention.py`.
+the whole row. A GPU without that kernel uses `blockwise_attention.py`, and a CPU uses `tiled_attention.py`.
 
 Several sequences may share a prefix, as the completions of a group share their prompt. The prefix is stored once in the
 row, and each of those sequences attends to it. A prefix may itself continue another one, such as a system prompt.
@@ -30,6 +29,8 @@ from torch.nn.attention.varlen import varlen_attn
 from quorum.errors import DataError
 
 from .. import devices
+from .blockwise_attention import ScoreOptions, blockwise_attention
+from .sink_attention import KernelLayout, SinkAttention
 from .tiled_attention import plan_tiles, tiled_attention
 
 PACKED = "quorum_packed"
@@ -70,6 +71,21 @@ def contexts_of(lengths: Sequence[int], continues: Sequence[int]) -> list[NDArra
     return contexts
 
 
+def _with_margins(
+    lengths: Sequence[int], contexts: Sequence[NDArray[np.int64]], device: torch.device, width: int
+) -> tuple[Tensor, Tensor]:
+    """Return the indices of a row in which each sequence follows the last `width` tokens of its prefix.
+
+    A missing token has the index T, which lies behind the row. The second result holds the places of the sequences' own
+    tokens in the new row.
+    """
+    missing = np.full(width, sum(lengths))
+    parts = [np.r_[missing, context][-width - length :] for length, context in zip(lengths, contexts, strict=True)]
+    margins_before = np.repeat(np.arange(1, len(lengths) + 1), lengths)
+    own = np.arange(sum(lengths)) + width * margins_before
+    return torch.from_numpy(np.concatenate(parts)).to(device), torch.from_numpy(own).to(device)
+
+
 class Packing:
     """The layout of the S sequences in a packed row of T tokens.
 
@@ -88,6 +104,8 @@ class Packing:
         """
         contexts = contexts_of(lengths, continues)
         self.lengths = lengths
+        self.parents = continues or (-1,) * len(lengths)
+        """For each sequence, the index of the sequence that it continues, or -1."""
         self.pasts = tuple(len(context) - length for context, length in zip(contexts, lengths, strict=True))
         """For each sequence, the length of the shared prefix (usually a prompt) that precedes it, or 0."""
         positions = [torch.arange(past, past + length) for past, length in zip(self.pasts, lengths, strict=True)]
@@ -108,6 +126,12 @@ class Packing:
         """The largest number of keys of any sequence, including its shared prefix."""
         self.tiles = functools.cache(functools.partial(plan_tiles, lengths, contexts))
         """Returns the row's tiles for a given size of the sliding window."""
+        self.with_margins = functools.cache(functools.partial(_with_margins, lengths, contexts, device))
+        """Returns the indices that put a margin of a given width before each sequence, and those that remove it."""
+
+    @property
+    def kernel_layout(self) -> KernelLayout:
+        return KernelLayout(self.bounds, self.key_bounds, max(self.lengths), self.max_keys)
 
     @property
     def runs(self) -> list[tuple[int, int, int]]:
@@ -188,6 +212,7 @@ def packed_attention(
     scaling: float | None = None,
     sliding_window: int | None = None,
     softcap: float | None = None,
+    s_aux: Tensor | None = None,
     **kwargs: Any,
 ) -> tuple[Tensor, None]:
     """Compute causal attention within each packed sequence. This implements transformers' `AttentionInterface`.
@@ -203,33 +228,43 @@ def packed_attention(
         sliding_window: how many tokens each token attends to, including itself. With None or 0, the configuration
             of `module` decides.
         softcap: if set, each score becomes softcap * tanh(score / softcap).
-        **kwargs: other arguments from the model. Attention sinks and position biases raise a TypeError.
+        s_aux: [heads] the attention sinks, if the model has any.
+        **kwargs: other arguments from the model. A position bias raises a TypeError.
 
     Returns:
         The attention output [1, T, heads, head_dim], and None in place of the attention weights.
     """
     if packing is None:
         raise TypeError("Packed attention needs the `packing` argument. Run the model through learner.model.packed.")
-    unknown = [name for name in ("s_aux", "position_bias") if kwargs.get(name) is not None]
-    if attention_mask is not None or unknown:
-        raise TypeError(
-            "Packed attention does not support attention masks, attention sinks or position biases. Pass "
-            f"attention_mask=None and remove any keyword arguments in this list: {unknown}."
-        )
+    if attention_mask is not None or kwargs.get("position_bias") is not None:
+        raise TypeError("Packed attention does not support attention masks or position biases. Pass None for both.")
     device, window = query.device, sliding_window or _configured_window(module)
     if torch.is_autocast_enabled(device.type):  # The rotary embedding returns float32 tensors even under autocast.
         query, key, value = (states.to(torch.get_autocast_dtype(device.type)) for states in (query, key, value))
     q, k, v = (states.transpose(1, 2) for states in (query, key, value))
+    scale = query.shape[-1] ** -0.5 if scaling is None else scaling
     if not devices.DEVICES[device.type].has_fast_kernels:
-        return tiled_attention(packing.tiles(window), q, k, v, scaling, softcap), None
+        return tiled_attention(packing.tiles(window), q, k, v, scale, softcap, s_aux), None
     if packing.keys is not None:
         k, v = packing.keys.of_row(k), packing.keys.of_row(v)
-    if devices.has_varlen_kernel(device, query.dtype) and softcap is None and query.shape[-1] <= 256:
-        return choose_kernel(packing, q, v, window)(packing, q, k, v, scaling, window), None
+    suits_kernel = softcap is None and query.shape[-1] <= devices.MAX_FLASH_HEAD_DIM
+    if not suits_kernel or not devices.has_varlen_kernel(device, query.dtype):
+        return _attention_by_runs(packing, q, k, v, s_aux, ScoreOptions(scale, window, softcap)), None
+    if s_aux is not None:
+        rows = [states.squeeze(0) for states in (q, k, v)]
+        return SinkAttention.apply(*rows, s_aux, packing.kernel_layout, scale, _window_size(window)).unsqueeze(0), None
+    return choose_kernel(packing, q, v, window)(packing, q, k, v, scaling, window), None
+
+
+def _attention_by_runs(
+    packing: Packing, query: Tensor, key: Tensor, value: Tensor, sinks: Tensor | None, options: ScoreOptions
+) -> Tensor:
+    """Compute attention [1, T, heads, head_dim] with one batch for each of `packing.runs`."""
+    counts = [count for count, _, _ in packing.runs]
     sizes = [count * length for count, length, _ in packing.runs]
-    seen_sizes = [count * (past + length) for count, length, past in packing.runs]
-    parts = zip(packing.runs, q.split(sizes, 1), k.split(seen_sizes, 1), v.split(seen_sizes, 1), strict=True)
-    return torch.cat([_equal_lengths(*part, scaling, window, softcap) for part in parts], dim=1), None
+    key_sizes = [count * (past + length) for count, length, past in packing.runs]
+    runs = zip(counts, query.split(sizes, 1), key.split(key_sizes, 1), value.split(key_sizes, 1), strict=True)
+    return torch.cat([blockwise_attention(*run, sinks, options) for run in runs], dim=1)
 
 
 def _configured_window(layer: nn.Module) -> int:
@@ -265,45 +300,13 @@ def variable_length_attention(
     aligns the causal mask with the last keys, so every query attends to the whole prefix.
     """
     rows = [states.squeeze(0) for states in (query, key, value)]
-    options = {"scale": scaling, "window_size": (window - 1, 0) if window else (-1, 0)}
-    sizes = max(packing.lengths), packing.max_keys
-    return varlen_attn(*rows, packing.bounds, packing.key_bounds, *sizes, enable_gqa=True, **options).unsqueeze(0)
+    options = {"scale": scaling, "window_size": _window_size(window), "enable_gqa": True}
+    return varlen_attn(*rows, *packing.kernel_layout, **options).unsqueeze(0)
 
 
-def _equal_lengths(
-    run: tuple[int, int, int],
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    scaling: float | None,
-    window: int,
-    softcap: float | None,
-) -> Tensor:
-    """Compute attention for adjacent sequences that all have the same length and the same prefix length.
-
-    `run` is (number of sequences, sequence length, prefix length). `query` and the result have the shape [1, tokens,
-    heads, head_dim]. `key` and `value` have more tokens if there is a prefix, because they include a copy of the prefix
-    for each sequence.
-    """
-    count, length, past = run
-    q, k, v = (states.squeeze(0).unflatten(0, (count, -1)).transpose(1, 2) for states in (query, key, value))
-    mask: Tensor | None = None
-    seen = past + length
-    if softcap is not None or past or 0 < window < seen:
-        mask = torch.ones(length, seen, dtype=torch.bool, device=query.device).tril(past)
-        if 0 < window < seen:
-            mask = mask.triu(past + 1 - window)
-    if mask is None or softcap is None:
-        if not devices.supports_grouped_query_attention(q, mask):
-            k, v = (states.repeat_interleave(q.shape[1] // k.shape[1], dim=1) for states in (k, v))
-        options = {"scale": scaling, "enable_gqa": q.shape[1] != k.shape[1]}
-        out = F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None, **options)
-    else:
-        k, v = (states.repeat_interleave(q.shape[1] // k.shape[1], dim=1) for states in (k, v))
-        scores = q @ k.transpose(-1, -2) * (q.shape[-1] ** -0.5 if scaling is None else scaling)
-        scores = (softcap * torch.tanh(scores / softcap)).masked_fill(~mask, float("-inf"))
-        out = scores.float().softmax(-1).to(v.dtype) @ v
-    return out.transpose(1, 2).reshape(1, count * length, *out.shape[1::2])
+def _window_size(window: int) -> tuple[int, int]:
+    """Return how many earlier and later tokens a query sees, in the terms of the variable-length kernel."""
+    return (window - 1, 0) if window else (-1, 0)
 
 
 # ---- Sequence parallelism (DeepSpeed-Ulysses, arXiv 2309.14509): each packed row is split across adjacent ranks.
@@ -392,14 +395,20 @@ def enable_sequence_parallel(model: Any) -> None:
             "learner.sequence_parallel_size to 1."
         )
     size, config = _groups.size, model.config.get_text_config()
-    heads = config.num_attention_heads
-    key_heads = getattr(config, "num_key_value_heads", None) or heads
-    if heads % size or (key_heads % size and size % key_heads):
+    if not KINDS.issuperset(getattr(config, "layer_types", None) or ()):
         raise DataError(
-            f"learner.sequence_parallel_size {size} does not fit the model's {heads} attention heads and {key_heads} "
-            "key-value heads. Choose a size that divides the number of attention heads, and that divides or is a "
-            "multiple of the number of key-value heads."
+            f"{type(model).__name__} has recurrent layers, which cannot split a sequence across ranks. Set "
+            "learner.sequence_parallel_size to 1."
         )
+    for layer in config.per_layer_config:
+        heads = layer.num_attention_heads
+        key_heads = getattr(layer, "num_key_value_heads", None) or heads
+        if heads % size or (key_heads % size and size % key_heads):
+            raise DataError(
+                f"learner.sequence_parallel_size {size} does not fit the model's {heads} attention heads and "
+                f"{key_heads} key-value heads. Choose a size that divides the number of attention heads, and that "
+                "divides or is a multiple of the number of key-value heads."
+            )
     model.set_attn_implementation(ULYSSES)
 
 
@@ -419,6 +428,8 @@ def sequence_parallel_attention(
     counts = [states.shape[2] for states in by_rank]
     own_heads = _AllToAll.apply(torch.cat(by_rank, dim=2)).flatten(0, 1)  # [T, heads of this rank, head_dim]
     q, k, v = (states.transpose(0, 1).unsqueeze(0) for states in own_heads.split(counts, dim=1))
+    if (sinks := kwargs.get("s_aux")) is not None:
+        kwargs["s_aux"] = sinks.chunk(size)[_groups.rank]
     out, _ = packed_attention(module, q, k, v, attention_mask, **kwargs)
     own_tokens = _AllToAll.apply(out.squeeze(0).unflatten(0, (size, -1)))  # [size, T / size, heads of each, head_dim]
     return own_tokens.transpose(0, 1).flatten(1, 2).unsqueeze(0), None

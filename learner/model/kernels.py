@@ -22,11 +22,12 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import first_line
 
 from .. import devices, memory
-from ..devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
+from ..devices import COMPILED_HEAD, DELTA_RULE, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
 from . import attention
 from .attention import AttentionShape, Packing
 from .head import FusedHead, compile_rowwise, logit_gradient, token_statistics
 from .kernel_checks import ModelCheck, check_attention, check_head
+from .linear_attention import has_delta_rule
 from .norms import use_fast_norms
 from .policy import Policy
 
@@ -36,8 +37,6 @@ FLASH_ATTENTION_4 = "vllm.vllm_flash_attn.cute.interface"
 """The module of the FlashAttention 4 that vLLM's GPU package includes."""
 FLASH_ATTENTION_4_GPUS = (9, 10)
 """The major compute capabilities on which FlashAttention 4 can be used: Hopper, and Blackwell for data centers."""
-MAX_HEAD_DIM = 256
-"""The largest head dimension that the variable-length kernel supports."""
 _ALL_KERNELS = "its GPU kernels"
 
 
@@ -54,11 +53,12 @@ def select_kernels(policy: Policy, config: RunConfig, device: str) -> None:
     checks: list[ModelCheck] = []
     is_safe = "learner" in config.safe_parts
     if is_safe or not _passes(_ALL_KERNELS, device, lambda: checks.append(ModelCheck(policy, device))):
-        devices.disabled_kernels.update((VARLEN_ATTENTION, FLOAT32_LOGITS))
+        devices.disabled_kernels.update(devices.ON_BY_DEFAULT)
         return
     wanted = {
         VARLEN_ATTENTION: bool(attention_shapes(policy)),
         FLOAT32_LOGITS: policy.compute_dtype == torch.bfloat16,
+        DELTA_RULE: policy.compute_dtype == torch.bfloat16 and has_delta_rule(policy.model),
         LIGER: config.learner.fused_kernels,
     }
     used = [name for name in wanted if wanted[name] and _passes(name, device, functools.partial(checks[0], name))]
@@ -131,7 +131,7 @@ def attention_shapes(policy: Policy) -> list[AttentionShape]:
         key_heads = getattr(layer, "num_key_value_heads", None) or heads
         head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // heads
         windows = (False, True) if getattr(layer, "sliding_window", None) else (False,)
-        if head_dim <= MAX_HEAD_DIM:
+        if head_dim <= devices.MAX_FLASH_HEAD_DIM:
             shapes |= {AttentionShape(heads // ranks, max(1, key_heads // ranks), head_dim, one) for one in windows}
     return sorted(shapes)
 

@@ -31,6 +31,7 @@ from .attention import (
     packed_attention,
     sequence_parallel_attention,
 )
+from .linear_attention import PACKED_FAMILIES, replace_delta_rule
 
 # ---- Running a Hugging Face model on a packed row, for any attention implementation.
 #
@@ -152,6 +153,7 @@ def choose_attention(model: Any) -> None:
     Call this before wrapping the model in ZeRO. If the model does not support packed attention, it falls back to SDPA
     or eager attention on padded batches.
     """
+    replace_delta_rule(model)
     if model.config._attn_implementation == PACKED or not model._can_set_attn_implementation():
         return
     device = next(model.parameters()).device
@@ -199,8 +201,9 @@ def _expected_states(model: Any, tokens: Tensor) -> Tensor:
 
 
 def _matches_expected(model: Any, name: str, tokens: Tensor, expected: Tensor) -> bool:
-    kinds = getattr(model.config.get_text_config(), "layer_types", None) or ()
-    if name == PACKED and not KINDS.issuperset(kinds):
+    config = model.config.get_text_config()
+    has_known_layers = KINDS.issuperset(getattr(config, "layer_types", None) or ())
+    if name == PACKED and not has_known_layers and config.model_type not in PACKED_FAMILIES:
         return False  # Other layer types restrict attention in long sequences, which the short probe cannot test.
     try:
         model.set_attn_implementation(name)

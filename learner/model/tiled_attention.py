@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..devices import has_bfloat16_products
+from .sink_attention import sink_gradient
 
 KEPT_KEYS = 5
 """A tile keeps its probabilities for the backward pass if it has at most KEPT_KEYS * head_dim keys.
@@ -86,11 +87,16 @@ def _pieces(
 
 
 def tiled_attention(
-    tiles: Sequence[Tile], query: Tensor, key: Tensor, value: Tensor, scaling: float | None, softcap: float | None
+    tiles: Sequence[Tile],
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    scale: float,
+    softcap: float | None,
+    sinks: Tensor | None,
 ) -> Tensor:
-    """Compute the attention of a packed row. All tensors and the result have the shape [1, T, heads, head_dim]."""
-    scale = query.shape[-1] ** -0.5 if scaling is None else scaling
-    output: Tensor = _TiledAttention.apply(query, key, value, tiles, scale, softcap)
+    """Compute the attention of a packed row. The states and the result have the shape [1, T, heads, head_dim]."""
+    output: Tensor = _TiledAttention.apply(query, key, value, sinks, tiles, scale, softcap)
     return output
 
 
@@ -104,15 +110,25 @@ def _rows(states: Tensor, dtype: torch.dtype) -> Tensor:
     return states.to(dtype, memory_format=torch.contiguous_format, copy=True).flatten(1, 2)
 
 
-def _probabilities(tile: Tile, q: Tensor, scaled_keys: Tensor, softcap: float | None) -> tuple[Tensor, Tensor | None]:
-    """Return a tile's float32 attention probabilities, and the derivative of the soft cap if there is one."""
+def _scores(tile: Tile, q: Tensor, scaled_keys: Tensor, softcap: float | None) -> tuple[Tensor, Tensor | None]:
+    """Return a tile's masked float32 scores, and the derivative of the soft cap if there is one."""
     scores, slopes = _rows(q[:, tile.queries], torch.float32) @ scaled_keys.index_select(1, tile.keys).mT, None
     if softcap is not None:
         capped = torch.tanh(scores / softcap)
         scores, slopes = softcap * capped, 1 - capped.square()
     count, _, num_masked = tile.mask.shape
     scores.unflatten(1, (count, -1))[..., len(tile.keys) - num_masked :].add_(tile.mask)
-    return scores.softmax(-1), slopes
+    return scores, slopes
+
+
+def _probabilities(scores: Tensor, sinks: Tensor | None) -> tuple[Tensor, Tensor | None]:
+    """Return the probabilities of the keys, and those [key_heads, tokens, heads per key head] of any sinks."""
+    if sinks is None:
+        return scores.softmax(-1), None
+    grouped = sinks.view(len(scores), 1, -1)
+    log_keys = scores.logsumexp(-1).unflatten(1, (-1, grouped.shape[2]))
+    log_total = torch.logaddexp(log_keys, grouped.float())
+    return (scores - log_total.flatten(1).unsqueeze(-1)).exp_(), (grouped - log_total).exp()
 
 
 class _TiledAttention(torch.autograd.Function):
@@ -121,32 +137,46 @@ class _TiledAttention(torch.autograd.Function):
     @staticmethod
     @torch.autocast("cpu", enabled=False)
     def forward(
-        ctx: Any, query: Tensor, key: Tensor, value: Tensor, tiles: Sequence[Tile], scale: float, softcap: float | None
+        ctx: Any,
+        query: Tensor,
+        key: Tensor,
+        value: Tensor,
+        sinks: Tensor | None,
+        tiles: Sequence[Tile],
+        scale: float,
+        softcap: float | None,
     ) -> Tensor:
         dtype = query.dtype if has_bfloat16_products() else torch.float32
         output = query.new_empty(*query.shape[:3], value.shape[3])
         q, k, v, out = (_by_key_head(one, key.shape[2]) for one in (query, key, value, output))
         scaled_keys, v, kept = _rows(k, torch.float32).mul_(scale), _rows(v, dtype), []
+        tile_shares = []
         for tile in tiles:
-            weights = _probabilities(tile, q, scaled_keys, softcap)[0].to(dtype)
+            weights, shares = _probabilities(_scores(tile, q, scaled_keys, softcap)[0], sinks)
+            weights = weights.to(dtype)
+            tile_shares.append(shares)
             out[:, tile.queries] = (weights @ v.index_select(1, tile.keys)).unflatten(1, (len(tile.mask), -1))
             is_kept = dtype == query.dtype and softcap is None and len(tile.keys) <= KEPT_KEYS * key.shape[3]
             kept.append(weights if is_kept else None)
-        ctx.save_for_backward(query, key, value, *kept)
+        for_sinks = (None, None, None) if sinks is None else (sinks, torch.cat(tile_shares, 1), output)
+        ctx.save_for_backward(query, key, value, *for_sinks, *kept)
         ctx.options = tiles, scale, softcap, dtype
         return output
 
     @staticmethod
     @torch.autocast("cpu", enabled=False)
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        query, key, value, *kept = ctx.saved_tensors
+        query, key, value, sinks, sink_shares, output, *kept = ctx.saved_tensors
         tiles, scale, softcap, dtype = ctx.options
         query_grad, key_heads = torch.empty_like(query), key.shape[2]
         q, k, v, out_grad, q_grad = (_by_key_head(one, key_heads) for one in (query, key, value, gradient, query_grad))
         scaled_keys, k, v = _rows(k, torch.float32).mul_(scale), _rows(k, dtype), _rows(v, dtype)
         k_grad, v_grad = (torch.zeros_like(one, dtype=torch.float32) for one in (k, v))
         for tile, known in zip(tiles, kept, strict=True):
-            weights, slopes = _probabilities(tile, q, scaled_keys, softcap) if known is None else (known, None)
+            weights, slopes = known, None
+            if known is None:
+                weights, slopes = _scores(tile, q, scaled_keys, softcap)
+                weights, _ = _probabilities(weights, sinks)
             weights, upstream = weights.to(dtype), _rows(out_grad[:, tile.queries], dtype)
             score_grad = torch._softmax_backward_data(upstream @ v.index_select(1, tile.keys).mT, weights, -1, dtype)
             if slopes is not None:
@@ -155,4 +185,7 @@ class _TiledAttention(torch.autograd.Function):
             k_grad.index_add_(1, tile.keys, (score_grad.mT @ _rows(q[:, tile.queries], dtype)).float())
             v_grad.index_add_(1, tile.keys, (weights.mT @ upstream).float())
         key_grad, value_grad = (one.transpose(0, 1)[None].to(key.dtype) for one in (k_grad.mul_(scale), v_grad))
-        return query_grad.mul_(scale), key_grad, value_grad, None, None, None
+        sink_grad = None
+        if sinks is not None:
+            sink_grad = sink_gradient(sink_shares.transpose(0, 1).flatten(1), output[0], gradient[0])
+        return query_grad.mul_(scale), key_grad, value_grad, sink_grad, None, None, None

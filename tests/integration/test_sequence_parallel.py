@@ -7,7 +7,9 @@ import pytest
 torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from tests.support.integration.learner_batches import distance, read_weights  # noqa: E402
+from tests.support.families import SPECIAL_FAMILIES, save_family  # noqa: E402
+from tests.support.integration.learner_batches import batches, distance, read_weights  # noqa: E402
+from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(240)]
 
@@ -38,3 +40,16 @@ def test_sequence_parallel_ranks_match_a_single_rank(model, trained, num_ranks, 
         assert found.loss == pytest.approx(wanted.loss, abs=1e-5)
         assert found.grad_norm == pytest.approx(wanted.grad_norm, rel=1e-4)
         assert dict(found.sums) == pytest.approx(dict(wanted.sums), rel=1e-3, abs=1e-3)
+
+
+@pytest.mark.parametrize("family", ["gpt_oss", "gemma4_text"])
+def test_sinks_and_unequal_heads_are_divided_among_the_ranks(tmp_path, family):
+    base = tmp_path / "base"
+    save_family(family, base, **SPECIAL_FAMILIES[family], vocab_size=96)
+    weights, norms = [], []
+    for size in (2, 1):
+        with Ranks(make_config(base, num_ranks=size, zero_stage=2, sequence_parallel_size=size)) as ranks:
+            norms.append([ranks.step(batch).grad_norm for batch in batches(2)])
+            weights.append(ranks.weights(tmp_path / f"size-{size}"))
+    assert norms[0] == pytest.approx(norms[1], rel=1e-4)
+    assert distance(*weights, read_weights(base)) <= 1e-3

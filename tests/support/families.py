@@ -63,6 +63,15 @@ SPECIAL_FAMILIES: dict[str, dict[str, Any]] = {
     "cohere2": {**_MIXED_WINDOWS, "logit_scale": 0.5},
     "qwen2_moe": {**_MIXED_WINDOWS, **_EXPERTS, "use_sliding_window": True, "num_experts": 4},
     "gemma2": {**_MIXED_WINDOWS, "head_dim": 32, "attn_logit_softcapping": 1.0, "final_logit_softcapping": 2.0},
+    "gemma4_text": {
+        **_MIXED_WINDOWS,
+        "head_dim": 32,
+        "global_head_dim": 512,
+        "num_global_key_value_heads": 1,
+        "attention_k_eq_v": True,
+        "hidden_size_per_layer_input": 0,
+        "final_logit_softcapping": 30.0,
+    },
     "llama4_text": {
         "head_dim": 32,
         "intermediate_size_mlp": 96,

@@ -9,7 +9,7 @@ import torch
 
 from quorum.learner import devices
 from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION
-from quorum.learner.model import attention, kernels
+from quorum.learner.model import attention, kernels, sink_attention
 
 KERNELS = (VARLEN_ATTENTION, FLOAT32_LOGITS, LIGER, COMPILED_HEAD, FLASH_ATTENTION)
 FAULTS = ("raises", "raises at the second length", "wrong values", "wrong gradient")
@@ -58,6 +58,8 @@ def install(patch, faults):
     patch.setattr(devices, "float32_product", faulty(devices.float32_product, faults.get(FLOAT32_LOGITS)))
     patch.setattr(attention, "FASTER_KERNELS", {})
     patch.setattr(attention, "varlen_attn", faulty(variable_lengths_by_hand, faults.get(VARLEN_ATTENTION)))
+    patch.setattr(sink_attention, "varlen_attn", with_log_totals_by_hand)
+    patch.setattr(sink_attention, "varlen_backward", backward_by_hand)
     patch.setattr(kernels, "compile_rowwise", compile_rowwise)
     patch.setattr(torch.cuda, "get_device_capability", lambda: (9, 0))
     patch.setitem(sys.modules, kernels.FLASH_ATTENTION_4, types.SimpleNamespace(flash_attn_varlen_func=flash_attention))
@@ -74,3 +76,38 @@ def variable_lengths_by_hand(query, key, value, cu_q, cu_k, max_q, max_k, *, sca
         out = torch.nn.functional.scaled_dot_product_attention(*states, mask, scale=scale, enable_gqa=enable_gqa)
         made.append(out.transpose(0, 1))
     return torch.cat(made)
+
+
+def _scores_by_hand(query, key, layout, scale, window_size):
+    """Return the float32 scores [heads, queries, keys] of a packed row, with -inf for the keys that are not seen."""
+    query_sequences, key_sequences = (torch.repeat_interleave(bounds.diff()) for bounds in layout[:2])
+    own_keys = torch.arange(len(query)) + (layout[1] - layout[0])[query_sequences + 1]
+    distances = own_keys[:, None] - torch.arange(len(key))
+    reach = window_size[0] if window_size[0] >= 0 else len(key)
+    is_seen = (query_sequences[:, None] == key_sequences) & (distances >= 0) & (distances <= reach)
+    scores = scale * torch.einsum("qhd,khd->hqk", query.float(), _for_each_head(key, query))
+    return scores.masked_fill(~is_seen, float("-inf"))
+
+
+def _for_each_head(states, query):
+    return states.float().repeat_interleave(query.shape[1] // states.shape[1], 1)
+
+
+def with_log_totals_by_hand(query, key, value, *layout, scale, window_size, enable_gqa, return_aux):
+    """Emulate torch's variable-length kernel when it also returns the logs [heads, tokens] of the denominators."""
+    assert return_aux.lse
+    options = {"scale": scale, "window_size": window_size, "enable_gqa": enable_gqa}
+    output = variable_lengths_by_hand(query, key, value, *layout, **options)
+    return output, _scores_by_hand(query, key, layout, scale, window_size).logsumexp(-1)
+
+
+def backward_by_hand(gradient, query, key, value, output, log_total, layout, scale, window_size):
+    """Emulate FlashAttention's backward pass, which trusts the given output and denominators."""
+    weights = (_scores_by_hand(query, key, layout, scale, window_size) - log_total[..., None]).exp()
+    gradient = gradient.float()
+    weight_grad = torch.einsum("qhd,khd->hqk", gradient, _for_each_head(value, query))
+    score_grad = scale * weights * (weight_grad - (gradient * output).sum(-1).T[..., None])
+    query_grad = torch.einsum("hqk,khd->qhd", score_grad, _for_each_head(key, query))
+    key_grad = torch.einsum("hqk,qhd->khd", score_grad, query.float())
+    value_grad = torch.einsum("hqk,qhd->khd", weights, gradient)
+    return query_grad, *(one.unflatten(1, (key.shape[1], -1)).sum(2) for one in (key_grad, value_grad))

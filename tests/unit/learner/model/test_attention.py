@@ -1,6 +1,7 @@
 """Tests that packed attention matches running each sequence separately, in both outputs and gradients."""
 
 import copy
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
@@ -12,6 +13,7 @@ transformers = pytest.importorskip("transformers")
 from quorum.learner.devices import DEVICES  # noqa: E402
 from quorum.learner.model.attention import PACKED, Packing, packed_attention, variable_length_attention  # noqa: E402
 from quorum.learner.model.packed import choose_attention, run_model  # noqa: E402
+from tests.support.learner import fast_kernels  # noqa: E402
 from tests.support.learner.fast_kernels import variable_lengths_by_hand  # noqa: E402
 
 SHAPE = {
@@ -31,8 +33,16 @@ CONFIGS = {
     "mistral": transformers.MistralConfig(**SHAPE, sliding_window=3),
     "gemma2": transformers.Gemma2Config(**SHAPE, head_dim=8, sliding_window=4, attn_logit_softcapping=0.5),
     "gemma3": transformers.Gemma3TextConfig(**SHAPE, head_dim=8, sliding_window=5),
-}
-PADDED = {
+    "gemma4": transformers.Gemma4TextConfig(
+        **SHAPE,
+        head_dim=8,
+        global_head_dim=512,
+        num_global_key_value_heads=1,
+        attention_k_eq_v=True,
+        hidden_size_per_layer_input=0,
+        sliding_window=5,
+        layer_types=["sliding_attention", "full_attention"],
+    ),
     "sinks": transformers.GptOssConfig(
         **SHAPE, head_dim=8, num_local_experts=2, num_experts_per_tok=1, sliding_window=4
     ),
@@ -50,6 +60,11 @@ PADDED = {
         layer_types=["linear_attention", "full_attention"],
     ),
 }
+PADDED = {
+    "chunks": transformers.Llama4TextConfig(
+        **SHAPE, head_dim=8, intermediate_size_mlp=16, num_local_experts=2, attention_chunk_size=4
+    ),
+}
 LENGTHS = (9, 6, 6, 6, 2, 1)
 
 
@@ -57,6 +72,11 @@ def make(config):
     """Return a model with the attention that `choose_attention` selects, and a copy with eager attention."""
     torch.manual_seed(0)
     model = transformers.AutoModelForCausalLM.from_config(copy.deepcopy(config)).float()
+    if model.base_model is model:  # Llama 4 gives a wrong name for its decoder.
+        model.base_model_prefix = "model"
+    if config.model_type == "gemma4_text":  # It does not scale its scores, so they would be huge with unit norms.
+        for layer in model.model.layers:
+            layer.self_attn.k_norm.weight.data *= layer.self_attn.head_dim**-0.5
     alone = copy.deepcopy(model)
     alone.set_attn_implementation("eager")
     choose_attention(model)
@@ -97,7 +117,7 @@ def test_packed_matches_unpacked_in_outputs_and_gradients(name):
 
 
 @pytest.mark.parametrize("use_reentrant", [False, True])
-@pytest.mark.parametrize("name", ["qwen2", "gemma2"])
+@pytest.mark.parametrize("name", ["qwen2", "gemma2", "sinks", "linear_attention"])
 def test_packed_matches_unpacked_with_activation_checkpointing(name, use_reentrant):
     model, alone = make(CONFIGS[name])
     model.train()
@@ -129,10 +149,11 @@ def test_a_completion_sees_its_prompt_and_no_other_completion():
     assert (reach[0].abs().sum(-1) > 0).tolist() == [True, True, True, False, False, True, True]
 
 
-@pytest.mark.parametrize("name", ["llama", "mistral", "gemma2"])
+@pytest.mark.parametrize("name", ["llama", "mistral", "gemma2", "gemma4", "sinks"])
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_nested_prefixes_of_several_tiles_match_unpacked(monkeypatch, name, device):
-    """In float32, the GPU's code uses the per-length fallback."""
+    """In float32, the GPU's code uses the blockwise fallback."""
+    monkeypatch.setattr("quorum.learner.model.blockwise_attention.MAX_BLOCK_QUERIES", 48)
     monkeypatch.setitem(DEVICES, "cpu", DEVICES[device])
     check(*make(CONFIGS[name]), (130, 64, 3, 65, 1, 2, 2), (-1, 0, 0, 1, 1, 2, 2))
 
@@ -151,9 +172,32 @@ def test_variable_length_kernel_matches_tiled_attention(monkeypatch, window, con
     torch.testing.assert_close(variable_length_attention(packing, query, *seen, None, window), wanted)
 
 
+@pytest.mark.parametrize("window", [0, 3])
+@pytest.mark.parametrize("path", ["tiles", "recomputed tiles", "blocks", "kernel"])
+def test_sinks_get_the_gradient_of_transformers_attention(monkeypatch, path, window):
+    from transformers.models.gpt_oss.modeling_gpt_oss import eager_attention_forward
+
+    if path == "recomputed tiles":
+        monkeypatch.setattr("quorum.learner.model.tiled_attention.KEPT_KEYS", 0)
+    if path in ("blocks", "kernel"):
+        fast_kernels.install(monkeypatch, {})
+        monkeypatch.setattr("quorum.learner.devices.has_varlen_kernel", lambda *_: path == "kernel")
+    torch.manual_seed(0)
+    states = [torch.randn(1, heads, 70, 8, requires_grad=True) for heads in (6, 2, 2)]
+    sinks, upstream = torch.randn(6, requires_grad=True), torch.randn(1, 70, 6, 8)
+    is_seen = torch.ones(70, 70).tril().triu(1 - (window or 70))
+    layer = SimpleNamespace(sinks=sinks, num_key_value_groups=3, training=False)
+    wanted, _ = eager_attention_forward(layer, *states, is_seen.log(), scaling=0.3)
+    packing = Packing((50, 20), torch.device("cpu"), (-1, 0))
+    found, _ = packed_attention(layer, *states, None, packing=packing, scaling=0.3, sliding_window=window, s_aux=sinks)
+    assert relative(found, wanted) <= 1e-5
+    gradients = [torch.autograd.grad(output, [*states, sinks], upstream) for output in (found, wanted)]
+    assert max(map(relative, *gradients)) <= 1e-5
+
+
 def test_a_model_that_cannot_be_packed_is_padded_with_a_warning(caplog):
-    model, _ = make(PADDED["sinks"])
-    assert model.config._attn_implementation == "eager"
+    model, _ = make(PADDED["chunks"])
+    assert model.config._attn_implementation == "sdpa"
     assert "does not support packed attention" in caplog.text
 
 

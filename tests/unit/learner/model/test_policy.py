@@ -173,10 +173,8 @@ def test_recurrent_state_does_not_pass_from_one_sequence_to_the_next(tmp_path):
     model = load_policy_model(ModelSection(path=str(save_qwen3_5(tmp_path))), torch.float32)
     policy = Policy(model, temperature=1.0)
     logprobs, _ = policy(*BATCH)
-    assert not policy.shares_prompts(torch.device("cpu"))
+    assert model.config._attn_implementation == PACKED
     torch.testing.assert_close(logprobs, reference(model)[0], rtol=1e-5, atol=1e-6)
-    model.set_attn_implementation(PACKED)  # This separates the sequences only in the attention layer.
-    assert abs(policy(*BATCH)[0][-1] - logprobs[-1]) > 1e-3
 
 
 def test_prompt_sharing_requires_packed_attention():
