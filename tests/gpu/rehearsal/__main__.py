@@ -43,8 +43,8 @@ TOKENS, COMPLETIONS = 1600, 10
 Each rank trains on one prompt per update. These sizes make that prompt's completions fill one micro-batch.
 """
 GIB = 2**30
-ENGINES, KERNELS, LIGER = "engines", "kernels", "liger"
-PARTS = [ENGINES, *BACKENDS, KERNELS, LIGER, *LEARNERS]
+ENGINES, KERNELS, LIGER, DELTA_RULE = "engines", "kernels", "liger", "delta-rule"
+PARTS = [ENGINES, *BACKENDS, KERNELS, LIGER, DELTA_RULE, *LEARNERS]
 MAX_PLANNER_ERROR = 0.03
 """The largest accepted relative difference between the planner's FLOPs and the counted ones."""
 PART_SECONDS = 1800
@@ -196,7 +196,7 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
     """Run one GPU simulation in a child process, and send its result through `pipe`.
 
     `name` is in `LEARNERS` or `BACKENDS`, `ENGINES` to check vLLM's configuration, `KERNELS` to compile the fused
-    kernels, or `LIGER` to run Liger's kernels. Each needs a separate process, because it patches libraries.
+    kernels, or `LIGER` or `DELTA_RULE` to interpret those. Each needs a separate process, because it patches libraries.
     """
     if name in BACKENDS:
         from tests.gpu.rehearsal.backends import check_backends
@@ -211,6 +211,11 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
         from tests.gpu.rehearsal.liger import check_liger
 
         pipe.send(check_liger())
+    elif name == DELTA_RULE:
+        os.environ.update(TRITON_INTERPRET="1", TORCHDYNAMO_DISABLE="1")
+        from tests.gpu.rehearsal.delta_rule import check_delta_rule
+
+        pipe.send(check_delta_rule())
     else:
         pipe.send(engines() if name == ENGINES else update(LEARNERS[name], overrides))
 

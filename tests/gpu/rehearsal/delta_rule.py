@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -59,12 +58,11 @@ def _interpreted() -> Iterator[None]:
     def is_enabled(device: torch.device, dtype: torch.dtype) -> bool:
         return devices.DELTA_RULE not in devices.disabled_kernels
 
-    import fla.ops.gated_delta_rule  # noqa: F401
+    def loop_indices(*bounds: int) -> Iterator[int]:
+        return map(_LoopIndex, range(*bounds))
 
-    for name, module in list(sys.modules.items()):
-        if name.startswith("fla.ops.common.chunk_delta_h"):
-            module.range = lambda *bounds: map(_LoopIndex, range(*bounds))
     with (
+        mock.patch("fla.ops.common.chunk_delta_h.range", loop_indices, create=True),
         mock.patch.object(Autotuner, "run", run_without_tuning),
         mock.patch.object(devices, "has_delta_kernel", is_enabled),
         mock.patch.object(kernel_checks, "CHECKED_LENGTHS", LENGTHS),
