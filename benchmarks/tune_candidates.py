@@ -26,8 +26,8 @@ from quorum.orchestration.planning.fit_suggestions import (
     Hardware,
     memory_shortfalls,
 )
-from quorum.orchestration.planning.gpu_budget import kv_bytes_per_token
-from quorum.orchestration.planning.memory import FLOAT, GIB, HALF
+from quorum.orchestration.planning.kv_cache import KvCache
+from quorum.orchestration.planning.memory import GIB
 from quorum.orchestration.planning.shape import ModelShape, find_device
 from quorum.utils.machine import memory_bytes
 
@@ -188,9 +188,8 @@ class SearchSpace:
         if faster:
             yield [{ENGINE_OPTIONS: {**options, **faster}}]
         if self.plan.device == "cpu" and rollout.uses_vllm:
-            width = FLOAT if rollout.dtype == "float32" else HALF
             tokens = running * (self.longest_prompt + rollout.max_completion_tokens)
-            needed = tokens * kv_bytes_per_token(self.shape, rollout.tensor_parallel_size, width) / GIB
+            needed = tokens * KvCache.of(config, self.shape.mixers).bytes_per_token / GIB
             sizes = _halvings(needed, config.cluster.kv_cache_gib)
             yield [{"cluster.kv_cache_gib": float(math.ceil(size))} for size in sizes]
 

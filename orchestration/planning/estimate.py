@@ -35,10 +35,10 @@ from .fit_suggestions import (
 from .gpu_budget import (
     SamplerMemory,
     host_bytes_per_node,
-    kv_bytes_per_token,
     offloaded_bytes,
     sampler_memory,
 )
+from .kv_cache import KvCache
 from .layout import WIDTH, Layout, cheapest_split, layouts, num_gpus, splits
 from .measured_steps import sample_run
 from .memory import FLOAT, HALF, Memory, learner_memory
@@ -167,7 +167,7 @@ def estimate_rates(
     running = max(1, min(sampler.concurrent_mean, -(-asked // rollout.num_started)))
     speedup = FP8_SPEEDUP if _is_fp8(config) else 1.0
     bandwidth, all_reduces = device.bandwidth * DECODE_EFFICIENCY, 2 * shape.layers * (workers > 1)
-    reading = (prompt + mean / 2) * kv_bytes_per_token(shape, workers, width) / bandwidth
+    reading = KvCache.of(config, shape.mixers).sequence_bytes(prompt + mean / 2) / bandwidth
     computing = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_EFFICIENCY)
     sending = all_reduces * 2 * (1 - 1 / workers) * width * shape.hidden / device.link
     gathering = (1 - 1 / workers) * FLOAT * shape.vocabulary / device.link  # Each worker receives all logits.

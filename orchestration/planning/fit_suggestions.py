@@ -117,7 +117,7 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
             f"A sampler has {sampler.memory.bytes_of_part('KV cache') / GB:.1f} GB per GPU for its KV cache beside "
             f"{sampler.memory.bytes_of_part('weights') / GB:.1f} GB of weights, "
             f"but one sequence of {config.max_model_len:,} "
-            f"tokens needs {config.max_model_len * sampler.kv_bytes_per_token / GB:.2f} GB."
+            f"tokens needs {sampler.least_cache_bytes / GB:.2f} GB."
         )
     # A dedicated GPU has one CUDA context and no learner, so a user's limit may reach into the headroom.
     elif beside + requested > (room.usable if is_colocated(config) else room.gpu_bytes):

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from quorum.configs.schema import RunConfig
 from quorum.rollout.engines.vllm_options import DEVICE_DEFAULTS
 
+from .kv_cache import BLOCK_TOKENS, KvCache
 from .memory import FLOAT, HALF, Memory, Part, checkpoint_shard_bytes, learner_memory, offloadable_bytes, transfer_bytes
 from .shape import ModelShape
 
@@ -37,11 +38,8 @@ voting workers and the log writer together.
 """
 SHORT_SEQUENCE_TOKENS = 256
 """An engine accepts no more sequences than its KV cache holds at this length."""
-BLOCK_TOKENS = 16
-"""Tokens in one block of vLLM's KV cache on a GPU.
-
-Every sequence occupies a whole number of blocks, and vLLM reserves one more block for itself.
-"""
+PASSES_IN_FLIGHT = 2
+"""vLLM schedules a forward pass while the previous one runs, and a sliding window holds the tokens of both."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +60,9 @@ class SamplerMemory:
     max_sequences: int
     """The most sequences that the engine runs concurrently, passed as vLLM's `max_num_seqs`."""
     kv_bytes_per_token: float
+    """The mean over the tokens of a sequence of the maximum length."""
+    least_cache_bytes: float
+    """The smallest KV cache with which vLLM starts. It holds one sequence of the maximum length during prefill."""
     cached_tokens: int
     concurrent_full: int
     """The number of sequences of the maximum length that fit in the cache together."""
@@ -70,7 +71,7 @@ class SamplerMemory:
 
     @property
     def fits(self) -> bool:
-        return self.concurrent_full >= 1
+        return self.memory.bytes_of_part("KV cache") >= self.least_cache_bytes
 
     @property
     def wake_bytes(self) -> float:
@@ -81,15 +82,6 @@ class SamplerMemory:
 def is_colocated(config: RunConfig) -> bool:
     """Return whether the run has both samplers and a learner, and they share GPUs."""
     return config.cluster.colocate and config.run.mode == "train"
-
-
-def kv_bytes_per_token(shape: ModelShape, tensor_parallel_size: int, width: int) -> float:
-    """Return the KV cache bytes of one token on one tensor-parallel worker. `width` is the bytes per element.
-
-    Each worker holds at least one KV head, so heads are replicated if the workers outnumber them.
-    """
-    heads = max(1.0, shape.kv_heads / tensor_parallel_size)
-    return 2 * shape.kv_layers * heads * shape.head_dim * width
 
 
 def sampler_memory(
@@ -105,40 +97,40 @@ def sampler_memory(
     """
     rollout, options = config.rollout, {**DEVICE_DEFAULTS["cuda"], **config.rollout.engine.options}
     width, max_sequences = FLOAT if rollout.dtype == "float32" else HALF, int(options["max_num_seqs"])
-    per_token = kv_bytes_per_token(shape, rollout.tensor_parallel_size, width)
-    # vLLM keeps recurrent states in the cache, and enlarges the attention layers' blocks to the size of one state.
-    state_bytes = FLOAT * shape.recurrent_state * shape.layers / rollout.tensor_parallel_size
+    kv, batch_tokens = KvCache.of(config, shape.mixers), int(options["max_num_batched_tokens"])
     logit_bytes = 2 * FLOAT * shape.vocabulary  # Each tensor-parallel worker gathers all logits of a sequence.
-    fixed = _fixed_parts(config, shape, width, int(options["max_num_batched_tokens"]))
+    fixed = _fixed_parts(config, shape, width, batch_tokens)
     model_bytes = sum(part.num_bytes for part in fixed)
     fixed_bytes = model_bytes + max_sequences * logit_bytes
     in_step, at_most = _concurrent_sequences(config, max_sequences)
     training, longest = config.max_training_len + BLOCK_TOKENS, config.max_model_len + BLOCK_TOKENS
-    step_cache = per_token * (max(in_step * training, longest) + BLOCK_TOKENS) + in_step * state_bytes
-    useful_cache = per_token * (at_most * longest + BLOCK_TOKENS)
+    reserved = BLOCK_TOKENS * kv.bytes_per_token
+    least_cache = kv.sequence_bytes(longest, PASSES_IN_FLIGHT * batch_tokens) + reserved
+    step_cache = max(in_step * kv.sequence_bytes(training) + reserved, least_cache)
+    useful_cache = at_most * longest * kv.bytes_per_token + reserved
     own_share, own_cache = options.get("gpu_memory_utilization"), options.get("kv_cache_memory_bytes")
     is_safe = "memory" in config.safe_parts and not own_share and not own_cache
     if is_safe:
-        step_cache = min(step_cache, per_token * SAFE_SEQUENCES * longest)
+        step_cache = min(step_cache, max(SAFE_SEQUENCES * kv.sequence_bytes(longest), least_cache))
     wanted = own_share * device_bytes if own_share and not own_cache else fixed_bytes + (own_cache or step_cache)
     offloads = is_colocated(config) and wanted > share_left(config, shape, device_bytes, offloads=False) * device_bytes
     share = own_share or share_left(config, shape, device_bytes, offloads=offloads)
     if not own_share and not own_cache:
-        share = _with_slack(config, share, (fixed_bytes + per_token * (longest + BLOCK_TOKENS)) / device_bytes)
+        share = _with_slack(config, share, (fixed_bytes + least_cache) / device_bytes)
     beside_training = _share_beside_training(config, shape, device_bytes) if is_safe and is_colocated(config) else 0.0
     sleeps = offloads or wanted > beside_training * device_bytes
     share = share if sleeps else min(share, beside_training)
     if "max_num_seqs" not in rollout.engine.options:
-        short = state_bytes + per_token * min(SHORT_SEQUENCE_TOKENS, longest)
+        short = kv.sequence_bytes(min(SHORT_SEQUENCE_TOKENS, longest))
         held = own_cache / short if own_cache else (share * device_bytes - model_bytes) / (short + logit_bytes)
         max_sequences = max(1, min(max_sequences, int(held)))
         fixed_bytes = model_bytes + max_sequences * logit_bytes
     room = max(0.0, share * device_bytes - fixed_bytes)
-    has_recurrent_layers = shape.kv_layers < shape.layers
-    cache = own_cache or (room if own_share or is_safe or has_recurrent_layers else min(room, useful_cache))
+    cache = own_cache or (room if own_share or is_safe or not kv.is_predictable else min(room, useful_cache))
+    per_token = kv.sequence_bytes(config.max_model_len) / config.max_model_len
 
     def concurrent(tokens: float) -> int:
-        return min(max_sequences, int(cache / (state_bytes + tokens * per_token)))
+        return min(max_sequences, int(cache / kv.sequence_bytes(tokens)))
 
     return SamplerMemory(
         memory=Memory.of([*fixed, Part("logits", max_sequences * logit_bytes), Part("KV cache", cache)]),
@@ -148,6 +140,7 @@ def sampler_memory(
         offloads_learner=offloads,
         sleeps=sleeps,
         kv_bytes_per_token=per_token,
+        least_cache_bytes=kv.sequence_bytes(config.max_model_len, PASSES_IN_FLIGHT * batch_tokens),
         max_sequences=max_sequences,
         cached_tokens=int(cache / per_token),
         concurrent_full=concurrent(config.max_model_len),

@@ -58,8 +58,7 @@ def learner_flops_per_token(
     prompt_share = prompt_runs * prompt / mean
     active = shape.num_active + (expert_cost - 1) * shape.used_experts * shape.num_in_experts
     weights = (2 * active - head) * (1 + prompt_share)
-    # Attention costs 4 FLOPs per query element and preceding token.
-    attention = 4 * shape.layers * shape.query_size * (prompt + mean / 2 + prompt_share * prompt / 2)
+    attention = _attention_flops(shape, prompt + mean / 2) + prompt_share * _attention_flops(shape, prompt / 2)
     body, backward = weights + attention, 1 if section.lora.rank else 2
     num_chunks = math.ceil(num_completions * mean * shape.vocabulary / DEVICES["cuda"].max_logits)
     update = body * (1 + recomputed / shape.layers) + head * (2 - 1 / num_chunks)
@@ -69,6 +68,11 @@ def learner_flops_per_token(
         update += body * (1 + bool(section.gradient_checkpointing)) + 2 * weights + ATTENTION_BACKWARD * attention
         before += body
     return update * section.epochs_per_step + before
+
+
+def _attention_flops(shape: ModelShape, position: float) -> float:
+    """Return the FLOPs of attention for the token at `position`: 4 per query element and token that it attends to."""
+    return sum(4 * count * mixer.query_size * min(position, mixer.window) for mixer, count in shape.mixers)
 
 
 def trained_completions(config: RunConfig) -> int:

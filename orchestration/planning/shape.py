@@ -15,8 +15,7 @@ from quorum.data.model_files import require_hub, require_model_path
 from quorum.errors import ConfigError, DataError
 from quorum.learner.model.lora_targets import LinearLayer, linear_layers, select_layers
 
-KV_CACHE_LAYER_TYPES = ("full_attention", "sliding_attention", "chunked_attention")
-"""The transformers layer types that have a KV cache. Other types, such as linear attention, have a fixed-size state."""
+from .kv_cache import TokenMixer, read_mixers
 
 _EXPERTS = ".experts."
 """A parameter belongs to the experts of a mixture-of-experts model if its name contains this string."""
@@ -38,12 +37,10 @@ class ModelShape:
     """The (name, shape) of every parameter. Tied parameters appear once."""
     linears: tuple[LinearLayer, ...]
     """The layers that can get LoRA adapters."""
-    kv_layers: int
-    """The number of layers with a KV cache. Sliding-window layers are counted as if they cached every token."""
+    mixers: tuple[tuple[TokenMixer, int], ...]
+    """Each kind of attention or recurrence, with its number of layers."""
     used_experts: float = 1.0
     """In a mixture-of-experts model, the fraction of the experts that each token is routed to. Otherwise 1."""
-    recurrent_state: int = 0
-    """The number of elements that one recurrent layer, such as linear attention, keeps for each sequence."""
 
     @cached_property
     def num_parameters(self) -> int:
@@ -194,18 +191,15 @@ def _num_saved_tensors(name: str, shape: tuple[int, ...]) -> int:
 def _used_experts(text: Any) -> float:
     """Return the fraction of experts that each token is routed to. `text` is the language model's configuration."""
     counts = (getattr(text, name, None) for name in ("num_experts", "num_local_experts", "n_routed_experts"))
-    num_experts, used = next(filter(None, counts), None), getattr(text, "num_experts_per_tok", None)
+    num_experts = next(filter(None, counts), None)
+    used = getattr(text, "num_experts_per_tok", None) or getattr(text, "top_k_experts", None)
     return min(1.0, used / num_experts) if num_experts and used else 1.0
 
 
-def _recurrent_state(text: Any) -> int:
-    """Return the size of one layer's state matrices in a Gated DeltaNet or Mamba-2 model, and otherwise 0."""
-    dimensions = (
-        ("linear_num_value_heads", "linear_key_head_dim", "linear_value_head_dim"),
-        ("mamba_n_heads", "mamba_d_head", "mamba_d_state"),
-        ("mamba_num_heads", "mamba_head_dim", "ssm_state_size"),
-    )
-    return max(math.prod(getattr(text, name, None) or 0 for name in names) for names in dimensions)
+def _intermediate_size(layer: Any) -> int:
+    """Return the width of a layer's MLP. If the configuration lists one width per layer, return the largest."""
+    size = getattr(layer, "intermediate_size", None) or 4 * layer.hidden_size
+    return size if isinstance(size, int) else max(size)
 
 
 def build_on_meta_device(config: Any, name: str, *, trust_remote_code: bool = False) -> Any:
@@ -220,9 +214,11 @@ def build_on_meta_device(config: Any, name: str, *, trust_remote_code: bool = Fa
     try:
         with torch.device("meta"):
             return AutoModelForCausalLM.from_config(config, trust_remote_code=trust_remote_code)
-    except (ValueError, KeyError, ImportError) as error:
+    except Exception as error:  # A model's code fails in any way on a field that is missing or has a wrong value.
+        words = " ".join(str(error).split())
         raise DataError(
-            f"{name}: transformers cannot build a causal language model from its configuration: {error}"
+            f"{name}: transformers cannot build a causal language model from its configuration. Check that the "
+            f"model's config.json is complete. transformers reported {type(error).__name__}: {words[:300]}"
         ) from error
 
 
@@ -234,27 +230,27 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
     """
     model = build_on_meta_device(config, name, trust_remote_code=trust_remote_code)
     text = config.get_text_config()
-    heads, hidden = getattr(text, "num_attention_heads", None), getattr(text, "hidden_size", None)
+    layers = list(text.per_layer_config) if getattr(text, "num_hidden_layers", None) else []
+    first = layers[0] if layers else None
+    heads, hidden = getattr(first, "num_attention_heads", None), getattr(first, "hidden_size", None)
     if not heads or not hidden:
         raise DataError(
-            f"Cannot plan {name}: its configuration has no hidden_size or num_attention_heads. Estimating memory and "
-            "speed needs both fields. Check the model's config.json."
+            f"Cannot plan {name}: its configuration lacks num_hidden_layers, hidden_size or num_attention_heads. "
+            "Estimating memory and speed needs all three fields. Check the model's config.json."
         )
-    kinds = getattr(text, "layer_types", None) or ()
     return ModelShape(
         name=name,
         hidden=hidden,
         layers=text.num_hidden_layers,
         heads=heads,
-        kv_heads=getattr(text, "num_key_value_heads", None) or heads,
-        head_dim=getattr(text, "head_dim", None) or hidden // heads,
-        intermediate=getattr(text, "intermediate_size", None) or 4 * hidden,
+        kv_heads=getattr(first, "num_key_value_heads", None) or heads,
+        head_dim=getattr(first, "head_dim", None) or hidden // heads,
+        intermediate=max(map(_intermediate_size, layers)),
         vocabulary=text.vocab_size,
         parameters=tuple((name, tuple(parameter.shape)) for name, parameter in model.named_parameters()),
         linears=linear_layers(model),
-        recurrent_state=_recurrent_state(text) if set(kinds) - {*KV_CACHE_LAYER_TYPES, "attention"} else 0,
-        used_experts=_used_experts(text),
-        kv_layers=sum(kind in KV_CACHE_LAYER_TYPES for kind in kinds) if kinds else text.num_hidden_layers,
+        mixers=read_mixers(text),
+        used_experts=_used_experts(first),
     )
 
 

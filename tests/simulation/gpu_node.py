@@ -107,7 +107,7 @@ class SimulatedVllm:
         self._working = planned.memory.bytes_of_part("activations of one pass") + planned.memory.bytes_of_part("logits")
         weights = planned.memory.bytes_of_part("weights")
         cache = arguments.get("kv_cache_memory_bytes") or self._requested - weights - self._working - RUNTIME_BYTES
-        self._least_cache = settings.max_model_len * planned.kv_bytes_per_token
+        self._least_cache = planned.least_cache_bytes
         self.sizes = {"weights": weights, "kv_cache": cache}
         self._may_sleep = arguments.get("enable_sleep_mode", False)
         self.arguments = arguments

@@ -12,9 +12,10 @@ from quorum.configs.sections import changed
 
 from ...planning.capacity import MemoryLimit
 from ...planning.fit_suggestions import LORA_RANK, with_long_prompts
-from ...planning.gpu_budget import kv_bytes_per_token, sampler_memory
+from ...planning.gpu_budget import sampler_memory
+from ...planning.kv_cache import KvCache
 from ...planning.layout import COUNT_SETTINGS, WIDTH, layouts, num_gpus, usual_layout
-from ...planning.memory import FLOAT, GIB, HALF
+from ...planning.memory import GIB
 from ...planning.shape import ModelShape
 from .draft import Draft
 
@@ -145,5 +146,4 @@ def choose_larger_cpu_cache(draft: Draft) -> None:
 
 
 def _cache_gib(config: RunConfig, shape: ModelShape, num_tokens: float) -> int:
-    width = FLOAT if config.rollout.dtype == "float32" else HALF
-    return math.ceil(num_tokens * kv_bytes_per_token(shape, config.rollout.tensor_parallel_size, width) / GIB)
+    return math.ceil(num_tokens * KvCache.of(config, shape.mixers).bytes_per_token / GIB)

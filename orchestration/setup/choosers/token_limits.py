@@ -14,8 +14,8 @@ from quorum.errors import ConfigError
 
 from ...cluster.resources import started_teacher
 from ...planning.capacity import is_negligible
-from ...planning.gpu_budget import kv_bytes_per_token
-from ...planning.memory import FLOAT, GIB
+from ...planning.kv_cache import KvCache
+from ...planning.memory import GIB
 from ..checks.model_checks import check_same_rope
 from ..prompt_survey import expects_thinking
 from ..stored_groups import stored_completion_limit
@@ -107,7 +107,8 @@ def _fits(draft: Draft, longer: RunConfig) -> bool:
     if draft.limit is None:
         return draft.machine.described is not None or is_negligible(draft.model.num_parameters)
     if draft.machine.device == "cpu":
-        per_token = kv_bytes_per_token(draft.limit.shape, longer.rollout.tensor_parallel_size, FLOAT)
+        in_float32 = changed(longer, {"rollout.dtype": "float32"})
+        per_token = KvCache.of(in_float32, draft.limit.shape.mixers).bytes_per_token
         if (longer.max_model_len + ROUNDING_TOKENS) * per_token > longer.cluster.kv_cache_gib * GIB:
             return False
     return draft.limit.fits(longer)

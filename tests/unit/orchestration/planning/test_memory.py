@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +22,7 @@ from quorum.orchestration.planning.layout import num_gpus
 from quorum.orchestration.planning.memory import MicroBatchSize, activations, largest_micro_batch, learner_memory
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
 from tests.support.builders import run_config
+from tests.support.published_models import shape_of
 from tests.support.resolving import with_gpu_layout
 
 SIZES = model_sizes(256, 768, 4, 8, 4, 512)
@@ -182,8 +182,8 @@ def test_small_model_gets_no_larger_cache_than_its_sequences_can_fill(shape: Mod
     assert made.kv_cache_bytes is not None and made.kv_cache_bytes < 1e9
 
 
-def test_model_with_recurrent_layers_leaves_the_cache_size_to_vllm(large: ModelShape) -> None:
-    hybrid = replace(large, kv_layers=large.layers // 4)
+def test_model_with_recurrent_layers_leaves_the_cache_size_to_vllm() -> None:
+    hybrid = shape_of("Qwen/Qwen3.5-4B")
     assert sampler_memory(with_gpu_layout(load_config("srt"), 8), hybrid, device_bytes=80e9).kv_cache_bytes is None
 
 

@@ -56,7 +56,7 @@ def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, promp
     by_operation = counter.get_flop_counts()["Global"]
     counted = by_operation[torch.ops.aten.mm] + by_operation[torch.ops.aten.addmm]
     config = load_config("srt", [f"data.max_prompt_tokens={2 * prompt}", f"learner.max_tokens_per_micro_batch={limit}"])
-    without_attention = replace(make_shape("tiny", sizes), heads=0)
+    without_attention = replace(make_shape("tiny", sizes), mixers=())
     planned = count * length * learner_flops_per_token(config, without_attention, length, recomputed)
     assert planned == pytest.approx(counted, rel=0.03)
 
