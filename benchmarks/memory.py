@@ -7,6 +7,9 @@ Two amounts are measured on each rank:
 
 Both amounts cover only tensors, so imported libraries and memory fragmentation do not affect them.
 
+Further cases compare only the additional memory, for a tiny model of each current family. Its weights are so small that
+this memory is almost entirely activations.
+
 The profiler misses a release in another thread, which inflates the peak. On a busy machine, Gloo's thread sometimes
 drops the last reference to a gradient buffer. The check detects such a step and measures another one.
 """
@@ -15,8 +18,8 @@ from __future__ import annotations
 
 import gc
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
 from typing import Any
@@ -25,13 +28,13 @@ from quorum.errors import ResourceError
 from quorum.learner.batching import MIN_BUCKET_ELEMENTS, plan_step
 from quorum.learner.micro_batches import MicroBatch, computed_tokens
 from quorum.learner.rank import Rank, RankSettings
-from quorum.orchestration.planning.memory import BUCKETS, MicroBatchSize, learner_memory
-from quorum.orchestration.planning.shape import Sizes, make_shape
+from quorum.orchestration.planning.memory import BUCKETS, Memory, MicroBatchSize, learner_memory
+from quorum.orchestration.planning.shape import Sizes, model_sizes, read_shape
 from quorum.types import RolloutGroup
 from quorum.utils.result_line import result_line
 
 from .harness import BenchProcess, folder, learner_config, next_request
-from .models import MAX_COMPLETION_TOKENS, SyntheticBatch, save_model, small
+from .models import MAX_COMPLETION_TOKENS, PROMPT_TOKENS, VOCABULARY, SyntheticBatch, save_model, small
 
 MIB = 2**20
 MAX_MEASURED_STEPS = 10
@@ -70,6 +73,57 @@ CASES = (
     ),
 )
 
+SEQUENCE_LENGTHS = (512, 4096)
+"""The lengths in tokens at which the activations of each family are measured. The planner traces other lengths."""
+_TINY = model_sizes(64, 192, 4, 2, 1, VOCABULARY, head_dim=32, max_position_embeddings=max(SEQUENCE_LENGTHS))
+_EXPERTS = {"num_experts_per_tok": 2, "moe_intermediate_size": 48}
+_WINDOWS = {"sliding_window": 128, "layer_types": ["sliding_attention", "full_attention"] * 2}
+FAMILIES: dict[str, Sizes] = {
+    "Qwen3": {**_TINY, "model_type": "qwen3"},
+    "Qwen3-MoE": {**_TINY, **_EXPERTS, "model_type": "qwen3_moe", "num_experts": 4},
+    "Qwen3.5": {
+        **_TINY,
+        "model_type": "qwen3_5_text",
+        "rope_parameters": None,
+        "linear_num_key_heads": 1,
+        "linear_num_value_heads": 2,
+        "linear_key_head_dim": 32,
+        "linear_value_head_dim": 32,
+    },
+    "Gemma 4": {
+        **_TINY,
+        **_WINDOWS,
+        "model_type": "gemma4_text",
+        "rope_parameters": None,
+        "global_head_dim": 64,
+        "hidden_size_per_layer_input": 0,
+    },
+    "gpt-oss": {**_TINY, **_WINDOWS, "model_type": "gpt_oss", "num_local_experts": 4, "num_experts_per_tok": 2},
+    "DeepSeek-V3": {
+        **_TINY,
+        **_EXPERTS,
+        "model_type": "deepseek_v3",
+        "num_key_value_heads": 2,
+        "n_routed_experts": 4,
+        "n_group": 1,
+        "topk_group": 1,
+        "first_k_dense_replace": 1,
+        "q_lora_rank": 32,
+        "kv_lora_rank": 32,
+        "head_dim": 16,
+        "qk_rope_head_dim": 16,
+        "qk_nope_head_dim": 32,
+        "v_head_dim": 32,
+    },
+}
+_KEEPING = {"zero_stage": 2}
+_RECOMPUTING = {"zero_stage": 3, "precision": "bfloat16", "gradient_checkpointing": "full"}
+FAMILY_CASES = tuple(
+    Case(f"{family}, {name}", learner, sizes, tokens=2048)
+    for family, sizes in FAMILIES.items()
+    for name, learner in (("float32", _KEEPING), ("bfloat16, checkpointing", _RECOMPUTING))
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Measured:
@@ -92,7 +146,8 @@ class Measured:
 def run_check(seed: int) -> str:
     """Print the predicted and the measured memory of every case, and return a summary line of JSON.
 
-    The line starts with RESULT. Its field `memory_error` is the largest relative error of any prediction.
+    The line starts with RESULT. Its field `memory_error` is the largest relative error of a rank's peak, and
+    `activation_error` that of a family's activations.
     """
     errors = []
     for case in CASES:
@@ -103,7 +158,26 @@ def run_check(seed: int) -> str:
             f"({100 * errors[-1]:+.1f}%), {measured.held / MIB:.1f} MiB between steps",
             flush=True,
         )
-    return result_line("plan", {"memory_error": max(map(abs, errors)), "num_cases": len(errors)}, seed=seed, repeats=1)
+    activation_errors = [error for case in FAMILY_CASES for error in _print_activations(case, seed)]
+    figures = {
+        "memory_error": max(map(abs, errors)),
+        "activation_error": max(map(abs, activation_errors)),
+        "num_cases": len(errors) + len(activation_errors),
+    }
+    return result_line("plan", figures, seed=seed, repeats=1)
+
+
+def _print_activations(case: Case, seed: int) -> list[float]:
+    """Print a family's predicted and measured activations at each length, and return the relative errors."""
+    errors = []
+    for length, (predicted, measured) in compare_activations(case, seed).items():
+        errors.append(predicted / measured - 1)
+        print(
+            f"{case.name}, {length:,} tokens: predicted {predicted / MIB:.1f} MiB of activations, measured "
+            f"{measured / MIB:.1f} MiB ({100 * errors[-1]:+.1f}%)",
+            flush=True,
+        )
+    return errors
 
 
 def compare(case: Case, seed: int) -> tuple[float, Measured]:
@@ -111,12 +185,33 @@ def compare(case: Case, seed: int) -> tuple[float, Measured]:
 
     Return (predicted peak in bytes, measurement of the rank that used the most memory).
     """
+    with _running_ranks(case, MAX_COMPLETION_TOKENS) as train:
+        predictions, measured = train(replace(case.work, seed=seed))
+    return max(one.peak("device", "host") for one in predictions), measured
+
+
+def compare_activations(case: Case, seed: int) -> dict[int, tuple[float, int]]:
+    """Return, for each sequence length, the predicted and the measured bytes that a step adds to a rank's state."""
+    found = {}
+    with _running_ranks(case, max(SEQUENCE_LENGTHS) - PROMPT_TOKENS) as train:
+        for length in SEQUENCE_LENGTHS:
+            per_rank = max(1, case.tokens // length)  # With fewer tokens, the gradient reduction would set the peak.
+            predictions, measured = train(SyntheticBatch(1, 2 * per_rank, seed, tokens=length - PROMPT_TOKENS))
+            predicted = max(one.peak("device") - one.during("always") for one in predictions)
+            found[length] = predicted, measured.peak - measured.held
+    return found
+
+
+@contextmanager
+def _running_ranks(
+    case: Case, completion_tokens: int
+) -> Iterator[Callable[[SyntheticBatch], tuple[list[Memory], Measured]]]:
+    """Start two ranks. Yield a function that trains, and returns each micro-batch's estimate and the measurement."""
     with folder() as root, ExitStack() as stack:
         learner = {"num_ranks": 2, "precision": "float32", "max_tokens_per_micro_batch": case.tokens, **case.learner}
-        rollout = {"dtype": "float32", "max_completion_tokens": MAX_COMPLETION_TOKENS}
+        rollout = {"dtype": "float32", "max_completion_tokens": completion_tokens}
         config = learner_config(save_model(root / "model", case.sizes), rollout=rollout, **learner)
-        batch = replace(case.work, seed=seed).batch()
-        planned = plan_step(batch, config)
+        shape = read_shape(config.model)
         settings = [RankSettings(config, rank, "cpu") for rank in range(2)]
         ranks = [stack.enter_context(BenchProcess(f"learner rank {one.rank}", serve_rank, one)) for one in settings]
 
@@ -126,15 +221,19 @@ def compare(case: Case, seed: int) -> tuple[float, Measured]:
                 rank.send_request((method, given))
             return [rank.wait_for_reply() for rank in ranks]
 
+        def train(work: SyntheticBatch) -> tuple[list[Memory], Measured]:
+            batch = work.batch()
+            planned = plan_step(batch, config)
+            each = [(orders, dict(enumerate(batch.groups))) for orders in planned]
+            call("step", *each)  # The first step allocates the optimizer state.
+            worst = largest_valid(lambda: call("measured_step", *each))
+            parts = [part for orders in planned for share in orders.updates for part in share.micro_batches if part]
+            estimates = [learner_memory(config, shape, on_gpu=False, load=_load(part)) for part in parts]
+            return [one.without(BUCKETS) for one in estimates], worst
+
         meeting = ranks[0].ask(("open_rendezvous", ()))
         call("start", meeting, meeting)
-        each = [(orders, dict(enumerate(batch.groups))) for orders in planned]
-        call("step", *each)  # The first step allocates the optimizer state.
-        worst = largest_valid(lambda: call("measured_step", *each))
-    shape = make_shape(case.name, case.sizes)
-    parts = [part for orders in planned for share in orders.updates for part in share.micro_batches if part]
-    memory = (learner_memory(config, shape, on_gpu=False, load=_load(part)) for part in parts)
-    return max(one.without(BUCKETS).peak("device", "host") for one in memory), worst
+        yield train
 
 
 def largest_valid(measure_step: Callable[[], Sequence[Measured]]) -> Measured:
@@ -190,13 +289,15 @@ def _storages() -> list[int]:
     """Return the size in bytes of every CPU tensor storage in this process."""
     import torch
 
+    from quorum.learner.model.fake_tensors import FakeTensor
+
     gc.unfreeze()  # A rank freezes the objects of its start, such as the weights, and `get_objects` omits those.
     gc.collect()
     found: dict[int, int] = {}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Some deprecated objects warn when they are inspected.
         for thing in gc.get_objects():
-            if issubclass(type(thing), torch.Tensor) and thing.device.type == "cpu":
+            if type(thing) is not FakeTensor and issubclass(type(thing), torch.Tensor) and thing.device.type == "cpu":
                 storage = thing.untyped_storage()
                 found[storage.data_ptr()] = storage.nbytes()
     found.pop(0, None)
@@ -209,4 +310,4 @@ def _is_bucket(num_bytes: int) -> bool:
 
 def _load(part: MicroBatch) -> MicroBatchSize:
     completions = sum(row.completion_tokens for row in part)
-    return MicroBatchSize(computed_tokens(part), completions, sum(row.prompt_tokens for row in part if row.is_shared))
+    return MicroBatchSize(computed_tokens(part), completions, max(row.num_tokens for row in part))

@@ -65,7 +65,8 @@ def transformers_config(sizes: Sizes) -> Any:
     from transformers import AutoConfig
 
     rope = {"rope_type": "default", "rope_theta": 1e6}
-    return AutoConfig.for_model(**sizes, rope_parameters=rope, bos_token_id=2, eos_token_id=END_TOKEN, pad_token_id=0)
+    fields = {"rope_parameters": rope, **sizes}
+    return AutoConfig.for_model(**fields, bos_token_id=2, eos_token_id=END_TOKEN, pad_token_id=0)
 
 
 def random_model(sizes: Sizes, dtype: str, device: str) -> Any:

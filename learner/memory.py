@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -17,6 +17,7 @@ from quorum.errors import FailureKind, LearnerError, LearnerOutOfMemory, first_l
 from quorum.utils.machine import memory_bytes
 
 from . import devices
+from .model.layer_memory import count_kept_layers
 
 logger = logging.getLogger(__name__)
 
@@ -133,17 +134,19 @@ class Recomputation:
     number of layers, because under ZeRO-3 each pass through a layer is a collective call.
     """
 
-    def __init__(self, model: nn.Module, num_tokens: int, device: str) -> None:
+    def __init__(self, model: nn.Module, num_tokens: int, device: str, extra_bytes: Sequence[float] = ()) -> None:
         """Prepare to measure the activation memory of `model`, which must have gradient checkpointing enabled.
 
-        `num_tokens` is the number of tokens in the largest micro-batch that must fit.
+        `num_tokens` is the number of tokens in the largest micro-batch that must fit. `extra_bytes` gives, for each
+        layer, the bytes per token that it may save beyond those that are measured in the last layer.
         """
         from transformers.modeling_layers import GradientCheckpointingLayer
 
         self._layers = [one for one in model.modules() if isinstance(one, GradientCheckpointingLayer)]
         self._num_tokens, self._device = num_tokens, device
-        # `_bytes_per_token` is the activation memory of one layer. `_peak_per_token` estimates the whole model's peak
-        # in bytes, as the inputs of all layers plus the activations of two layers.
+        self._extra_bytes = extra_bytes or [0.0] * len(self._layers)
+        # `_bytes_per_token` is the activation memory of the last layer. `_peak_per_token` estimates the whole model's
+        # peak in bytes, as the inputs of all layers plus the activations of two layers.
         self._bytes_per_token = self._peak_per_token = 0.0
         self._has_optimizer, self._is_tuned = False, not self._layers
         self.num_kept = min(1, len(self._layers))
@@ -176,9 +179,9 @@ class Recomputation:
             return
         # Reserve memory for larger micro-batches.
         to_come = max(0, self._num_tokens - num_tokens) * self._peak_per_token
-        each = self._bytes_per_token * self._num_tokens
-        more = min_over_ranks(max(0, int((devices.spare_bytes(self._device) - to_come) / each)), self._device)
-        self.num_kept = min(len(self._layers), 1 + more)
+        layer_bytes = [(self._bytes_per_token + extra) * self._num_tokens for extra in self._extra_bytes]
+        num_fitting = count_kept_layers(layer_bytes, devices.spare_bytes(self._device) - to_come)
+        self.num_kept = min(len(self._layers), min_over_ranks(num_fitting, self._device))
         for layer in self._layers[len(self._layers) - self.num_kept :]:
             layer.gradient_checkpointing = False
         self._is_tuned = True
@@ -210,5 +213,5 @@ class Recomputation:
         del layer.forward
         self._bytes_per_token = sum(kept.values()) / hidden.shape[:-1].numel()
         inputs = len(self._layers) * hidden.shape[-1] * hidden.element_size()
-        self._peak_per_token = inputs + 2 * self._bytes_per_token
+        self._peak_per_token = inputs + 2 * (self._bytes_per_token + max(self._extra_bytes))
         return result

@@ -24,6 +24,7 @@ from .checkpoint import weight_write_errors
 from .checkpoint_writer import CheckpointWriter
 from .model.base_weights import BaseModelCheck
 from .model.kernels import select_kernels
+from .model.layer_memory import LayerMemory, precision_of
 from .model.lora import WithoutAdapters, add_adapters, dither_merges
 from .model.packed import run_body
 from .model.policy import Forward, Policy, load_policy_model
@@ -265,6 +266,8 @@ class LearnerModels:
     """
     base_check: BaseModelCheck | None = None
     """With LoRA, checks that a checkpoint was trained on the same base model. None without LoRA."""
+    extra_layer_bytes: Sequence[float] = ()
+    """The policy's `LayerMemory.extra_bytes`, if the rank chooses which layers to recompute."""
 
     def idle(self) -> Iterator[Tensor]:
         """Yield the tensors that are needed only during training updates, so that they can be offloaded in between."""
@@ -328,6 +331,7 @@ def build_models(
         DataError: a model cannot be loaded.
     """
     section = config.learner
+    extra_layer_bytes: list[float] = []
 
     def load(path: str | None, dtype: torch.dtype, *, is_trained: bool = False, has_adapters: bool = False) -> Policy:
         """Load the model at `path`, or the run's own model if `path` is None."""
@@ -340,6 +344,8 @@ def build_models(
             gradient_checkpointing=is_trained and bool(section.gradient_checkpointing),
             use_reentrant=use_reentrant,
         )
+        # The policy is traced here, before any kernel that needs real tensors is selected.
+        extra_layer_bytes.extend(_trace_extra_bytes(model, config, device) if is_trained and has_adapters else ())
         if has_adapters and section.lora.rank:
             add_adapters(model, section.lora)
             if config.dithers_merges:
@@ -380,4 +386,15 @@ def build_models(
         critic = Forward(critic_engine, body, engine.device)
     forward = Forward(engine, policy, engine.device)
     base_check = BaseModelCheck(engine, config.model.path) if section.lora.rank else None
-    return LearnerModels(policy.model, engine, forward, reference, average, critic_engine, critic, frozen, base_check)
+    return LearnerModels(
+        policy.model, engine, forward, reference, average, critic_engine, critic, frozen, base_check, extra_layer_bytes
+    )
+
+
+def _trace_extra_bytes(model: Any, config: RunConfig, device: str) -> list[float]:
+    """Return the model's `LayerMemory.extra_bytes`, or nothing if its layers never keep further activations."""
+    if device == "cpu" or config.learner.gradient_checkpointing is not True:
+        return []
+    layers = LayerMemory(model.config, trust_remote_code=config.model.trust_remote_code)
+    longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
+    return layers.extra_bytes(precision_of(config.learner), device, longest)

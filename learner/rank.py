@@ -240,7 +240,7 @@ class Rank:
         if config.learner.gradient_checkpointing is True:
             longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
             most_tokens = max(longest, micro_batch_tokens(config.learner, device))
-            self._recomputation = Recomputation(self._model, most_tokens, device)
+            self._recomputation = Recomputation(self._model, most_tokens, device, self._models.extra_layer_bytes)
         self._updater = Updater(self._models, config, self._report)
         trim_heap()  # Otherwise glibc would keep the loading buffers, which are as large as the model.
 

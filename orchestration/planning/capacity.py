@@ -6,6 +6,7 @@ import math
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import fmean
 
 from quorum.configs.schema import RunConfig
@@ -26,12 +27,14 @@ from .fit_suggestions import (
     HOST_HEADROOM,
     LORA_RANK,
     LORA_RATE,
+    MAY_NOT_FIT,
     TCP_NETWORK,
     Hardware,
     explain_memory_shortfall,
+    fits_in_memory,
     format_overrides,
-    memory_shortfalls,
-    with_long_prompts,
+    is_refused,
+    memory_warnings,
 )
 from .gpu_budget import (
     ENGINE_BYTES,
@@ -52,6 +55,7 @@ from .memory import (
     learner_memory,
     long_prompt_micro_batch,
     max_checkpoints_on_disk,
+    untraced_note,
 )
 from .shape import ModelShape, known_device, read_shape
 
@@ -178,10 +182,10 @@ def check_memory(
     """Check that a vLLM run fits in the memory of its GPUs or, for a local CPU run, of this machine.
 
     Returns:
-        Lines that describe each process's memory, and notes on settings that would be much faster.
+        Lines that describe each process's memory, and warnings. One is given if only the activations do not fit.
 
     Raises:
-        ResourceError: the run does not fit. The message gives the sizes and the settings that would make it fit.
+        ResourceError: the run does not fit even without activations. The message says which settings would help.
     """
     is_small = is_negligible(model.num_parameters)
     if config.rollout.uses_vllm and plan.device == "cuda" and not is_small:
@@ -192,12 +196,23 @@ def check_memory(
     found, there = estimate_process_memory(config, plan, shape, longest_prompt), memory_bytes()[0]
     needed = total_bytes(found)
     lines = [*(one.describe() for one in found), f"total {needed / GB:.1f} GB of {there / GB:.1f} GB"]
+    untraced = untraced_note(config, shape, on_gpu=False) if shape and plan.num_ranks else None
+    notes = [untraced] if untraced else []
     if needed <= HOST_HEADROOM * there:
-        return lines, []
-    raise ResourceError(
+        return lines, notes
+    too_large = (
         f"The run needs about {needed / GB:.1f} GB of memory: {'; '.join(lines[:-1])}. This machine has "
         f"{there / GB:.1f} GB, and Ray kills processes above {HOST_HEADROOM:.0%} of that. {LESS_MEMORY}."
     )
+    if shape is None or not _fits_on_host(plan, longest_prompt, there, config, shape.without_activations):
+        raise ResourceError(too_large)
+    return lines, [*notes, f"{MAY_NOT_FIT} {too_large}"]
+
+
+def _fits_on_host(
+    plan: ResourcePlan, longest_prompt: int, host_bytes: float, config: RunConfig, shape: ModelShape
+) -> bool:
+    return total_bytes(estimate_process_memory(config, plan, shape, longest_prompt)) <= HOST_HEADROOM * host_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,9 +222,16 @@ class MemoryLimit:
     shape: ModelShape
     num_bytes: float
     """The memory of each GPU, or of the machine in a CPU run."""
-    fits: Callable[[RunConfig], bool]
+    has_room: Callable[[RunConfig, ModelShape], bool]
     hardware: Hardware | None = None
     """The GPUs, or None in a CPU run."""
+
+    def fits(self, config: RunConfig) -> bool:
+        return self.has_room(config, self.shape)
+
+    def without_activations(self) -> MemoryLimit:
+        """Return the limit that a run must meet in order to start at all."""
+        return replace(self, shape=self.shape.without_activations)
 
 
 def memory_limit(
@@ -225,22 +247,20 @@ def memory_limit(
     if config.cluster.address != "local":
         return None
     shape, there = read_shape(config.model), memory_bytes()[0]
-
-    def fits(one: RunConfig) -> bool:
-        return total_bytes(estimate_process_memory(one, plan, shape, longest_prompt)) <= HOST_HEADROOM * there
-
-    return MemoryLimit(shape, there, fits)
+    return MemoryLimit(shape, there, partial(_fits_on_host, plan, longest_prompt, there))
 
 
 def gpu_limit(shape: ModelShape, room: Hardware, mode: str) -> MemoryLimit:
     """Return the GPU memory limit of a run. `mode` replaces `run.mode` in the estimate."""
-    return MemoryLimit(
-        shape, room.gpu_bytes, lambda one: not memory_shortfalls(changed(one, {"run.mode": mode}), shape, room), room
-    )
+
+    def has_room(config: RunConfig, model: ModelShape) -> bool:
+        return fits_in_memory(changed(config, {"run.mode": mode}), model, room)
+
+    return MemoryLimit(shape, room.gpu_bytes, has_room, room)
 
 
 def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> tuple[list[str], list[str]]:
-    """Check that the run fits on the largest available GPUs. Return lines about memory use, and notes about speed.
+    """Check that the run fits on the largest available GPUs. Return lines about memory use, and warnings.
 
     Both lists are empty if the size of the GPUs or of the model is unknown.
     """
@@ -252,22 +272,21 @@ def _check_gpus(config: RunConfig, plan: ResourcePlan, gpus: Sequence[Gpu]) -> t
     too_large = explain_memory_shortfall(config, shape, room)
     if too_large and plan.can_grow and (plan.selectors or len(gpus) < plan.total_gpus):
         return [], [f"The run fits only if new nodes have GPUs larger than {room.gpu_bytes / GB:.1f} GB. {too_large}"]
-    if too_large and memory_shortfalls(with_long_prompts(config), shape, room):
+    if too_large and is_refused(config, shape, room):
         raise ResourceError(f"The run does not fit on GPUs of {room.gpu_bytes / GB:.1f} GB. {too_large}")
     lines = [f"GPUs of {room.gpu_bytes / GB:.1f} GB"]
     if plan.num_ranks:
         lines.append(f"learner rank: {learner_gpu_bytes(config, shape) / GB:.1f} GB at its peak")
         if offloaded := offloaded_bytes(config, shape, room.gpu_bytes):
             lines.append(f"each rank offloads {offloaded / GB:.1f} GB to the host while the samplers generate")
-    if too_large:
-        return lines, [f"If its prompts are short, the run may have to restart with smaller micro-batches. {too_large}"]
-    if room.device is None or config.run.mode != "train":
-        return lines, []
+    notes = memory_warnings(config, shape, too_large)
+    if too_large or room.device is None or config.run.mode != "train":
+        return lines, notes
     if room.network and plan.total_gpus > room.gpus_per_node:
         lines.append(f"the nodes have no RDMA devices, so the plan assumes {8 * room.network / GB:.0f} Gbit/s per node")
     room = replace(room, gpus=plan.total_gpus)  # Another note reports unused GPUs.
-    notes = faster_layout(config, shape, room), fp8_note(config, Planner(shape, room))
-    return lines, [note for note in notes if note]
+    on_speed = faster_layout(config, shape, room), fp8_note(config, Planner(shape, room))
+    return lines, [*notes, *filter(None, on_speed)]
 
 
 def _with_mode_of(config: RunConfig, plan: ResourcePlan) -> RunConfig:
@@ -446,8 +465,8 @@ def largest_step_micro_batch(config: RunConfig, longest_prompt: int) -> MicroBat
     rows = -(-rollout.prompts_per_step * rollout.completions_per_prompt // config.learner.num_ranks)
     whole = rows * (rollout.max_completion_tokens + prompt / rollout.completions_per_prompt)
     share = min(1.0, whole / load.num_tokens)
-    counts = load.num_tokens, load.num_completion_tokens, load.num_repeated_tokens
-    return MicroBatchSize(*(math.ceil(share * count) for count in counts))
+    num_tokens, num_completion_tokens = (math.ceil(share * n) for n in (load.num_tokens, load.num_completion_tokens))
+    return MicroBatchSize(num_tokens, num_completion_tokens, load.sequence_tokens)
 
 
 def _engine_weights(config: RunConfig, shape: ModelShape | None) -> float:

@@ -29,8 +29,10 @@ from .fit_suggestions import (
     ENGINE_OPTIONS,
     Hardware,
     explain_memory_shortfall,
+    fits_in_memory,
     format_overrides,
-    memory_shortfalls,
+    is_refused,
+    memory_warnings,
 )
 from .gpu_budget import (
     SamplerMemory,
@@ -395,7 +397,7 @@ class Planner:
         shape, hardware = self.shape, self.hardware
         found = [one for one in splits(config, hardware.gpus, hardware.gpus_per_node) if one.num_ranks <= most]
         # More ranks need less memory each, so a binary search finds the first split that fits.
-        first = bisect_left(found, True, key=lambda one: not memory_shortfalls(one.apply(config), shape, hardware))
+        first = bisect_left(found, True, key=lambda one: fits_in_memory(one.apply(config), shape, hardware))
         step_of = cache(lambda layout: self.step(layout.apply(config)))
         return step_of(cheapest_split(found[first:], lambda one: step_of(one).seconds)) if found[first:] else None
 
@@ -420,7 +422,7 @@ class Planner:
             split = layout.settings
             other = changed(config, split)
             is_valid = num_gpus(other) <= hardware.gpus and problems.issuperset(other.problems())
-            if is_valid and not memory_shortfalls(other, self.shape, hardware):
+            if is_valid and fits_in_memory(other, self.shape, hardware):
                 found += [(one, self.step(changed(config, one))) for one in (split, split | SPREAD)]
 
         def cost(layout: TimedLayout) -> tuple[bool, float]:
@@ -445,7 +447,7 @@ class Planner:
         timed = []
         for change in (*more_updates(config), *shorter_limit(config, limit)):
             other = changed(config, {**fastest[0], **change.values})
-            if not memory_shortfalls(other, self.shape, self.hardware):
+            if fits_in_memory(other, self.shape, self.hardware):
                 step = self._after(config, other).step(other)
                 timed.append((replace(change, layout=format_overrides(config, fastest[0])), step.seconds))
         for change, (values, step) in product(more_staleness(config), staler):
@@ -518,6 +520,8 @@ class Estimate:
     """The fastest division of the GPUs between samplers and learner that fits in memory, or None if none fits."""
     problems: tuple[str, ...]
     """Messages that say why the run does not fit on the hardware and how to fix that. Empty if it fits."""
+    warnings: tuple[str, ...]
+    """Risks that do not prevent the run, such as activations that exceed the memory."""
     alternatives: tuple[tuple[str, Step], ...]
     """Configurations that are faster than `recommended`, as pairs (command-line overrides, estimated step times)."""
     fastest: tuple[str, Step] | None
@@ -559,7 +563,9 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
     """Estimate the memory and step time of a run, and search for faster layouts."""
     shape, hardware = planner.shape, planner.hardware
     rates, configured, recommended = planner.rates(config), planner.step(config), planner.best_split(config)
-    problems = [explain_memory_shortfall(config, shape, hardware)]
+    too_large = explain_memory_shortfall(config, shape, hardware)
+    problems = [too_large] if too_large and is_refused(config, shape, hardware) else []
+    warnings = memory_warnings(config, shape, None if problems else too_large)
     if configured.gpus > hardware.gpus:
         problems.append(
             f"The configuration needs {configured.gpus} GPUs, but only {hardware.gpus} are available. Use the "
@@ -586,7 +592,8 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
         rates=rates,
         configured=configured,
         recommended=recommended,
-        problems=tuple(problem for problem in problems if problem),
+        problems=tuple(problems),
+        warnings=tuple(warnings),
         alternatives=(fastest, *staler) if fastest else tuple(staler),
         fastest=fastest,
         advice=planner.advice(config),

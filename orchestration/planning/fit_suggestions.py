@@ -22,10 +22,11 @@ from .gpu_budget import (
     share_left,
 )
 from .layout import LAYOUT_SETTINGS, MAX_AUTO_GPUS, layouts, num_gpus, tensor_parallel_sizes
-from .memory import learner_memory, long_prompt_micro_batch
+from .memory import learner_memory, long_prompt_micro_batch, untraced_note
 from .shape import Device, ModelShape
 
 GB = 1e9
+MAY_NOT_FIT = "The learner's estimated activations exceed the memory, so the run may fail on long completions."
 NETWORK = 50e9
 """The assumed bandwidth between nodes in bytes per second and GPU (400 Gbit/s)."""
 TCP_NETWORK = 25e9 / 8
@@ -85,6 +86,13 @@ def memory_shortfalls(config: RunConfig, shape: ModelShape, room: Hardware) -> l
     return problems
 
 
+def fits_in_memory(config: RunConfig, shape: ModelShape, room: Hardware) -> bool:
+    """Return whether the run has no `memory_shortfalls`. A rank's state is checked first, because it needs no trace."""
+    if config.run.mode != "rollout_only" and learner_gpu_bytes(config, shape.without_activations) > room.usable:
+        return False
+    return not memory_shortfalls(config, shape, room)
+
+
 def _learner_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> Iterator[str]:
     if (needed := learner_gpu_bytes(config, shape)) > room.usable:
         phase, parts = learner_memory(config, shape, on_gpu=True).at_peak("device")
@@ -132,10 +140,7 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 
 
 def with_long_prompts(config: RunConfig) -> RunConfig:
-    """Return a configuration that needs as much GPU memory as `config` does if all prompts have the maximum length.
-
-    A run that fits only in this case gets a warning instead of an error.
-    """
+    """Return a configuration that needs as much GPU memory as `config` does if all prompts have the maximum length."""
     tokens = long_prompt_micro_batch(config, "cuda").num_tokens * config.learner.sequence_parallel_size
     return changed(config, {"learner.max_tokens_per_micro_batch": tokens})
 
@@ -162,6 +167,18 @@ def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardwar
     return f"{opening} use nodes with at least {needed} GB of host memory{settings}"
 
 
+def is_refused(config: RunConfig, shape: ModelShape, room: Hardware) -> bool:
+    """Return whether the run does not fit even without its activations, whose size is only an estimate."""
+    return not fits_in_memory(config, shape.without_activations, room)
+
+
+def memory_warnings(config: RunConfig, shape: ModelShape, too_large: str | None) -> list[str]:
+    """Return the warnings for a GPU run that may start. `too_large` is the result of `explain_memory_shortfall`."""
+    untraced = untraced_note(config, shape, on_gpu=True)
+    warnings = [untraced] if untraced else []
+    return [*warnings, f"{MAY_NOT_FIT} {too_large}"] if too_large else warnings
+
+
 def _lora_advice(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:
     """Return advice to turn on LoRA, with all necessary settings, or None if that does not make the run fit."""
     lora = {"learner.lora.rank": LORA_RANK, "learner.learning_rate": max(LORA_RATE, config.learner.learning_rate)}
@@ -182,7 +199,7 @@ def _find_overrides(config: RunConfig, shape: ModelShape, room: Hardware) -> dic
 
     def fits(values: dict[str, Any]) -> bool:
         after = changed(config, values)
-        return num_gpus(after) <= most and not memory_shortfalls(after, shape, room)
+        return num_gpus(after) <= most and fits_in_memory(after, shape, room)
 
     stage = max(1, config.learner.zero_stage)
     on_host = ({"learner.zero_stage": at, "learner.offload": what} for what, at in (("optimizer", stage), ("all", 3)))

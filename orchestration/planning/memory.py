@@ -11,6 +11,7 @@ from quorum.configs.schema import LearnerSection, RunConfig
 from quorum.learner.batching import MAX_COALESCED_BYTES, bucket_elements, needs_critic, needs_reference
 from quorum.learner.devices import DEVICES
 from quorum.learner.micro_batches import MIN_REPEATED_SHARE, micro_batch_tokens, reuse_charge
+from quorum.learner.model.layer_memory import TokenBytes, precision_of
 from quorum.voting.resolve import needs_scores
 
 from ..cluster.resources import started_teacher
@@ -94,10 +95,10 @@ def _total(parts: Iterable[Part]) -> float:
     return sum(part.num_bytes for part in parts)
 
 
-# ---- Activation memory of one micro-batch, for a Llama-like layer as the learner runs it.
-#
-# The estimate counts the tensors that autograd saves per token, as arXiv 2205.05198 does for a GPT layer. It assumes
-# the learner's own RMSNorm, rotary embedding and packed attention. Attention is a fused kernel and saves no scores.
+# ---- Activation memory of one micro-batch
+
+UNTRACED_FACTOR = 3
+"""A layer that cannot be traced is assumed to save this multiple of the inputs and outputs of its weight matrices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,11 +109,8 @@ class MicroBatchSize:
     """The number of tokens that pass through the model."""
     num_completion_tokens: int
     """The number of completion tokens in the micro-batch. Logits are computed only for these."""
-    num_repeated_tokens: int = 0
-    """Prompt tokens that skip the forward pass because several completions share the prompt.
-
-    On a GPU they still need memory, because their keys and values are copied for each completion.
-    """
+    sequence_tokens: int
+    """The length of the longest sequence. Attention without a fused kernel needs more memory per token in long ones."""
 
 
 def largest_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
@@ -123,7 +121,7 @@ def largest_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
     longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
     limit = max(longest, micro_batch_tokens(config.learner, device, config.data.max_prompt_tokens))
     tokens = -(-limit // config.learner.sequence_parallel_size)
-    return MicroBatchSize(tokens, tokens)
+    return MicroBatchSize(tokens, tokens, longest)
 
 
 def long_prompt_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
@@ -135,47 +133,32 @@ def long_prompt_micro_batch(config: RunConfig, device: str) -> MicroBatchSize:
     once = prompt / config.rollout.completions_per_prompt
     if part == 1 and prompt - once > MIN_REPEATED_SHARE * longest:
         num_rows = tokens / (completion + once + (1 - once / prompt) * reuse_charge(prompt, device))
-        return MicroBatchSize(*(math.ceil(num_rows * each) for each in (completion + once, completion, prompt)))
-    return MicroBatchSize(-(-tokens // part), -(-(tokens * completion // longest) // part))
+        return MicroBatchSize(math.ceil(num_rows * (completion + once)), math.ceil(num_rows * completion), longest)
+    return MicroBatchSize(-(-tokens // part), -(-(tokens * completion // longest) // part), longest)
 
 
-def _precision_mode(section: LearnerSection) -> str:
-    """Return the precision mode: "float32", "bfloat16", or "autocast" (float32 weights, bfloat16 matrix products)."""
-    if section.precision != "bfloat16":
-        return "float32"
-    return "bfloat16" if section.stage >= 2 else "autocast"
+def token_bytes(section: LearnerSection, shape: ModelShape, length: int, *, on_gpu: bool) -> TokenBytes:
+    """Return the activation bytes per token in sequences of `length` tokens. They are guessed if the trace fails."""
+    assert shape.layer_memory is not None
+    precision = precision_of(section)
+    if traced := shape.layer_memory.per_token(precision, "cuda" if on_gpu else "cpu", length):
+        return traced
+    size = HALF if precision == "bfloat16" else FLOAT
+    saved = UNTRACED_FACTOR * size * shape.matrix_features / shape.layers
+    return TokenBytes((saved,) * shape.layers, peak=2 * saved, temporary=saved, outside=2 * FLOAT * shape.hidden)
 
 
-def _layer_bytes(shape: ModelShape, kind: str, on_gpu: bool) -> float:
-    """Return the bytes per token that one decoder layer saves for the backward pass.
-
-    `kind` is the precision mode. The layer saves these tensors:
-
-    - Attention: the queries and keys after rotary embedding, the values, the output, and on a GPU the log-sum-exp.
-    - MLP: the gate projection, its SiLU, the up projection and the product of the last two.
-    - Each of the two norms, in "float32" mode: two tensors of the input's size.
-    - Each norm in "bfloat16" mode: a float32 copy of its input, and the normalized value.
-    - Each norm in "autocast" mode: its float32 input, and a bfloat16 copy of its output for each matrix product that
-      uses the output.
-
-    A CPU also keeps the attention probabilities of short sequences, which are about twice as large as the queries. In
-    half precision, the CPU's leaner norms make up for them.
-    """
-    size = FLOAT if kind == "float32" else HALF
-    attention = 2 * size * (shape.query_size + shape.kv_size) + on_gpu * FLOAT * shape.heads
-    if kind == "float32" and not on_gpu:
-        attention += 2 * FLOAT * shape.query_size
-    norms = {
-        "float32": 4 * FLOAT,
-        "bfloat16": 2 * (FLOAT + 2 * HALF),
-        "autocast": 2 * FLOAT + 5 * HALF,
-    }[kind]
-    return norms * shape.hidden + attention + size * 4 * shape.intermediate
-
-
-def layer_activation_bytes(section: LearnerSection, shape: ModelShape) -> float:
-    """Return the GPU bytes per token that one decoder layer keeps if it does not recompute its activations."""
-    return _layer_bytes(shape, _precision_mode(section), on_gpu=True)
+def untraced_note(config: RunConfig, shape: ModelShape, *, on_gpu: bool) -> str | None:
+    """Return a warning if the run has a learner whose activations are only guessed."""
+    layers, device = shape.layer_memory, "cuda" if on_gpu else "cpu"
+    if layers is None or config.run.mode == "rollout_only":
+        return None
+    if layers.per_token(precision_of(config.learner), device, config.max_training_len) is not None:
+        return None
+    return (
+        f"The layers of {shape.name} cannot be traced, so the memory of their activations is only a guess. If the "
+        f"learner runs out of memory, lower learner.max_tokens_per_micro_batch. The trace ended with {layers.problem}"
+    )
 
 
 def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize, *, on_gpu: bool) -> Iterator[Part]:
@@ -184,30 +167,26 @@ def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize
     There are three: the tensors saved for the backward pass, and the temporary peaks of the forward and backward
     passes.
     """
-    kind, tokens = _precision_mode(section), load.num_tokens
-    size, inner = HALF if kind == "bfloat16" else FLOAT, FLOAT if kind == "float32" else HALF
-    copies = 2 * inner * shape.kv_size * load.num_repeated_tokens if on_gpu else 0
-    layer = _layer_bytes(shape, kind, on_gpu) * tokens + copies
-    mlp = (2 * inner * shape.intermediate + size * shape.hidden) * tokens
-    backward = float(max(mlp, 2 * inner * (shape.query_size + shape.kv_size) * tokens + copies))
-    kept, forward = shape.layers * layer, 0.0
-    if section.gradient_checkpointing:  # Each layer frees its activations and recomputes them in the backward pass.
-        kept, forward, backward = shape.layers * size * shape.hidden * tokens, backward, backward + layer
-    kept += size * shape.hidden * (3 * tokens + load.num_completion_tokens)
-    scoring, again = _logits(shape, section, load.num_completion_tokens, inner, on_gpu)
+    each = token_bytes(section, shape, load.sequence_tokens, on_gpu=on_gpu)
+    state = shape.hidden * (HALF if precision_of(section) == "bfloat16" else FLOAT)
+    if section.gradient_checkpointing:  # A layer keeps only its input, and runs again in the backward pass.
+        saved = float(shape.layers * state)
+        last_layer = 0.0 if section.gradient_checkpointing == "full" else each.saved[-1]  # It is not recomputed.
+        in_layer = each.peak
+    else:
+        saved, last_layer, in_layer = sum(each.saved), 0.0, each.temporary
+    kept = (saved + each.outside) * load.num_tokens + state * load.num_completion_tokens
+    scoring, again = _logits(shape, section, load.num_completion_tokens, on_gpu)
     yield Part("activations kept", kept, phase="passes")
-    yield Part("logits or one layer's forward pass", max(forward, scoring), phase="forward")
+    forward = max(each.temporary * load.num_tokens, scoring)
+    yield Part("logits or one layer's forward pass", last_layer * load.num_tokens + forward, phase="forward")
     # Logits are freed before the gradient reaches the layers. Chunked logits are recomputed in the backward pass.
-    yield Part("logits or one layer's gradients", max(backward, again), phase="backward")
+    backward = max(in_layer * load.num_tokens, again)
+    yield Part("logits or one layer's gradients", backward, phase="backward")
 
 
-def _logits(
-    shape: ModelShape, section: LearnerSection, num_tokens: int, inner: int, on_gpu: bool
-) -> tuple[float, float]:
-    """Estimate the memory for the logits of `num_tokens` tokens, as (forward pass bytes, backward pass bytes).
-
-    `inner` is the bytes per element in matrix products: 2 for bfloat16 and 4 for float32.
-    """
+def _logits(shape: ModelShape, section: LearnerSection, num_tokens: int, on_gpu: bool) -> tuple[float, float]:
+    """Estimate the memory for the logits of `num_tokens` tokens, as (forward pass bytes, backward pass bytes)."""
     device = DEVICES["cuda" if on_gpu else "cpu"]
     chunk = max(1, device.max_logits // shape.vocabulary)
     num_chunks = -(-num_tokens // chunk)
@@ -215,7 +194,7 @@ def _logits(
     rows = -(-num_tokens // max(1, num_chunks)) if has_equal_chunks else min(num_tokens, chunk)
     width = FLOAT * shape.vocabulary * rows
     # Logits are scored in place. In half precision, the output layer's backward pass rounds a copy of their gradient.
-    logits = width + (width / 2 if inner == HALF else 0)
+    logits = width + (width / 2 if section.precision == "bfloat16" else 0)
     scoring = logits + 2 * min(width, FLOAT * device.max_scored)
     return scoring, scoring if num_chunks > 1 else logits
 
@@ -299,10 +278,12 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
     policy = sharded_policy(section, shape)
     parts = [*policy.state(), *_buckets(policy, shape, on_gpu), *policy.gathered()]
     load = load or largest_micro_batch(config, "cuda" if on_gpu else "cpu")
-    parts += activations(section, shape, load, on_gpu=on_gpu)
-    if _precision_mode(section) == "autocast":
+    has_activations = shape.layer_memory is not None
+    if has_activations:
+        parts += activations(section, shape, load, on_gpu=on_gpu)
+    if precision_of(section) == "autocast":
         parts.append(Part("bfloat16 copies of the weights", HALF * (policy.trained + policy.frozen), phase="passes"))
-    if needs_scores(config):
+    if has_activations and needs_scores(config):
         parts.append(Part("scoring pass for the vote", _scoring_bytes(policy, shape, load, on_gpu), phase="score"))
     if on_gpu:
         parts.append(Part("weight transfer buffers", transfer_bytes(config, shape).sender, phase="sync"))
@@ -311,9 +292,8 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
 
 def _scoring_bytes(policy: Sharded, shape: ModelShape, load: MicroBatchSize, on_gpu: bool) -> float:
     """Estimate the peak bytes of the gradient-free forward pass that computes confidence scores for voting."""
-    kind = _precision_mode(policy.section)
-    layer = _layer_bytes(shape, kind, on_gpu) * load.num_tokens
-    logits, _ = _logits(shape, policy.section, load.num_completion_tokens, FLOAT if kind == "float32" else HALF, on_gpu)
+    layer = token_bytes(policy.section, shape, load.sequence_tokens, on_gpu=on_gpu).peak * load.num_tokens
+    logits, _ = _logits(shape, policy.section, load.num_completion_tokens, on_gpu)
     return _total(policy.gathered()) + layer + logits
 
 

@@ -8,9 +8,10 @@ from quorum.configs.schema import RunConfig
 from quorum.learner.batching import needs_critic, needs_reference
 from quorum.learner.devices import DEVICES, USABLE_SPARE_SHARE
 from quorum.learner.micro_batches import MIN_REPEATED_SHARE, REPEATED_WEIGHT, micro_batch_tokens
+from quorum.learner.model.layer_memory import count_kept_layers
 
 from .gpu_budget import HEADROOM, learner_gpu_bytes
-from .memory import layer_activation_bytes
+from .memory import largest_micro_batch, token_bytes
 from .shape import ModelShape
 
 ATTENTION_BACKWARD = 2.5
@@ -28,10 +29,11 @@ def recomputed_layers(config: RunConfig, shape: ModelShape, gpu_bytes: float) ->
         return 0
     if section.gradient_checkpointing == "full":
         return shape.layers
-    longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens
-    per_layer = layer_activation_bytes(section, shape) * max(longest, micro_batch_tokens(section, "cuda"))
+    load = largest_micro_batch(config, "cuda")
+    num_tokens = load.num_tokens * section.sequence_parallel_size  # The learner reserves room for a whole row.
+    saved = token_bytes(section, shape, load.sequence_tokens, on_gpu=True).saved
     spare = USABLE_SPARE_SHARE * max(0.0, HEADROOM * gpu_bytes - learner_gpu_bytes(config, shape))
-    return shape.layers - int(min(shape.layers, 1 + spare / per_layer))
+    return shape.layers - count_kept_layers(saved, spare / num_tokens)
 
 
 def learner_flops_per_token(

@@ -30,6 +30,8 @@ def render(plan: Estimate) -> str:
     lines += tradeoff_lines(plan.tradeoffs)
     if plan.tradeoffs and not plan.is_measured:
         lines += ["", "  Advice on the length limit needs measured votes. Pass a run or a benchmark result to --rates."]
+    for warning in plan.warnings:
+        lines += ["", f"warning: {warning}"]
     if plan.problems:
         lines += ["", "does not fit:"] + [f"  - {problem}" for problem in plan.problems]
     return "\n".join(lines)
@@ -175,6 +177,7 @@ def as_json(plan: Estimate) -> dict[str, Any]:
         "advice": plan.advice,
         "tradeoffs": list(plan.tradeoffs),
         "problems": list(plan.problems),
+        "warnings": list(plan.warnings),
     }
 
 

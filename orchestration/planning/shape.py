@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -13,6 +13,7 @@ from quorum.configs.learner_sections import LoraSection
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import require_hub, require_model_path
 from quorum.errors import ConfigError, DataError
+from quorum.learner.model.layer_memory import LayerMemory, layer_memory_of
 from quorum.learner.model.lora_targets import LinearLayer, linear_layers, select_layers
 
 from .kv_cache import TokenMixer, read_mixers
@@ -30,7 +31,6 @@ class ModelShape:
     layers: int
     heads: int
     kv_heads: int
-    head_dim: int
     intermediate: int
     vocabulary: int
     parameters: tuple[tuple[str, tuple[int, ...]], ...]
@@ -39,6 +39,10 @@ class ModelShape:
     """The layers that can get LoRA adapters."""
     mixers: tuple[tuple[TokenMixer, int], ...]
     """Each kind of attention or recurrence, with its number of layers."""
+    layer_memory: LayerMemory | None = field(compare=False)
+    """The layers' activations. With None, estimates leave all activations out."""
+    can_recompute: bool
+    """Whether transformers supports gradient checkpointing for this model."""
     used_experts: float = 1.0
     """In a mixture-of-experts model, the fraction of the experts that each token is routed to. Otherwise 1."""
 
@@ -78,15 +82,20 @@ class ModelShape:
         """The number of elements in the largest parameter other than the embedding and the output layer."""
         return max(math.prod(size) for _, size in self.parameters if size != (self.vocabulary, self.hidden))
 
-    @property
-    def query_size(self) -> int:
-        """The number of elements in one token's queries."""
-        return self.heads * self.head_dim
+    @cached_property
+    def without_activations(self) -> ModelShape:
+        """The same model, for estimates of only its weights, gradients, optimizer state and buffers."""
+        return replace(self, layer_memory=None)
 
-    @property
-    def kv_size(self) -> int:
-        """The number of elements in one token's keys. Its values have the same size."""
-        return self.kv_heads * self.head_dim
+    @cached_property
+    def matrix_features(self) -> float:
+        """The number of elements in the inputs and outputs of the layers' weight matrices, for one token."""
+        total = 0.0
+        for name, size in self.parameters:
+            if len(size) > 1 and self.vocabulary not in size:
+                used = self.used_experts if _EXPERTS in name else 1.0
+                total += used * math.prod(size[:-2]) * sum(size[-2:])
+        return total
 
     @cached_property
     def num_input_embedding(self) -> int:
@@ -244,12 +253,13 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         layers=text.num_hidden_layers,
         heads=heads,
         kv_heads=getattr(first, "num_key_value_heads", None) or heads,
-        head_dim=getattr(first, "head_dim", None) or hidden // heads,
         intermediate=max(map(_intermediate_size, layers)),
         vocabulary=text.vocab_size,
         parameters=tuple((name, tuple(parameter.shape)) for name, parameter in model.named_parameters()),
         linears=linear_layers(model),
         mixers=read_mixers(text),
+        layer_memory=layer_memory_of(config, trust_remote_code=trust_remote_code),
+        can_recompute=model.supports_gradient_checkpointing,
         used_experts=_used_experts(first),
     )
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.benchmarks.memory import CASES, Case, compare
+from quorum.benchmarks.memory import CASES, FAMILY_CASES, Case, compare, compare_activations
 from quorum.orchestration.planning.shape import make_shape
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]
 
 LARGEST_ERROR = 0.15
+LARGEST_ACTIVATION_ERROR = 0.2
 
 
 @pytest.mark.parametrize("case", [CASES[3], CASES[5], CASES[-1]], ids=lambda case: case.name)
@@ -19,3 +20,11 @@ def test_predicted_and_measured_memory_of_a_rank_agree(case: Case) -> None:
     weights = 4 * make_shape(case.name, case.sizes).num_parameters
     assert 2 * weights <= measured.held < measured.peak, "the weights and this rank's half of Adam's moments count"
     assert measured.buckets, "DeepSpeed's reduction bucket, which is left out on both sides, was not seen"
+
+
+@pytest.mark.parametrize("case", [FAMILY_CASES[5], FAMILY_CASES[8]], ids=lambda case: case.name)
+def test_traced_activations_agree_with_real_ranks_at_both_lengths(case: Case) -> None:
+    found = compare_activations(case, seed=0)
+    assert max(found) == 8 * min(found)
+    for predicted, measured in found.values():
+        assert predicted == pytest.approx(measured, rel=LARGEST_ACTIVATION_ERROR)

@@ -46,6 +46,12 @@ class Draft:
         self.choices += changes
         self.config = with_choices(self.config, choices)
 
+    def fix(self, choice: Choice) -> None:
+        """Apply `choice`, and keep later choosers from changing it."""
+        self.add([choice])
+        self.given = with_choices(self.given, [choice])
+        self.user_settings |= {choice.setting}
+
     def are_unset(self, *names: str) -> bool:
         return self.user_settings.isdisjoint(names)
 

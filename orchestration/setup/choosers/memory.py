@@ -15,11 +15,12 @@ from ...planning.fit_suggestions import LORA_RANK, with_long_prompts
 from ...planning.gpu_budget import sampler_memory
 from ...planning.kv_cache import KvCache
 from ...planning.layout import COUNT_SETTINGS, WIDTH, layouts, num_gpus, usual_layout
-from ...planning.memory import GIB
+from ...planning.memory import GIB, untraced_note
 from ...planning.shape import ModelShape
 from .draft import Draft
 
 CHECKPOINTING = Choice("learner.gradient_checkpointing", True, "the run does not fit in memory without it")
+SHARDED = Choice("learner.zero_stage", 3, "a learner rank has no room for all weights")
 GPU_COUNTS = (2, 4, 8, 16, 32, 64, 128, 256)
 """The numbers of GPUs that are suggested for full training."""
 MAX_ROUNDS = 4
@@ -37,30 +38,58 @@ def choose_for_unknown_gpus(draft: Draft) -> None:
         draft.propose({CHECKPOINTING.setting: True}, "the cluster has no GPU node yet whose memory could be checked")
 
 
+def choose_for_untraced_model(draft: Draft) -> None:
+    """Recompute every layer if the size of the model's activations is unknown."""
+    if not draft.with_learner or not draft.are_unset(CHECKPOINTING.setting) or draft.limit is None:
+        return
+    shape = draft.limit.shape
+    if shape.can_recompute and untraced_note(draft.config, shape, on_gpu=draft.machine.device == "cuda"):
+        draft.fix(Choice(CHECKPOINTING.setting, "full", "the model's layers cannot be traced"))
+
+
 def choose_checkpointing(draft: Draft) -> None:
-    """Choose gradient checkpointing if the run fits only with it."""
+    """Choose gradient checkpointing if the run fits only with it, or if its activations may not fit even then."""
     if not draft.are_unset(CHECKPOINTING.setting) or draft.limit is None:
         return
     for config, choices in product((draft.config, with_long_prompts(draft.config)), ([], [CHECKPOINTING])):
         if draft.limit.fits(with_choices(config, choices)):
             draft.add(choices)
             return
+    if draft.limit.shape.can_recompute and draft.limit.without_activations().fits(draft.config):
+        draft.add([CHECKPOINTING])
 
 
 def choose_memory_settings(draft: Draft) -> None:
-    """Choose the mildest changes with which the run fits. If nothing helps, the checks refuse the run."""
+    """Choose the mildest changes with which the run fits.
+
+    If the activations never fit, choose the settings that leave them the most room. The checks then warn. If not even
+    the weights and the optimizer state fit, the checks refuse the run.
+    """
     limit = draft.limit
     if limit is None:
         return
+    choices = _mildest_fit(draft, draft.config, limit)
+    if choices is None:
+        *_, smallest_passes = pass_choices(draft.config)
+        frugal = [choice for choice in (SHARDED, *smallest_passes) if draft.are_unset(choice.setting)]
+        frugal = [choice for choice in frugal if not with_choices(draft.config, [choice]).problems()]
+        others = _mildest_fit(draft, with_choices(draft.config, frugal), limit.without_activations())
+        choices = [] if others is None else [*frugal, *others]
+    draft.add(choices)
+
+
+def _mildest_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Choice] | None:
+    """Return the mildest changes with which `config` fits, including LoRA and offload, or None if there are none."""
     offloads: list[list[Choice]] = [[]]
     if limit.hardware and draft.are_unset("learner.offload"):
         offloads += [[Choice("learner.offload", what, "the GPUs are too small")] for what in ("optimizer", "all")]
     methods: list[dict[str, int]] = [{}, draft.unset({"learner.lora.rank": LORA_RANK})]
     for offload, lora in product(offloads, methods):  # Offload is the last resort.
-        choices = _first_fit(draft, changed(with_choices(draft.config, offload), lora), limit)
+        choices = _first_fit(draft, changed(with_choices(config, offload), lora), limit)
         if choices is not None:
-            draft.add([*(choices_of(lora, _reason_for_lora(draft, limit)) if lora else ()), *offload, *choices])
-            return
+            adapters = choices_of(lora, _reason_for_lora(draft, config, limit)) if lora else []
+            return [*adapters, *offload, *choices]
+    return None
 
 
 def _first_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Choice] | None:
@@ -68,12 +97,11 @@ def _first_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Choi
 
     Settings that leave the KV caches too small for a step come last.
     """
-    sharded = [Choice("learner.zero_stage", 3, "a learner rank has no room for all weights")]
     places: list[list[Choice]] = [[]]
     if limit.hardware and draft.are_unset(WIDTH, *COUNT_SETTINGS):
         places += _wider_samplers(config, limit.shape, limit.hardware.gpus_per_node)
     fitting = []
-    for place, stage, passes in product(places, ([], sharded), pass_choices(config)):
+    for place, stage, passes in product(places, ([], [SHARDED]), pass_choices(config)):
         choices = [*stage, *passes]
         after = with_choices(config, [*place, *choices])
         if draft.are_unset(*(choice.setting for choice in choices)) and not after.problems() and limit.fits(after):
@@ -93,8 +121,8 @@ def overfills_caches(config: RunConfig, limit: MemoryLimit) -> bool:
     return 0 < MAX_ROUNDS * at_once < rollout.prompts_per_step * rollout.completions_per_prompt
 
 
-def _reason_for_lora(draft: Draft, limit: MemoryLimit) -> str:
-    config, reason = draft.config, "training all weights does not fit in memory"
+def _reason_for_lora(draft: Draft, config: RunConfig, limit: MemoryLimit) -> str:
+    reason = "training all weights does not fit in memory"
     for gpus in GPU_COUNTS if limit.hardware and draft.are_unset(*COUNT_SETTINGS) else ():
         larger = usual_layout(config, gpus, config.cluster.colocate).apply(config)
         if gpus > num_gpus(config) and _first_fit(draft, larger, limit) is not None:

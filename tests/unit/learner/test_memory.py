@@ -123,3 +123,15 @@ def test_kept_layers_are_chosen_only_after_a_step_with_real_tokens(monkeypatch):
     assert reduced == [0], "A rank without work must still join the other ranks' collective call."
     model(input_ids=torch.zeros(1, 64, dtype=torch.long))
     assert [step(1, 0), step(64, 64)] == [1, 4]
+
+
+def test_layers_that_save_more_than_the_last_one_take_more_of_the_spare_memory(monkeypatch):
+    model = make_family("llama", num_hidden_layers=4)
+    model.activation_checkpointing_enable()
+    made = Recomputation(model.train(), 64, "cpu", extra_bytes=[0, 1e9, 0, 0])
+    model(input_ids=torch.zeros(1, 64, dtype=torch.long))
+    monkeypatch.setattr("quorum.learner.memory.min_over_ranks", lambda value, device: value)
+    monkeypatch.setattr("quorum.learner.devices.spare_bytes", lambda device: 10 * 64 * made._bytes_per_token)
+    made.tune_kept_layers(64)
+    made.tune_kept_layers(64)
+    assert made.num_kept == 2

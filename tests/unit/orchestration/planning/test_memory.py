@@ -26,7 +26,7 @@ from tests.support.published_models import shape_of
 from tests.support.resolving import with_gpu_layout
 
 SIZES = model_sizes(256, 768, 4, 8, 4, 512)
-LOAD = MicroBatchSize(1000, 800)
+LOAD = MicroBatchSize(1000, 800, 250)
 
 
 @pytest.fixture(scope="module")
@@ -74,13 +74,13 @@ def test_only_zero_3_keeps_gradients_between_updates(large: ModelShape, stage: i
 
 
 def test_checkpointing_keeps_one_hidden_state_per_layer_and_token(shape: ModelShape) -> None:
-    plain, saving = (
-        next(activations(make_config(gradient_checkpointing=on, zero_stage=2).learner, shape, LOAD, on_gpu=True))
-        for on in (False, True)
-    )
-    ends = 3 * 2 * 256 * 1000 + 2 * 256 * 800
-    assert saving.num_bytes == 4 * 2 * 256 * 1000 + ends
-    assert plain.num_bytes > 5 * saving.num_bytes
+    def kept(model: ModelShape, recomputes: bool) -> float:
+        section = make_config(gradient_checkpointing=recomputes, zero_stage=2).learner
+        return next(activations(section, model, LOAD, on_gpu=True)).num_bytes
+
+    deeper = make_shape("deeper", SIZES | {"tie_word_embeddings": True, "num_hidden_layers": 7})
+    assert kept(deeper, True) - kept(shape, True) == pytest.approx(3 * 2 * 256 * 1000)
+    assert kept(shape, False) > 5 * kept(shape, True)
 
 
 def test_no_packed_micro_batch_exceeds_the_planned_one() -> None:

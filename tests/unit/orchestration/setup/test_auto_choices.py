@@ -185,7 +185,7 @@ def test_run_that_fits_only_with_long_prompts_is_not_refused(tmp_path, monkeypat
     words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 81559, 200)]
     assert check_run("stable", words, None).config.learner.gradient_checkpointing
     notes = check_run("stable", [*words, "learner.gradient_checkpointing=false"], None).checked.notes
-    assert any("If its prompts are short" in note for note in notes)
+    assert any("activations exceed the memory" in note for note in notes)
 
 
 @pytest.mark.all

@@ -183,7 +183,7 @@ def dry_run(tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch):
 
 def test_preset_too_large_for_one_gpu_is_rejected_with_a_fix(dry_run) -> None:
     code, output = dry_run(1)
-    assert code == 4 and "sleeping engine need 173.1 GB" in output and "set learner.offload=optimizer" in output, output
+    assert code == 4 and "sleeping engine need 173.3 GB" in output and "set learner.offload=optimizer" in output, output
     code, output = dry_run(1, "learner.offload=optimizer")
     assert code == 0 and "colocate: true" in output and "learner rank" in output, output
 
