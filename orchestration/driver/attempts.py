@@ -185,6 +185,7 @@ class Attempts:
             can_halve_micro_batch=self.settings.can_halve_micro_batch,
             earlier=tuple(self._responses),
             can_split_samplers=self.settings.can_split_samplers,
+            can_start_recomputing=self.settings.can_start_recomputing,
         )
 
     def _escalates(self, error: QuorumError) -> bool:

@@ -57,6 +57,7 @@ class Evaluator:
         branch: int,
         incarnation: int = 0,
         is_compared: bool = False,
+        context: int | None = None,
     ) -> None:
         """Prepare to evaluate on `prompts`.
 
@@ -66,12 +67,14 @@ class Evaluator:
             branch: the number of rollbacks so far.
             incarnation: the number of restarts so far, including rollbacks.
             is_compared: whether to save each evaluation's answers and compare them with those of earlier evaluations.
+            context: the model's context length in tokens, which advice on the completion limit must respect.
 
         Raises:
             StorageError: the evaluation setup could not be recorded in the run directory.
         """
         self._config, self._rollout, self._log = config, rollout, log
         self._branch, self._incarnation, self._prompts = branch, incarnation, prompts
+        self._context = context
         self._passes, self._book = EvaluationPasses({Role.EVAL: main_sampling(config)}), None
         self._passes_by_step: dict[int, Mapping[Role, SamplingSettings]] = {}
         if is_compared and prompts:
@@ -146,7 +149,7 @@ class Evaluator:
         if step == 0:
             pilot = groups[health_role or Role.EVAL]
             lengths = [length for group in pilot if group.receipt is not None for length in group.receipt.lengths]
-            check_pilot(self._config, [group.collected_tally for group in pilot], lengths)
+            check_pilot(self._config, [group.collected_tally for group in pilot], lengths, self._context)
         before = self._book.before(step)
         now = answered(found, names, is_greedy=health_role is None)
         self._book.write(step, self._branch, self._incarnation, now)

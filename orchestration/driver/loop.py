@@ -65,7 +65,16 @@ class TrainingLoop:
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
         self.batches = Batches(run, self.log, self.state, self.history, recovered, self.weights, tracer)
         self.rollout, self.scheduler = self.batches.rollout, self.batches.scheduler
-        self.evaluator = Evaluator(config, self.rollout, self.log, prompts, branch, incarnation, is_compared=True)
+        self.evaluator = Evaluator(
+            config,
+            self.rollout,
+            self.log,
+            prompts,
+            branch,
+            incarnation,
+            is_compared=True,
+            context=run.checked.model.max_positions,
+        )
         # Create these after the evaluator. They use its record of the evaluation setup to find comparable results.
         self.checkpoints = Checkpoints(run_dir.path, config.checkpoint, actors.learner)
         self.guard = GuardActions(

@@ -71,7 +71,7 @@ def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
         run.settings.choose(*choices)
         _LOG.info(" ".join(describe_choices(choices)), extra=LOG_ONLY)
     config = run.config
-    check_first_completions(config, [group.collected_tally for group in groups])
+    check_first_completions(config, [group.collected_tally for group in groups], run.checked.model.max_positions)
 
     seconds = max(receipt.seconds for receipt in receipts)
     times = PilotTimes(config, plan, [len(group.prompt.token_ids) for group in groups], lengths, seconds)
@@ -103,12 +103,14 @@ def _generate(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> list[Gro
     return groups
 
 
-def check_first_completions(config: RunConfig, tallies: Sequence[Tally]) -> None:
+def check_first_completions(config: RunConfig, tallies: Sequence[Tally], context: int | None = None) -> None:
     """Warn if many of the pilot's completions are cut off or have no answer. Stop if nearly all are cut off."""
     outcomes = [outcome for tally in tallies for outcome in tally.outcomes]
     num_cut_off, num_unparsed = outcomes.count(Outcome.TRUNCATED), outcomes.count(Outcome.UNPARSED)
     limit = config.rollout.max_completion_tokens
-    truncation = _describe_truncation("rollout.max_completion_tokens", limit, num_cut_off, len(outcomes))
+    truncation = _describe_truncation(
+        "rollout.max_completion_tokens", limit, _room(config, context), num_cut_off, len(outcomes)
+    )
     if num_cut_off > CLEARLY_MOST * len(outcomes):
         _stop_or_warn(config, truncation)
     elif num_cut_off > MANY * len(outcomes):
@@ -120,16 +122,19 @@ def check_first_completions(config: RunConfig, tallies: Sequence[Tally]) -> None
         )
 
 
-def check_pilot(config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int]) -> None:
+def check_pilot(
+    config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int], context: int | None = None
+) -> None:
     """Warn if training cannot be expected to work. With `run.auto`, raise NothingToLearn instead.
 
     Args:
         tallies: the vote counts of the base model's answers to each held-out prompt.
         lengths: the number of tokens in each of those completions.
+        context: the model's context length in tokens, if it is known.
     """
     if config.run.mode != "train":
         return
-    if problem := _length_problem(config, tallies, lengths) or _majority_problem(config, tallies):
+    if problem := _length_problem(config, tallies, lengths, context) or _majority_problem(config, tallies):
         _stop_or_warn(config, problem)
 
 
@@ -149,7 +154,7 @@ def _has_reward_without_label(config: RunConfig) -> bool:
     return any(term.weight and term.key not in needs_label for term in config.voting.rewards)
 
 
-def _length_problem(config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int]) -> str:
+def _length_problem(config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int], context: int | None) -> str:
     setting, limit = "rollout.max_completion_tokens", config.rollout.max_completion_tokens
     num_cut_off = sum(tally.outcomes.count(Outcome.TRUNCATED) for tally in tallies)
     if config.evaluation_completion_tokens < limit:
@@ -158,14 +163,22 @@ def _length_problem(config: RunConfig, tallies: Sequence[Tally], lengths: Sequen
         num_cut_off = max(num_cut_off, sum(length > limit for length in lengths))
     if len(tallies) < MIN_PROMPTS_FOR_LENGTH or num_cut_off <= MOST * len(lengths):
         return ""
-    return _describe_truncation(setting, limit, num_cut_off, len(lengths))
+    return _describe_truncation(setting, limit, _room(config, context), num_cut_off, len(lengths))
 
 
-def _describe_truncation(setting: str, limit: int, num_cut_off: int, num_completions: int) -> str:
+def _room(config: RunConfig, context: int | None) -> float:
+    """Return the highest completion limit that fits in the model's context."""
+    return math.inf if context is None else context - config.data.max_prompt_tokens
+
+
+def _describe_truncation(setting: str, limit: int, room: float, num_cut_off: int, num_completions: int) -> str:
+    higher = min(4 * limit, room)
+    fix = f"Start a new run with {setting}={higher}."
+    if higher <= limit:
+        fix = "The model's context has no room for more. Lower data.max_prompt_tokens, or ask for shorter reasoning."
     return (
         f"The limit of {limit:,} tokens cuts off {num_cut_off:,} of the base model's {num_completions:,} completions, "
-        f"so they cannot vote. Start a new run with {setting}={4 * limit}. If the answer comes "
-        "first in a completion, set voting.truncated=vote instead."
+        f"so they cannot vote. {fix} If the answer comes first in a completion, set voting.truncated=vote instead."
     )
 
 

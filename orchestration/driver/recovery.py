@@ -87,6 +87,7 @@ class Situation:
     earlier: tuple[Response, ...] = ()
     """The responses to failures since the latest checkpoint."""
     can_split_samplers: bool = False
+    can_start_recomputing: bool = False
 
     @property
     def num_learner_restarts(self) -> int:
@@ -159,7 +160,7 @@ def can_reduce_memory(error: QuorumError, situation: Situation) -> bool:
     """Return whether `error` is an out-of-memory error in training, and a setting that needs less memory is left."""
     if not isinstance(error, LearnerOutOfMemory) or situation.phase is Phase.START:
         return False
-    return error.has_kept_layers or situation.can_halve_micro_batch
+    return error.has_kept_layers or situation.can_start_recomputing or situation.can_halve_micro_batch
 
 
 def advice(error: QuorumError, situation: Situation) -> list[str]:

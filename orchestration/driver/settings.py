@@ -8,17 +8,19 @@ effective configuration.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 
 from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
-from quorum.errors import LearnerOutOfMemory
+from quorum.errors import DataError, LearnerOutOfMemory
 from quorum.learner.micro_batches import micro_batch_tokens
 
 from ..cluster.resources import ResourcePlan
 from ..planning.capacity import memory_limit, with_gpu_budget
 from ..planning.layout import WIDTH, Layout
+from ..planning.shape import read_shape
 from ..records.choice_files import append_choices, logged_choices, read_learned_budgets, write_learned_budget
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import RunDir
@@ -105,16 +107,30 @@ class RunSettings:
         budget = self.config.learner.max_tokens_per_micro_batch
         return budget > 1 and budget not in read_learned_budgets(self._run_dir.path).values()
 
+    @property
+    def can_start_recomputing(self) -> bool:
+        """Whether a run with `run.auto` keeps all activations, although its model can recompute them."""
+        return self.config.run.auto and not self.config.learner.gradient_checkpointing and self._can_recompute
+
+    @cached_property
+    def _can_recompute(self) -> bool:
+        try:
+            return read_shape(self.config.model).can_recompute
+        except DataError:
+            return False
+
     def reduce_learner_memory(self, error: LearnerOutOfMemory) -> list[Choice]:
         """Choose settings that need less memory than those with which the learner raised `error`. Return the choices.
 
-        If the learner had filled its spare memory with activations, it only stops doing so. Otherwise, its
-        micro-batches are halved too.
+        If the learner had filled its spare memory with activations, it only stops doing so. The same holds for a run
+        with `run.auto` that recomputed nothing, because a long sequence cannot be halved. Otherwise, the micro-batches
+        are halved too.
         """
         device = self._checked.plan.device
-        choices = [] if error.has_kept_layers else self._halve_micro_batch(device)
+        has_kept_layers = error.has_kept_layers or self.can_start_recomputing
+        choices = [] if has_kept_layers else self._halve_micro_batch(device)
         # A learner on a CPU never keeps further layers.
-        if error.has_kept_layers or (self.config.learner.gradient_checkpointing is True and device != "cpu"):
+        if has_kept_layers or (self.config.learner.gradient_checkpointing is True and device != "cpu"):
             choices.append(Choice("learner.gradient_checkpointing", "full", "recomputing every layer saves memory"))
             self.choose(choices[-1])
         return choices

@@ -54,6 +54,7 @@ from .tradeoffs import (
     more_updates,
     select_tradeoffs,
     shorter_limit,
+    smaller_cache,
 )
 from .traffic import step_traffic
 
@@ -445,7 +446,7 @@ class Planner:
         """Return the changes to training that clearly beat the layout `fastest`, given the `staler_layouts`."""
         limit = self.given.length_limit if self.given and not self.mean_tokens else None
         timed = []
-        for change in (*more_updates(config), *shorter_limit(config, limit)):
+        for change in (*more_updates(config), *shorter_limit(config, limit), *smaller_cache(config)):
             other = changed(config, {**fastest[0], **change.values})
             if fits_in_memory(other, self.shape, self.hardware):
                 step = self._after(config, other).step(other)
@@ -505,13 +506,20 @@ def fp8_note(config: RunConfig, planner: Planner) -> str | None:
 # ---- The complete plan
 
 
+class TimeAtLength(NamedTuple):
+    """The duration of a run whose completions have a given mean length, and the limit that its pilot would choose."""
+
+    mean_completion_tokens: float
+    max_completion_tokens: int
+    run_seconds: float
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estimate:
     """The result of `quorum plan`: memory use, problems with their fixes, and step times for several GPU splits."""
 
     config: RunConfig
-    shape: ModelShape
-    hardware: Hardware
+    planner: Planner
     learner: Memory
     sampler: SamplerMemory
     rates: Rates
@@ -531,8 +539,21 @@ class Estimate:
     fp8_note: str | None = None
     tradeoffs: Sequence[Tradeoff] = ()
     """Settings that change training and beat the fastest layout."""
-    is_measured: bool = False
-    """Whether `rates` was measured, and not estimated from a data sheet."""
+    by_length: Sequence[TimeAtLength] = ()
+    """The run's duration for other completion lengths, if its pilot chooses the limit."""
+
+    @property
+    def shape(self) -> ModelShape:
+        return self.planner.shape
+
+    @property
+    def hardware(self) -> Hardware:
+        return self.planner.hardware
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether `rates` was measured, and not estimated from a data sheet."""
+        return self.planner.given is not None
 
     def seconds_range(self, step: Step) -> tuple[float, float] | None:
         """Return the range in which the step's real time is likely to lie, or None if the rates were measured."""
@@ -583,8 +604,7 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
     staler = [(format_overrides(config, values), step) for values, step in staler_layouts]
     return Estimate(
         config=config,
-        shape=shape,
-        hardware=hardware,
+        planner=planner,
         learner=learner_memory(config, shape, on_gpu=True),
         sampler=sampler_memory(
             config, shape, device_bytes=hardware.gpu_bytes, mean_completion_tokens=rates.mean_completion_tokens
@@ -599,5 +619,4 @@ def make_estimate(config: RunConfig, planner: Planner) -> Estimate:
         advice=planner.advice(config),
         fp8_note=fp8_note(config, planner),
         tradeoffs=planner.tradeoffs(config, layout, staler_layouts) if layout and config.run.mode == "train" else (),
-        is_measured=planner.given is not None,
     )

@@ -57,6 +57,14 @@ def read_mixers(text: Any) -> tuple[tuple[TokenMixer, int], ...]:
     return tuple(mixers.items())
 
 
+def has_recurrent_layers(text: Any) -> bool:
+    return any(map(_is_recurrent, getattr(text, "layer_types", None) or ()))
+
+
+def _is_recurrent(layer_type: str | None) -> bool:
+    return layer_type is not None and (layer_type in _RECURRENT_TYPES or layer_type.startswith("hybrid"))
+
+
 def _read_mixer(layer: Any, layer_type: str | None) -> TokenMixer:
     if layer_type in ("mlp", "moe"):
         return TokenMixer()
@@ -64,7 +72,7 @@ def _read_mixer(layer: Any, layer_type: str | None) -> TokenMixer:
     if layer_type in _RECURRENT_TYPES:
         return TokenMixer(is_recurrent=True, state_size=state_size)
     attention = _read_attention(layer)._replace(window=_window(layer, layer_type))
-    if layer_type is not None and layer_type.startswith("hybrid"):
+    if _is_recurrent(layer_type):
         return attention._replace(is_recurrent=True, state_size=state_size)
     return attention
 
@@ -87,6 +95,10 @@ def _window(layer: Any, layer_type: str | None) -> float:
     if layer_type in (None, "sliding_attention"):
         return getattr(layer, "sliding_window", None) or math.inf
     return math.inf
+
+
+def has_quantized_cache(config: RunConfig) -> bool:
+    return config.rollout.engine.options.get("kv_cache_dtype") not in (None, "auto", "float16", "bfloat16")
 
 
 def cache_element_bytes(config: RunConfig) -> int:

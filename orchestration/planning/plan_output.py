@@ -127,10 +127,15 @@ def _steps(plan: Estimate) -> Iterator[str]:
 
 
 def _whole_run(plan: Estimate) -> Iterator[str]:
-    parts, config = run_seconds(plan), plan.config
+    parts, config = run_seconds(plan.config, plan.planner), plan.config
     updates = counted(config.run.num_steps * config.learner.updates_per_step, "update")
     yield f"whole run: {sum(parts) / 60:,.1f} min for {updates} (simulated)"
     yield "  " + ", ".join(f"{name} {seconds / 60:,.1f} min" for name, seconds in parts._asdict().items())
+    if plan.by_length:
+        yield "  the time depends on the completions' length, from which the pilot chooses the limit:"
+        yield f"  {'mean tokens':>14}{'limit':>9}{'whole run':>14}"
+    for mean, limit, seconds in plan.by_length:
+        yield f"  {mean:>14,.0f}{limit:>9,}{seconds / 60:>10,.1f} min"
 
 
 def _step_line(plan: Estimate, name: str, step: Step) -> str:
@@ -146,7 +151,7 @@ def _step_line(plan: Estimate, name: str, step: Step) -> str:
 
 def as_json(plan: Estimate) -> dict[str, Any]:
     """Return the plan as JSON-compatible values, with sizes in bytes and times in seconds."""
-    sampler, learner, run = plan.sampler, plan.learner, run_seconds(plan)
+    sampler, learner, run = plan.sampler, plan.learner, run_seconds(plan.config, plan.planner)
     counts = ("kv_bytes_per_token", "cached_tokens", "concurrent_full", "concurrent_mean", "max_sequences")
     return {
         "model": plan.shape.name,
@@ -171,6 +176,8 @@ def as_json(plan: Estimate) -> dict[str, Any]:
         "rates": plan.rates.model_dump(),
         "configured": _step_json(plan, plan.configured),
         "run_seconds": {**run._asdict(), "total": sum(run)} if plan.config.run.mode == "train" else None,
+        "max_completion_tokens": plan.config.rollout.max_completion_tokens,
+        "by_length": [row._asdict() for row in plan.by_length],
         "recommended": None if plan.recommended is None else _step_json(plan, plan.recommended),
         "alternatives": [{"settings": settings, **_step_json(plan, step)} for settings, step in plan.alternatives],
         "fastest": plan.fastest and {"settings": plan.fastest[0], **_step_json(plan, plan.fastest[1])},

@@ -33,6 +33,8 @@ class ModelShape:
     kv_heads: int
     intermediate: int
     vocabulary: int
+    context: int | None
+    """The most tokens in a sequence, or None if the configuration states no limit."""
     parameters: tuple[tuple[str, tuple[int, ...]], ...]
     """The (name, shape) of every parameter. Tied parameters appear once."""
     linears: tuple[LinearLayer, ...]
@@ -255,6 +257,7 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         kv_heads=getattr(first, "num_key_value_heads", None) or heads,
         intermediate=max(map(_intermediate_size, layers)),
         vocabulary=text.vocab_size,
+        context=getattr(text, "max_position_embeddings", None),
         parameters=tuple((name, tuple(parameter.shape)) for name, parameter in model.named_parameters()),
         linears=linear_layers(model),
         mixers=read_mixers(text),

@@ -20,6 +20,9 @@ from quorum.configs.sections import Section, changed
 from quorum.registry import built_in_name
 from quorum.utils.terminal import counted
 
+from .fit_suggestions import ENGINE_OPTIONS
+from .kv_cache import has_quantized_cache
+
 HEADING = "Faster settings that change training"
 CAUTION = "The savings are estimates and do not add up. Try one in a new run, and compare the accuracy."
 MIN_SAVED_SHARE = 0.1
@@ -71,7 +74,10 @@ class Change:
 
     @property
     def overrides(self) -> list[str]:
-        words = [choice.override for choice in choices_of(self.values, self.title)]
+        values = dict(self.values)
+        if options := values.pop(ENGINE_OPTIONS, None):  # No change touches the other options.
+            values[f"{ENGINE_OPTIONS}.kv_cache_dtype"] = options["kv_cache_dtype"]
+        words = [choice.override for choice in choices_of(values, self.title)]
         return list(dict.fromkeys([*words, *self.layout.split()]))
 
 
@@ -79,7 +85,7 @@ class Tradeoff(TypedDict):
     """A change that is worth advising, as it appears in JSON results."""
 
     kind: str
-    """One of "updates", "staleness" and "length"."""
+    """One of "updates", "staleness", "length" and "kv_cache"."""
     title: str
     overrides: list[str]
     seconds_before: float
@@ -148,6 +154,20 @@ def shorter_limit(config: RunConfig, limit: LengthLimit | None) -> Iterator[Chan
         f"the {limit.num_winners:,} that won their vote. Training then favors shorter reasoning."
     )
     yield Change("length", f"A length limit of {limit.tokens:,} tokens", values, price)
+
+
+def smaller_cache(config: RunConfig) -> Iterator[Change]:
+    """Yield the change to a KV cache in FP8, with an importance correction if the other settings allow one."""
+    if has_quantized_cache(config):
+        return
+    wanted = {ENGINE_OPTIONS: {**config.rollout.engine.options, "kv_cache_dtype": "fp8"}}
+    correction = {"learner.importance.mode": "truncate"} if config.learner.importance.mode == "off" else {}
+    if values := _first_valid(config, wanted, [correction, {}]):
+        price = (
+            "The samplers' probabilities then differ from the learner's, more so in long completions. Quorum has not "
+            "tested this setting on a GPU."
+        )
+        yield Change("kv_cache", "An FP8 KV cache", values, price)
 
 
 def _first_valid(

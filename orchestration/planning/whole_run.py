@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
-from .estimate import Estimate, expected_step
+from .estimate import Planner, expected_step
 from .memory import HALF, checkpoint_bytes
 
 START_SECONDS = 120.0
@@ -32,9 +33,9 @@ class RunSeconds(NamedTuple):
     export: float
 
 
-def run_seconds(plan: Estimate) -> RunSeconds:
+def run_seconds(config: RunConfig, planner: Planner) -> RunSeconds:
     """Estimate the duration of the configured run."""
-    config, shape = plan.config, plan.shape
+    shape = planner.shape
     num_steps, checkpoint = config.run.num_steps, config.checkpoint
     num_between = config.evaluation.num_scheduled(num_steps - 1)
     num_saves: float = math.ceil(num_steps / (checkpoint.every_steps or num_steps))
@@ -44,21 +45,22 @@ def run_seconds(plan: Estimate) -> RunSeconds:
     shard = size / config.learner.num_ranks if config.learner.stage else size
     return RunSeconds(
         start=START_SECONDS,
-        steps=num_steps * plan.configured.seconds,
-        evaluations=(num_between + 2) * _evaluation_seconds(plan),
+        steps=num_steps * planner.step(config).seconds,
+        evaluations=(num_between + 2) * _evaluation_seconds(config, planner),
         # Each write but the last is assumed to end before the next checkpoint is due.
         checkpoints=num_saves * shard / COPY_BYTES_PER_SECOND + shard / WRITE_BYTES_PER_SECOND,
         export=HALF * shape.num_parameters / WRITE_BYTES_PER_SECOND,
     )
 
 
-def _evaluation_seconds(plan: Estimate) -> float:
-    section = plan.config.evaluation
+def _evaluation_seconds(config: RunConfig, planner: Planner) -> float:
+    section = config.evaluation
     if not section.data:
         return 0.0
     batch = {
         "rollout.prompts_per_step": len(section.data) * (section.max_prompts or HELD_OUT_PROMPTS),
         "rollout.completions_per_prompt": section.completions_per_prompt + (section.greedy != "never"),
+        "rollout.max_completion_tokens": config.evaluation_completion_tokens,
         "rollout.max_off_policy_steps": 0,
     }
-    return expected_step(changed(plan.config, batch), plan.rates, sync=0.0).rollout_seconds
+    return expected_step(changed(config, batch), planner.rates(config), sync=0.0).rollout_seconds

@@ -49,6 +49,7 @@ from .checks.model_checks import (
     check_fit,
     check_round_trip,
     check_sampler_parity,
+    check_sequence_parallel,
     check_tokens,
     check_torchvision,
     check_weights,
@@ -235,6 +236,8 @@ def _check_model(
     if purpose != "preview":
         problems.attempt(check_cached_models, config, teacher, with_learner=mode != "rollout_only")
     problems.attempt(check_weights, config, mode)
+    if mode != "rollout_only":
+        problems.attempt(check_sequence_parallel, config)
     if mode != "train_only":
         problems.attempt(check_torchvision, config, model)
         problems.attempt(check_sampler_parity, config)

@@ -28,7 +28,7 @@ from .choosers.memory import (
     choose_memory_settings,
 )
 from .choosers.speed import choose_fastest_layout
-from .choosers.token_limits import choose_token_limits, choose_upper_limit
+from .choosers.token_limits import choose_thinking_limit, choose_token_limits, choose_upper_limit
 from .choosers.training import (
     choose_equivalence,
     choose_large_batch,
@@ -60,8 +60,10 @@ CHOOSERS = (
     (choose_learning_rate, AUTO),
     (choose_equivalence, AUTO),
     (choose_strict_extraction, AUTO),
-    (choose_fastest_layout, AUTO),
     (choose_evaluation, AUTO),
+    (choose_thinking_limit, AUTO),
+    (choose_fastest_layout, AUTO),
+    (choose_upper_limit, AUTO),
 )
 """The choosers of a new run, each with the values of `run.auto` to which it applies. Each sees the earlier choices."""
 RESUME_CHOOSERS = ((choose_checkpointing, NOT_AUTO),)
@@ -82,7 +84,7 @@ class ResolvedRun:
     error: QuorumError | ImportError | None = None
     """The error that left the choices incomplete. The checks report it together with all other problems."""
     usual_limit: int | None = None
-    """The completion limit for which the other settings were chosen, if the pilot may start from a higher one."""
+    """The completion limit for which the batch was chosen, if the pilot starts from a higher one. Otherwise None."""
 
     def require_complete(self) -> None:
         if self.error is not None:
@@ -129,16 +131,13 @@ def resolve(
         machine = machine or detect_machine(config)
     except ResourceError as error:
         return ResolvedRun(config, None, choices, path, error)
-    draft = Draft(config, machine, with_learner=with_learner, keep_placement=keep_placement)
-    failure = usual_limit = None
+    draft = Draft(config, machine, with_learner=with_learner, keep_placement=keep_placement, with_pilot=with_pilot)
+    failure = None
     try:
         for choose, scope in RESUME_CHOOSERS if path else CHOOSERS:
             if config.run.auto in scope:
                 choose(draft)
-        if with_pilot and not path:
-            usual_limit = draft.config.rollout.max_completion_tokens
-            choose_upper_limit(draft)
     except (QuorumError, ImportError) as error:
         failure = error
     choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
-    return ResolvedRun(with_choices(given, choices), machine, choices, path, failure, usual_limit)
+    return ResolvedRun(with_choices(given, choices), machine, choices, path, failure, draft.usual_limit)

@@ -146,12 +146,12 @@ def _estimate(
     config: RunConfig, hardware: Hardware, rates: str | None, mean_tokens: float | None
 ) -> tuple[Estimate, list[Choice]]:
     from quorum.configs.choices import Choice
-    from quorum.configs.safe_mode import with_safe_mode
-    from quorum.configs.sections import changed, given_settings
-    from quorum.orchestration.planning.estimate import Planner, make_estimate
+    from quorum.configs.sections import given_settings
+    from quorum.orchestration.planning.estimate import Planner
     from quorum.orchestration.planning.layout import COUNT_SETTINGS, WIDTH
     from quorum.orchestration.planning.shape import read_shape
     from quorum.orchestration.setup.machine import Machine
+    from quorum.orchestration.setup.planned_run import plan_run
     from quorum.orchestration.setup.resolve import resolve
 
     if config.rollout.fleet:
@@ -167,18 +167,19 @@ def _estimate(
         choices.append(Choice(WIDTH, measured_width, "the rates were measured at that size"))
     overrides = [choice.override for choice in choices]
     run = resolve(config, overrides, Machine.of(hardware), keep_placement=bool(rates), with_pilot=True)
-    run.require_complete()
-    config = with_safe_mode(changed(run.config, {"rollout.max_completion_tokens": run.usual_limit}))
-    if run.usual_limit != run.config.rollout.max_completion_tokens:
-        print_status(f"This plan assumes that the run's pilot chooses a limit of {run.usual_limit:,} tokens.")
-    if config.run.auto and (conflicts := config.problems(is_final=True)):
-        raise ConfigError(conflicts)
+    estimate = plan_run(run, planner)
+    if run.usual_limit is not None:
+        print_status(
+            f"This plan assumes completions of {estimate.rates.mean_completion_tokens:,.0f} tokens on average. The "
+            f"run's pilot would then choose a limit of {estimate.config.rollout.max_completion_tokens:,} tokens."
+        )
+    config = estimate.config
     if measured_width not in (None, config.rollout.tensor_parallel_size):
         print_status(
             f"warning: The rates were measured with {WIDTH}={measured_width}, but this plan uses "
             f"{config.rollout.tensor_parallel_size}, so its rollout times are unreliable. Use the same size for both."
         )
-    return make_estimate(config, planner), [*choices, *run.choices]
+    return estimate, [*choices, *run.choices]
 
 
 def _load_rates(source: str) -> Rates:

@@ -5,8 +5,8 @@ import math
 import pytest
 
 from quorum.api import train
-from tests.simulation.gpu_node import GpuNode
-from tests.simulation.settings import SEVEN_B, node_of
+from tests.simulation.gpu_node import GpuNode, SimulatedRank
+from tests.simulation.settings import SEVEN_B, SMALL, node_of
 from tests.support.machines import gpus_of, inputs_for, use_cluster
 from tests.support.published_models import shape_of
 
@@ -30,6 +30,22 @@ def test_several_nodes_train_all_weights(tmp_path, monkeypatch, model, device, g
     recipe = ["cluster.can_grow=true", "cluster.device=cuda"] if is_kubernetes else []
     finish(node, tmp_path, model, "cluster.address=auto", *recipe)
     assert not node.config.learner.lora.rank and node.config.rollout.prompts_per_step == 2 * gpus
+
+
+def test_auto_recomputes_activations_after_running_out_of_memory(tmp_path):
+    node, tried = node_of(SMALL, "h200", 1), []
+
+    def run_out_of_memory(name, **_):
+        if name == "update":
+            learner = SimulatedRank.current.rank.settings.config.learner
+            tried.append((learner.gradient_checkpointing, learner.max_tokens_per_micro_batch))
+            if not learner.gradient_checkpointing:
+                raise MemoryError("out of memory")
+
+    node.on_event = run_out_of_memory
+    finish(node, tmp_path, SMALL, "run.safe_mode=never")
+    (before, tokens), after = dict.fromkeys(tried)
+    assert before is False and after == ("full", tokens)
 
 
 def test_hybrid_model_on_24_gb_has_a_cache_block_for_each_sequence(tmp_path, monkeypatch):

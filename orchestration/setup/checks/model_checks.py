@@ -17,6 +17,7 @@ from quorum.learner.model.sampler_parity import PHIMOE_NAME, forces_transformers
 from quorum.rollout.engines import vision
 from quorum.utils.tokenizer import keeps_text
 
+from ...planning.kv_cache import has_recurrent_layers
 from ...planning.shape import read_model_config
 from .weight_checks import check_no_adapter, check_tensors
 
@@ -79,6 +80,17 @@ def _check_phimoe(path: str, architecture: Any) -> None:
             f"{path}: vLLM cannot run this model under the name PhimoeForCausalLM, which transformers saves. Set "
             f'"architectures" to ["{PHIMOE_NAME}"] in its config.json.'
         )
+
+
+def check_sequence_parallel(config: RunConfig) -> None:
+    """Raise `ConfigError` if the learner would split the sequences of a model that has recurrent layers."""
+    size = config.learner.sequence_parallel_size
+    for path, architecture in _architectures(_learner_models(config) if size > 1 else ()):
+        if has_recurrent_layers(architecture):
+            raise ConfigError(
+                f"learner.sequence_parallel_size={size} cannot be used with {path}, because its recurrent layers, such "
+                "as linear attention, need each whole sequence on one rank. Set learner.sequence_parallel_size=1."
+            )
 
 
 def check_same_rope(old: RunConfig, new: RunConfig, action: str) -> None:

@@ -15,6 +15,7 @@ from quorum.learner.model.lora_lag import rounding_warning
 from quorum.utils.terminal import counted, shell_quote
 
 from ...planning.fit_suggestions import LORA_RATE
+from ...planning.kv_cache import has_quantized_cache
 from ..evaluation_passes import health_notes
 from .balance_checks import balance_notes
 from .prompt_notes import instruction_notes
@@ -52,6 +53,12 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
         notes.append(
             "Adaptive sampling is on. The planned numbers of completions and tokens assume that every prompt gets all "
             "its completions. The run generates fewer, but its steps are not always faster."
+        )
+    if config.run.mode == "train" and has_quantized_cache(config):
+        notes.append(
+            f"rollout.engine.options.kv_cache_dtype={config.rollout.engine.options['kv_cache_dtype']} makes the "
+            "samplers' probabilities differ from the learner's, so training is off-policy. Watch "
+            "sync/logprob_gap_mean. learner.importance.mode=truncate corrects for the difference."
         )
     if config.rollout.speculate is True:
         notes.append(

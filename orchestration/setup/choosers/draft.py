@@ -27,7 +27,13 @@ class Draft:
     """A run during its resolution. Each fact about its model, data and memory is read when it is first needed."""
 
     def __init__(
-        self, given: RunConfig, machine: Machine, *, with_learner: bool = True, keep_placement: bool = False
+        self,
+        given: RunConfig,
+        machine: Machine,
+        *,
+        with_learner: bool = True,
+        keep_placement: bool = False,
+        with_pilot: bool = False,
     ) -> None:
         self.given = with_safe_mode(given)
         self.user_settings = given_settings(self.given)
@@ -38,6 +44,9 @@ class Draft:
         self.machine = machine
         self.with_learner = with_learner
         self.keep_placement = keep_placement
+        self.with_pilot = with_pilot
+        self.usual_limit: int | None = None
+        """The completion limit before it was raised for the pilot, or None if it has not been raised."""
 
     def add(self, choices: Sequence[Choice]) -> None:
         """Apply those of `choices` that change a value."""

@@ -85,14 +85,14 @@ def _mildest_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Ch
         offloads += [[Choice("learner.offload", what, "the GPUs are too small")] for what in ("optimizer", "all")]
     methods: list[dict[str, int]] = [{}, draft.unset({"learner.lora.rank": LORA_RANK})]
     for offload, lora in product(offloads, methods):  # Offload is the last resort.
-        choices = _first_fit(draft, changed(with_choices(config, offload), lora), limit)
+        choices = first_fit(draft, changed(with_choices(config, offload), lora), limit)
         if choices is not None:
             adapters = choices_of(lora, _reason_for_lora(draft, config, limit)) if lora else []
             return [*adapters, *offload, *choices]
     return None
 
 
-def _first_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Choice] | None:
+def first_fit(draft: Draft, config: RunConfig, limit: MemoryLimit) -> list[Choice] | None:
     """Return the mildest samplers, ZeRO stage and micro-batches with which `config` fits, or None if there are none.
 
     Settings that leave the KV caches too small for a step come last.
@@ -125,7 +125,7 @@ def _reason_for_lora(draft: Draft, config: RunConfig, limit: MemoryLimit) -> str
     reason = "training all weights does not fit in memory"
     for gpus in GPU_COUNTS if limit.hardware and draft.are_unset(*COUNT_SETTINGS) else ():
         larger = usual_layout(config, gpus, config.cluster.colocate).apply(config)
-        if gpus > num_gpus(config) and _first_fit(draft, larger, limit) is not None:
+        if gpus > num_gpus(config) and first_fit(draft, larger, limit) is not None:
             return f"{reason} (it would with --gpus {gpus})"
     return reason
 

@@ -11,6 +11,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError
+from quorum.rollout.cost import sample_lengths
 
 from ...cluster.resources import started_teacher
 from ...planning.capacity import is_negligible
@@ -20,12 +21,17 @@ from ..checks.model_checks import check_same_rope
 from ..prompt_survey import expects_thinking
 from ..stored_groups import stored_completion_limit
 from .draft import COMPLETION, PROMPT, Draft
+from .memory import first_fit
 
 ANSWER_TOKENS = {"cpu": 256, "cuda": 1024}
 THINKING_TOKENS = {"cpu": 2048, "cuda": 4096}
+LONG_THINKING_TOKENS = (32768, 24576, 16384, 12288, 8192)
+"""The limits from which the pilot of a thinking model on GPUs can start. It takes the first that fits."""
 ROUNDING_TOKENS = 64
 GROWTH = 3
 """The factor by which completions can grow during training."""
+_ASSUMED_PILOTS = (64, 16, 2)
+"""The numbers of pilots, of prompts and of completions per prompt whose pooled lengths give a plan's limit."""
 EVALUATION_LIMIT = "evaluation.max_completion_tokens"
 UNTIL_PILOT = "this upper limit fits, and the pilot may lower it"
 """The reason of a provisional limit. A run that resumes before its pilot recognizes the limit by this text."""
@@ -69,20 +75,62 @@ def choose_token_limits(draft: Draft) -> None:
         draft.propose({PROMPT: prompt}, reason)
 
 
+def choose_thinking_limit(draft: Draft) -> None:
+    """Give a thinking model on GPUs as long a limit as its context and the memory allow, until the pilot lowers it.
+
+    To make room, this may change the micro-batches, checkpointing, the ZeRO stage and the tensor parallel size. They
+    change the training only by rounding. The batch, LoRA and offload stay as they were chosen for the usual limit.
+    """
+    if draft.machine.device != "cuda" or not _pilot_may_choose(draft) or not draft.survey.thinks:
+        return
+    config, unit = draft.config, ANSWER_TOKENS["cuda"]
+    room = (draft.context - config.data.max_prompt_tokens) // unit * unit
+    for tokens in dict.fromkeys(min(one, room) for one in LONG_THINKING_TOKENS):
+        if tokens <= config.rollout.max_completion_tokens:
+            return
+        longer = changed(config, {COMPLETION: tokens})
+        if (choices := _room_for(draft, longer)) is not None:
+            draft.add(choices)
+            _raise_limit(draft, tokens)
+            return
+
+
+def _room_for(draft: Draft, longer: RunConfig) -> list[Choice] | None:
+    """Return the changes with which `longer` fits, or None if there are none."""
+    if draft.limit is None:
+        return [] if _fits(draft, longer) else None
+    return first_fit(draft, longer, draft.limit) if _suits_model(draft, longer) else None
+
+
 def choose_upper_limit(draft: Draft) -> None:
     """Raise the completion limit as far as the other choices allow, so that the pilot only ever has to lower it."""
+    if draft.usual_limit is not None or not _pilot_may_choose(draft):
+        return
     config = draft.config
-    if not draft.are_unset(COMPLETION, EVALUATION_LIMIT) or not has_pilot(config) or _workers_use_limit(config):
-        return
-    if config.rollout.tools:  # Tool output counts against the limit, but the pilot measures only generated tokens.
-        return
-    if config.voting.truncated == "vote":  # The answer comes first, and the completions may never end.
-        return
     for factor in range(GROWTH, 1, -1):
-        values = {COMPLETION: factor * config.rollout.max_completion_tokens}
-        if _fits(draft, changed(config, values)):
-            draft.propose(values, UNTIL_PILOT)
+        tokens = factor * config.rollout.max_completion_tokens
+        if _fits(draft, changed(config, {COMPLETION: tokens})):
+            _raise_limit(draft, tokens)
             return
+
+
+def _raise_limit(draft: Draft, tokens: int) -> None:
+    usual = draft.config.rollout.max_completion_tokens
+    draft.propose({COMPLETION: tokens}, UNTIL_PILOT)
+    if draft.config.rollout.max_completion_tokens != usual:
+        draft.usual_limit = usual
+
+
+def _pilot_may_choose(draft: Draft) -> bool:
+    """Return whether the run has a pilot that can choose its completion limit."""
+    config = draft.config
+    if not draft.with_pilot or not draft.are_unset(COMPLETION, EVALUATION_LIMIT) or not has_pilot(config):
+        return False
+    if config.rollout.tools:  # Tool output counts against the limit, but the pilot measures only generated tokens.
+        return False
+    if config.voting.truncated == "vote":  # The answer comes first, and the completions may never end.
+        return False
+    return not _workers_use_limit(config)
 
 
 def has_pilot(config: RunConfig) -> bool:
@@ -96,13 +144,20 @@ def _workers_use_limit(config: RunConfig) -> bool:
     return scales_loss or learner.overlong.penalty_tokens > 0 or started_teacher(config) is not None
 
 
-def _fits(draft: Draft, longer: RunConfig) -> bool:
-    """Return whether `longer` fits the context and the memory, without changing the position encoding."""
+def _suits_model(draft: Draft, longer: RunConfig) -> bool:
+    """Return whether `longer` fits the context, without changing the position encoding."""
     if longer.data.max_prompt_tokens + longer.rollout.max_completion_tokens > draft.context:
         return False
     try:
         check_same_rope(draft.config, longer, "train")
     except ConfigError:
+        return False
+    return True
+
+
+def _fits(draft: Draft, longer: RunConfig) -> bool:
+    """Return whether `longer` suits the model and fits in memory."""
+    if not _suits_model(draft, longer):
         return False
     if draft.limit is None:
         return draft.machine.described is not None or is_negligible(draft.model.num_parameters)
@@ -123,3 +178,9 @@ def limits_after_pilot(upper: int, lengths: Sequence[int], device: str) -> list[
     if limit < upper:  # This also gives the engines of a resumed run the context that they have now.
         choices.append(Choice(EVALUATION_LIMIT, upper, "evaluations keep the upper limit"))
     return choices
+
+
+def expected_limits(upper: int, mean: float) -> list[Choice]:
+    """Return the limits that a pilot on GPUs would choose, if completions had the planner's assumed lengths."""
+    lengths = sample_lengths(_ASSUMED_PILOTS, min(mean, upper), upper)
+    return limits_after_pilot(upper, [math.ceil(length) for length in lengths.flat], "cuda")

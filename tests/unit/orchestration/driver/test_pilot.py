@@ -51,6 +51,15 @@ def test_truncation_and_missing_answers_get_a_warning(caplog, num_cut_off, num_u
 
 
 @pytest.mark.parametrize(
+    ("context", "advice"), [(None, "tokens=49152"), (40960, "tokens=39936"), (13312, "context has no room")]
+)
+def test_the_advised_limit_stays_within_the_context(context, advice):
+    tallies = [SimpleNamespace(outcomes=[Outcome.TRUNCATED] * 32)]
+    with pytest.raises(NothingToLearn, match=advice):
+        check_first_completions(auto("rollout.max_completion_tokens=12288"), tallies, context)
+
+
+@pytest.mark.parametrize(
     ("lengths", "limit"), [([5] * 32, 256), ([100] * 29 + [768] * 3, 512), ([100] * 28 + [768] * 4, 768)]
 )
 def test_the_limit_leaves_room_to_triple_and_never_rises(lengths, limit):

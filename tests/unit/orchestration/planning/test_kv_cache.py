@@ -10,6 +10,7 @@ from quorum.errors import DataError
 from quorum.orchestration.planning.gpu_budget import sampler_memory
 from quorum.orchestration.planning.kv_cache import BLOCK_TOKENS, KvCache, read_mixers
 from quorum.orchestration.planning.shape import make_shape, model_sizes, read_shape
+from quorum.orchestration.setup.checks.notes import setting_notes
 
 GEMMA = {
     "model_type": "gemma4_text",
@@ -83,3 +84,9 @@ def test_an_incomplete_configuration_is_refused_with_its_cause(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "nemotron"}))
     with pytest.raises(DataError, match="config.json is complete. transformers reported TypeError"):
         read_shape(ModelSection(path=str(tmp_path)))
+
+
+@pytest.mark.parametrize(("dtype", "is_told"), [("fp8", True), ("auto", False)])
+def test_a_run_with_an_fp8_cache_is_told_about_the_mismatch(dtype, is_told):
+    config = load_config("srt", [f"rollout.engine.options.kv_cache_dtype={dtype}"])
+    assert any("differ from the learner's" in note for note in setting_notes(config, 1000)) == is_told

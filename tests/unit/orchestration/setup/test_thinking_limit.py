@@ -1,0 +1,96 @@
+"""Tests of the completion limit that `auto` gives a thinking model on GPUs, and of the plans that follow the pilot."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from quorum.errors import ConfigError
+from quorum.orchestration.planning.estimate import Planner
+from quorum.orchestration.planning.fit_suggestions import Hardware, fits_in_memory
+from quorum.orchestration.planning.shape import find_device, read_shape
+from quorum.orchestration.setup.choosers.token_limits import expected_limits
+from quorum.orchestration.setup.machine import Machine
+from quorum.orchestration.setup.planned_run import plan_run
+from quorum.orchestration.setup.resolve import resolve
+from tests.support.kinds import others
+from tests.support.machines import inputs_for
+
+SMALL, SEVEN_B = "Qwen/Qwen2.5-Math-1.5B", "Qwen/Qwen2.5-Math-7B"
+
+
+def hardware_of(device, gpus):
+    sheet = find_device(device)
+    return Hardware(gpus=gpus, gpu_bytes=1e9 * sheet.memory_gb, device=sheet)
+
+
+def thinking_inputs(folder, model, context=2**17):
+    words = inputs_for(folder, model)
+    path = Path(words[1].partition("=")[2])
+    sizes = json.loads((path / "config.json").read_text())
+    (path / "config.json").write_text(json.dumps(sizes | {"max_position_embeddings": context}))
+    (path / "chat_template.jinja").write_text("{{ messages[-1].content }}<think>")
+    return words
+
+
+def planned(preset, words, mean=None):
+    hardware = hardware_of("h100", 1)
+    run = resolve(preset, words, Machine.of(hardware), with_pilot=True)
+    return plan_run(run, Planner(read_shape(run.config.model), hardware, mean_tokens=mean))
+
+
+@pytest.mark.parametrize(
+    ("model", "device", "gpus", "context", "limit"),
+    [
+        (SMALL, "h100", 1, 2**17, 32768),
+        *others(
+            (SMALL, "h100", 1, 32768, 31744),
+            (SEVEN_B, "h100", 8, 2**17, 32768),
+            ("Qwen/Qwen3-4B-Base", "l4", 1, 2**17, 24576),
+        ),
+    ],
+)
+def test_the_pilot_starts_as_high_as_fits_with_the_same_batch_and_method(tmp_path, model, device, gpus, context, limit):
+    words, hardware = thinking_inputs(tmp_path, model, context), hardware_of(device, gpus)
+    usual, run = (resolve("auto", words, Machine.of(hardware), with_pilot=pilot) for pilot in (False, True))
+    assert (run.usual_limit, run.config.rollout.max_completion_tokens) == (4096, limit)
+    assert fits_in_memory(run.config, read_shape(run.config.model), hardware)
+
+    def method(config):
+        rollout, learner = config.rollout, config.learner
+        return rollout.prompts_per_step, rollout.completions_per_prompt, learner.lora, learner.offload
+
+    assert method(run.config) == method(usual.config)
+
+
+@pytest.mark.parametrize(("mean", "limit"), [(100, 1024), (400, 3072), (1500, 9216), (50_000, 32768)])
+def test_the_expected_limit_triples_the_assumed_ninetieth_percentile(mean, limit):
+    """With a sigma of 0.7, that percentile of a log-normal distribution is 1.92 times its mean."""
+    assert expected_limits(32768, mean)[0].value == limit
+
+
+@pytest.mark.ci
+def test_a_plan_takes_the_pilots_limit_and_shows_the_time_at_other_lengths(tmp_path):
+    plan = planned("auto", thinking_inputs(tmp_path, SMALL), mean=1500)
+    assert (plan.config.rollout.max_completion_tokens, plan.config.evaluation_completion_tokens) == (9216, 32768)
+    means, limits, seconds = zip(*plan.by_length, strict=True)
+    assert means == (2048, 4096, 8192, 16384) and limits[0] < limits[-1] == 32768
+    assert list(seconds) == sorted(set(seconds))
+
+
+@pytest.mark.ci
+def test_a_plan_reports_a_limit_beyond_the_context_and_lists_an_fp8_cache(tmp_path):
+    plan = planned("auto", [*thinking_inputs(tmp_path, SMALL, 16384), "rollout.max_completion_tokens=16384"])
+    [problem] = plan.problems
+    assert "Set rollout.max_completion_tokens to at most 15,360" in problem and not plan.by_length
+    [fp8] = [one for one in plan.tradeoffs if one["kind"] == "kv_cache"]
+    assert "rollout.engine.options.kv_cache_dtype=fp8" in fp8["overrides"]
+    assert "kv_cache_dtype" not in plan.config.rollout.engine.options
+
+
+def test_a_plan_refuses_sequence_parallelism_for_a_hybrid_model(tmp_path):
+    words = [*inputs_for(tmp_path, "Qwen/Qwen3.5-4B"), "learner.sequence_parallel_size=2"]
+    run = resolve("srt", words, Machine.of(hardware := hardware_of("h100", 8)))
+    planner = Planner(read_shape(run.config.model), hardware)
+    with pytest.raises(ConfigError, match="recurrent layers.* Set learner.sequence_parallel_size=1"):
+        plan_run(run, planner)
