@@ -26,8 +26,8 @@ TRACED_LENGTHS = (255, 1023, 4351, 8447)
 Each nearly fills a whole number of the chunks in which recurrent layers compute. The lengths are odd, so that no
 activation has the shape of a weight. The last two exceed the usual sliding windows.
 """
-MAX_ALLOCATIONS = 12_000
-"""A longer trace is skipped if it could allocate more tensors than this, because it would take several seconds."""
+MAX_ALLOCATIONS = 2800
+"""After a trace that allocates more tensors than this, longer ones are skipped, because they would take seconds."""
 
 
 def precision_of(section: LearnerSection) -> Precision:
@@ -105,10 +105,7 @@ class LayerMemory:
         trace = functools.partial(self._trace, precision, device)
         index = 1
         last_needed = min(bisect_left(TRACED_LENGTHS, length), len(TRACED_LENGTHS) - 1)
-        while index < last_needed:
-            growth = TRACED_LENGTHS[index + 1] / TRACED_LENGTHS[index]
-            if growth * trace(TRACED_LENGTHS[index]).num_allocations > MAX_ALLOCATIONS:
-                break
+        while index < last_needed and trace(TRACED_LENGTHS[index]).num_allocations <= MAX_ALLOCATIONS:
             index += 1
         return trace(TRACED_LENGTHS[index - 1]), trace(TRACED_LENGTHS[index])
 
