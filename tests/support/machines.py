@@ -8,6 +8,7 @@ from functools import cache
 from quorum.data.model_files import load_tokenizer
 from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.planning.shape import read_shape
+from scripts import model_table
 from tests.support.integration.run_helpers import ROOT
 from tests.support.published_models import sizes_of
 
@@ -47,11 +48,13 @@ def use_cluster(monkeypatch, gpus):
 
 def inputs_for(folder, model):
     """Write a model with the sizes of `model` and 1,000 prompts, unless they exist. Return their overrides."""
-    path = folder / model.replace("/", "-")
+    path = folder / model.replace("/", "-").replace(" ", "-")
     if not path.exists():
         shutil.copytree(ROOT / "data/demo/base", path, ignore=shutil.ignore_patterns("*.safetensors"))
         (path / "pytorch_model.bin").touch()
-        (path / "config.json").write_text(json.dumps({**sizes_of(model), "max_position_embeddings": 32768}))
+        sizes = sizes_of(model)
+        context = sizes["max_position_embeddings"] if model in model_table.MODELS else 32768
+        (path / "config.json").write_text(json.dumps({**sizes, "max_position_embeddings": context}))
     prompts = folder / "prompts.jsonl"
     if not prompts.exists():
         prompts.write_text("\n".join(json.dumps({"prompt": f"1+{number}"}) for number in range(1000)))

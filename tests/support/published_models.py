@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, Sizes, make_shape, model_sizes
+from scripts import model_table
 
 QWEN3 = {"model_type": "qwen3", "head_dim": 128}
 QWEN3_5 = {"model_type": "qwen3_5_text", "head_dim": 256, "linear_num_key_heads": 16, "linear_num_value_heads": 32}
@@ -20,6 +21,7 @@ MODELS = {
     "Qwen/Qwen3.5-4B": model_sizes(2560, 9216, 32, 16, 4, 248320, tie_word_embeddings=True, **QWEN3_5),
     "meta-llama/Llama-3.1-8B-Instruct": PUBLISHED["llama-3.1-8b"],
     "deepseek-ai/deepseek-math-7b-instruct": model_sizes(4096, 11008, 30, 32, 32, 102400, model_type="llama"),
+    **model_table.MODELS,
 }
 
 

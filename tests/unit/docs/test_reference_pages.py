@@ -7,11 +7,13 @@ import pkgutil
 import re
 from enum import Enum
 
+import pytest
+
 import quorum
 import quorum.voting
 from quorum.configs.aliases import ALIASES
 from quorum.configs.load import preset_names
-from scripts import cli_page, presets_page
+from scripts import cli_page, model_table, presets_page
 from tests.unit.docs.pages import read_page
 
 API_ROWS = re.findall(r"^\| `(quorum\.[\w.]+)` \|([^|]*)\|", read_page("reference/python-api.md"), re.MULTILINE)
@@ -74,3 +76,10 @@ def test_upgrading_page_lists_every_alias_and_legacy_plugin() -> None:
         assert f"| `{name}` | {section}{dot}{alias} |" in page
     legacy = {name for name in (*quorum.voting.EXTRACTORS, *quorum.voting.EQUIVALENCES) if name.endswith("_1")}
     assert set(re.findall(r"`(\w+_1)`", page)) == legacy
+
+
+@pytest.mark.all
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("model", model_table.MODELS)
+def test_table_of_large_models_is_up_to_date(model: str) -> None:
+    assert model_table.row(model) in model_table.PAGE.read_text("utf-8"), "run: python scripts/model_table.py"
