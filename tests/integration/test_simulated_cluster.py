@@ -32,7 +32,9 @@ def test_several_nodes_train_all_weights(tmp_path, monkeypatch, model, device, g
     assert not node.config.learner.lora.rank and node.config.rollout.prompts_per_step == 2 * gpus
 
 
-@pytest.mark.parametrize(("model", "gpus"), [("Qwen3.5-9B", 8), ("Qwen3.6-27B", 64), ("Gemma 4 31B", 64)])
+@pytest.mark.parametrize(
+    ("model", "gpus"), [("Qwen3.5-9B", 8), ("gpt-oss-20b", 8), ("Qwen3.6-27B", 64), ("Gemma 4 31B", 64)]
+)
 def test_reasoning_models_train_all_weights_at_32768_tokens(tmp_path, monkeypatch, model, gpus):
     monkeypatch.setattr("quorum.orchestration.setup.preflight.check_torchvision", lambda *_: None)
     node = node_of(model, "h100", gpus)

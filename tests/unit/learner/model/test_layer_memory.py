@@ -10,9 +10,11 @@ from quorum.learner import devices  # noqa: E402
 from quorum.learner.memory import storage_of  # noqa: E402
 from quorum.learner.model import layer_memory  # noqa: E402
 from quorum.learner.model.layer_memory import LayerMemory, count_kept_layers, layer_memory_of  # noqa: E402
+from quorum.learner.model.layer_trace import Tracer  # noqa: E402
 from quorum.learner.model.norms import use_fast_norms  # noqa: E402
 from quorum.learner.model.packed import run_body  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
+from scripts.model_table import MODELS  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
 BLOOM = {"model_type": "bloom", "hidden_size": 64, "n_head": 4, "n_layer": 2, "vocab_size": 100}
@@ -95,3 +97,29 @@ def test_equal_configurations_share_their_traces():
 @pytest.mark.parametrize(("spare", "num_kept"), [(-1, 1), (1, 1), (2, 2), (6, 2), (7, 3), (float("inf"), 4)])
 def test_layers_are_kept_from_the_last_one_backwards(spare, num_kept):
     assert count_kept_layers([1, 5, 2, 9], spare) == num_kept
+
+
+@pytest.mark.all
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("model", "has_kernels"),
+    [
+        ("Qwen3.5-9B", True),
+        ("Gemma 4 31B", True),
+        ("Gemma 4 31B", False),
+        ("gpt-oss-20b", True),
+        ("gpt-oss-20b", False),
+    ],
+)
+def test_full_size_layers_need_linear_memory_up_to_32000_tokens(monkeypatch, model, has_kernels):
+    monkeypatch.setattr(devices, "disabled_kernels", set() if has_kernels else set(devices.ON_BY_DEFAULT))
+    tracer = Tracer(config_of(MODELS[model]), "bfloat16", "cuda")
+    peaks, allocated = [], []
+    for length in (4001, 32001):  # Odd lengths keep activations from having the shape of a weight.
+        peaks.append(tracer.trace(length).peak)
+        allocated.append(sum(one.num_bytes for one in tracer._operations.allocations))
+    ratios = {round(long / short, 1) for short, long in zip(*peaks, strict=True)}
+    print(model, has_kernels, ratios, {round(one / 1e9, 1) for one in peaks[1]}, allocated[1] / allocated[0])
+    assert max(ratios) <= 10
+    if model == "Qwen3.5-9B":  # The backward pass of transformers' own code would allocate quadratically many bytes.
+        assert allocated[1] <= 10 * allocated[0]
