@@ -18,6 +18,7 @@ from quorum.learner.zero import deepspeed_config
 from quorum.orchestration.driver.recovery import FIRST_STEPS
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
+from quorum.orchestration.setup.checked_run import check_run
 from quorum.rollout.engines.vllm_options import engine_arguments
 from tests.simulation.gpu_node import GpuNode, SimulatedConnection, SimulatedRank, SimulatedSampler, SimulatedVllm
 from tests.simulation.settings import NO_GUARD, SEVEN_B, SMALL, node_of, overrides_for
@@ -307,8 +308,10 @@ def test_checkpointing_is_turned_on_only_if_the_run_needs_it_and_the_user_left_i
     )
     trial = Trial(tmp_path)
     trial.node = GpuNode("NVIDIA GeForce RTX 4090", 24e9, 1, trial.node.shape)
-    with pytest.raises(ResourceError, match="does not fit"):
-        trial.train("learner.gradient_checkpointing=false", preset=preset)
+    with trial.node.running():
+        kept = check_run(preset, [*trial.words, "learner.gradient_checkpointing=false"], purpose="preview")
+    assert kept.config.learner.gradient_checkpointing is False
+    assert any("activations exceed the memory" in note for note in kept.checked.notes)
     trial.train(preset=preset)
     assert "Quorum has set learner.gradient_checkpointing=true" in (trial.path / "run.log").read_text()
     trial.resume("run.num_steps=3", preset=preset)

@@ -168,7 +168,8 @@ def test_auto_finishes_without_overrides(tmp_path, model, name, mib, num_gpus, h
     assert (config.learner.lora.rank, config.learner.learning_rate) == (rank, 5e-5 if rank else 2e-6)
     assert config.rollout.dtype == ("float16" if capability < 8 else "bfloat16")
     assert config.evaluation_completion_tokens >= (4096 if "Qwen3" in model else 1024)
-    assert config.rollout.max_completion_tokens == 1024, "the pilot's completions are short"
+    # The pilot's completions are short. The smallest GPU has no room for an upper limit, which the pilot would lower.
+    assert config.rollout.max_completion_tokens == (4096 if "Qwen3" in model else 1024)
     assert (config.rollout.tensor_parallel_size > 1) == (num_gpus > 1)
 
 
