@@ -118,8 +118,7 @@ def test_full_size_layers_need_linear_memory_up_to_32000_tokens(monkeypatch, mod
     for length in (4001, 32001):  # Odd lengths keep activations from having the shape of a weight.
         peaks.append(tracer.trace(length).peak)
         allocated.append(sum(one.num_bytes for one in tracer._operations.allocations))
-    ratios = {round(long / short, 1) for short, long in zip(*peaks, strict=True)}
-    print(model, has_kernels, ratios, {round(one / 1e9, 1) for one in peaks[1]}, allocated[1] / allocated[0])
+    ratios = [long / short for short, long in zip(*peaks, strict=True)]
     assert max(ratios) <= 10
     if model == "Qwen3.5-9B":  # The backward pass of transformers' own code would allocate quadratically many bytes.
         assert allocated[1] <= 10 * allocated[0]
