@@ -9,6 +9,7 @@ import json
 import tempfile
 from bisect import bisect_left
 from functools import cache
+from itertools import dropwhile
 from pathlib import Path
 
 from quorum.configs.schema import RunConfig
@@ -100,7 +101,7 @@ def row(name: str) -> str:
 
 def main() -> None:
     before, _, rest = PAGE.read_text("utf-8").partition(HEADER)
-    after = rest[rest.index("\n\n") + 1 :]
+    after = "".join(dropwhile(lambda line: line.startswith("|"), rest.splitlines(keepends=True)))
     PAGE.write_text(before + HEADER + "".join(map(row, MODELS)) + after, "utf-8")
 
 
