@@ -42,10 +42,12 @@ def avoid_missing_compiler() -> None:
         return
     from vllm import envs
     from vllm.config.compilation import FI_ALLREDUCE_FUSION_MAX_SIZE_MB
-    from vllm.platforms.cuda import CudaPlatformBase
+    from vllm.platforms import current_platform
 
-    _exclude_compiled_attention(CudaPlatformBase)
-    _exclude_compiled_prefills(CudaPlatformBase)
+    if not current_platform.is_cuda():  # vLLM reports the missing GPU itself.
+        return
+    _exclude_compiled_attention(type(current_platform))
+    _exclude_compiled_prefills(type(current_platform))
     if not envs.VLLM_ALLREDUCE_USE_FLASHINFER:
         # Qwen3.5 calls the fused all-reduce despite that switch, unless this table has no entry for the GPU.
         FI_ALLREDUCE_FUSION_MAX_SIZE_MB.clear()

@@ -68,6 +68,7 @@ USED = {
     },
     "rollout/vllm_backends.py": {
         "vllm.config.compilation": "FI_ALLREDUCE_FUSION_MAX_SIZE_MB",
+        "vllm.platforms": "current_platform",
         "vllm.platforms.cuda.CudaPlatformBase": "get_valid_backends(device_capability, attn_selector_config, ...)",
         "vllm.platforms.cuda._BackendCandidate": "backend priority",
         "vllm.platforms.interface.Platform": "get_mla_prefill_backend_cls(mla_selector_config)",
