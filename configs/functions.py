@@ -65,6 +65,8 @@ def _import_file(path: str, setting: str) -> None:
         lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == path]
         is_relative = isinstance(error, ImportError) and "relative import" in str(error)
         fix = "Name the function as package.module:function." if is_relative else "Correct the file."
+        if is_saved_function(path):
+            fix = "Use the environment in which quorum.train saved this function, or start a new run."
         raise ConfigError(
             f"{setting}: the file {path} cannot be imported: {type(error).__name__}: {one_line(error)}"
             f"{f' (line {lines[-1]})' if lines else ''}. {fix}"
