@@ -160,9 +160,9 @@ class SinkThread:
 
         A row that the tracker keeps rejecting is skipped if the tracker accepts the next row.
         """
-        self._send_facts()
         pending_error: Exception | None = None
         for end, row in rows_from(self._table, self.place.sent):
+            self._send_facts()  # The previous row's measurements may have arrived only after that row was sent.
             if self._is_abandoned:
                 return
             values = {name: value for name, value in row.items() if "/" in name and value is not None}
@@ -182,7 +182,7 @@ class SinkThread:
                 pending_error = None
             self.place = self.place._replace(sent=end)
             self._mark_healthy()
-            self._send_facts()
+        self._send_facts()
         if pending_error is not None:
             raise pending_error
 
