@@ -11,6 +11,7 @@ from pydantic import (
     model_validator,
 )
 
+from .behavior import VersionedSection
 from .sections import (
     NonNegativeInt,
     PositiveInt,
@@ -48,7 +49,7 @@ class ColumnNames(Section):
     """
 
 
-class DataSource(Section):
+class DataSource(VersionedSection):
     """One data set of prompts."""
 
     path: UserPath
@@ -93,8 +94,6 @@ class DataSource(Section):
     """Whether the model continues a prompt's final assistant turn (a prefill). Enable this only if those turns do not
     reveal the answer. A turn that is only an opening tag, such as `<think>`, is always continued.
     """
-    _is_legacy: bool = PrivateAttr(default=False)
-    _predates_version_8: bool = PrivateAttr(default=False)
     _hidden_columns: tuple[str, ...] = PrivateAttr(default=())
     _id_path: str | None = PrivateAttr(default=None)
 
@@ -110,34 +109,9 @@ class DataSource(Section):
         return copy
 
     @property
-    def is_legacy(self) -> bool:
-        """Whether the data is read as it was before `configs.legacy.WHOLE_QUESTION_VERSION`.
-
-        This is not a setting, and is never stored. A run that an earlier release started reads its data this way.
-        """
-        return self._is_legacy
-
-    def with_legacy_reading(self, is_legacy: bool = True) -> DataSource:
-        """Return a copy of this source with the given value of `is_legacy`."""
-        copy = self.model_copy()
-        copy._is_legacy = is_legacy
-        return copy
-
-    @property
-    def predates_version_8(self) -> bool:
-        """Whether a stored run keeps the prompts that it had before `configs.legacy.WHOLE_AMOUNT_VERSION`."""
-        return self._predates_version_8 or self._is_legacy
-
-    def before_version_8(self, is_earlier: bool = True) -> DataSource:
-        """Return a copy of this source with the given value of `predates_version_8`."""
-        copy = self.model_copy()
-        copy._predates_version_8 = is_earlier
-        return copy
-
-    @property
     def hidden_columns(self) -> tuple[str, ...]:
         """The run's `voting.columns`, which only `prompt_template` can add to a prompt."""
-        return () if not self._hidden_columns or self.predates_version_8 else self._hidden_columns
+        return self._hidden_columns if self.behavior.hides_voting_columns else ()
 
     def hiding(self, columns: tuple[str, ...]) -> DataSource:
         """Return a copy of this source with the given value of `hidden_columns`."""

@@ -13,7 +13,6 @@ from typing import Annotated, Any, Literal, get_args
 
 from pydantic import (
     Field,
-    PrivateAttr,
     ValidationInfo,
     field_validator,
     model_validator,
@@ -22,6 +21,7 @@ from pydantic import (
 from quorum.registry import built_in_name
 
 from . import learner_sections, rollout_sections, sections, voting_sections
+from .behavior import VersionedSection
 from .data_sections import ColumnNames as ColumnNames
 from .data_sections import DataSection as DataSection
 from .data_sections import DataSource as DataSource
@@ -45,7 +45,7 @@ from .sections import (
 from .voting_sections import VotingSection
 
 
-class ModelSection(Section):
+class ModelSection(VersionedSection):
     """The base model, which is a Hugging Face causal language model."""
 
     path: UserPath
@@ -54,23 +54,11 @@ class ModelSection(Section):
     """Branch, tag or commit on the Hub. None uses the default branch."""
     trust_remote_code: bool = False
     """Whether to run custom Python code that ships with the model."""
-    _predates_version_8: bool = PrivateAttr(default=False)
-
-    @property
-    def predates_version_8(self) -> bool:
-        """Whether a stored run keeps its old tokenizer, and skips the checks of the model that were added since."""
-        return self._predates_version_8
-
-    def before_version_8(self, is_earlier: bool = True) -> ModelSection:
-        """Return a copy of these settings with the given value of `predates_version_8`."""
-        copy = self.model_copy()
-        copy._predates_version_8 = is_earlier
-        return copy
 
     def with_path(self, path: str) -> ModelSection:
         """Return the settings for another model of the same run, such as its teacher."""
         other = ModelSection(path=path, trust_remote_code=self.trust_remote_code)
-        return other.before_version_8(self._predates_version_8)
+        return other.with_behavior(self.behavior)
 
 
 class SyncSection(Section):

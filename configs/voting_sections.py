@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Annotated, Literal
 
 from pydantic import Field, PrivateAttr, field_validator
 
 from quorum.registry import built_in_name
 
+from .behavior import SectionWithReleasedFlags
 from .reward_sections import SELF_CERTAINTY, TOTAL, VERIFIER, VOTE, RewardFunction, RewardTerm
 from .sections import (
     NonNegativeFloat,
@@ -246,7 +248,7 @@ class AlarmSection(Section):
     """
 
 
-class VotingSection(Section):
+class VotingSection(SectionWithReleasedFlags):
     """Settings for majority voting, which turns the completions of a prompt into a pseudo-label and rewards."""
 
     extractor: Plugin = Plugin(name="auto")
@@ -295,10 +297,7 @@ class VotingSection(Section):
     """Number of voting workers and their time limits."""
     alarms: AlarmSection = AlarmSection()
     """Alarm thresholds for failed answer extraction."""
-    _predates_version_6: bool = PrivateAttr(default=False)
-    _predates_version_7: bool = PrivateAttr(default=False)
-    _predates_version_8: bool = PrivateAttr(default=False)
-    _stop: tuple[str, ...] | None = PrivateAttr(default=())
+    _stop: tuple[str, ...] = PrivateAttr(default=())
     _has_tools: bool = PrivateAttr(default=False)
 
     @field_validator("rewards")
@@ -323,48 +322,12 @@ class VotingSection(Section):
     @property
     def counts_ineligible(self) -> bool:
         """Whether answers that cannot win, such as an empty list, can stop another answer from winning."""
-        return self.ineligible == "block" and not self._predates_version_6
-
-    @property
-    def predates_version_6(self) -> bool:
-        """Whether a stored run keeps its old reading of ineligible answers, `<solution>` tags and class numbers."""
-        return self._predates_version_6
-
-    def ignoring_ineligible(self) -> VotingSection:
-        """Return a copy of these settings for which `predates_version_6` is True."""
-        copy = self.model_copy()
-        copy._predates_version_6 = True
-        return copy
-
-    @property
-    def predates_version_7(self) -> bool:
-        """Whether a stored run keeps its old extraction, grading and messages for reward functions.
-
-        This is not a setting. `legacy.EXTRACTION_VERSION` describes the versions.
-        """
-        return self._predates_version_7
-
-    def before_version_7(self) -> VotingSection:
-        """Return a copy of these settings for which `predates_version_7` is True."""
-        copy = self.model_copy()
-        copy._predates_version_7 = True
-        return copy
-
-    @property
-    def predates_version_8(self) -> bool:
-        """Whether a stored run keeps its old reading of amounts, claims and `<reasoning>` blocks."""
-        return self._predates_version_8 or self._predates_version_7
-
-    def before_version_8(self) -> VotingSection:
-        """Return a copy of these settings for which `predates_version_8` is True."""
-        copy = self.model_copy()
-        copy._predates_version_8 = True
-        return copy
+        return self.ineligible == "block" and self.behavior.counts_ineligible
 
     def for_comparing(self, equivalence: Plugin) -> VotingSection:
         """Return settings that only compare answers with `equivalence`, by the rules of this run's release."""
         made = VotingSection(extractor=self.extractor, equivalence=equivalence, service=self.service)
-        return made.before_version_8() if self.predates_version_8 else made
+        return made.with_behavior(self.behavior)
 
     @property
     def has_tools(self) -> bool:
@@ -380,15 +343,17 @@ class VotingSection(Section):
     @property
     def hidden_stop(self) -> tuple[str, ...]:
         """The strings of `rollout.stop` that a plug-in extractor is first called without, unless `keep_stop_string`."""
-        return self._stop or ()
+        return self._stop if self.behavior.hides_stop_strings else ()
 
     def hiding_stop(self, stop: tuple[str, ...] | None) -> VotingSection:
         """Return a copy of these settings that knows the run's stop strings.
 
         None is for a stored run whose plug-ins have always received the stop strings. Later calls do not undo it.
         """
+        if stop is None:
+            return self.with_behavior(replace(self.behavior, hides_stop_strings=False))
         copy = self.model_copy()
-        copy._stop = None if self._stop is None else stop
+        copy._stop = stop
         return copy
 
     @property

@@ -106,7 +106,8 @@ def train_offline(
     transformers.utils.logging.disable_progress_bar()
     disable_progress_bars()
     section = settings.model
-    tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code, section.predates_version_8)
+    repairs = section.behavior.repairs_tokenizer
+    tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code, repairs)
     with tempfile.TemporaryDirectory(prefix="quorum-distill-") as scratch:
         trainer = _trainer(settings, columns, tokenizer, scratch)
         began = time.monotonic()

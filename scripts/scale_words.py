@@ -1,7 +1,7 @@
 """Write voting/answers/scales.toml from Unicode's locale data: `pip install babel && python scripts/scale_words.py`.
 
 The table is stored because rewards must not depend on the installed version of a library. Changing it needs a new
-version in `configs/legacy.py`.
+rule in `configs/behavior.py`.
 """
 
 from __future__ import annotations

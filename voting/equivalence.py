@@ -20,6 +20,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
+from quorum.configs.behavior import CURRENT, Behavior
 from quorum.configs.schema import Plugin
 from quorum.configs.validation import choose
 from quorum.errors import DataError
@@ -80,8 +81,8 @@ class Equivalence:
 
     If so, a later answer can never show that two earlier answers are the same, so a vote can safely stop early.
     """
-    predates_version_8: bool = False
-    """Whether amounts are compared as in a stored run up to version 7."""
+    behavior: Behavior = CURRENT
+    """The rules of the run whose answers are compared."""
 
     def __init__(self, options: Any = None, *, is_first: bool = False) -> None:
         """Store the options. `is_first` selects the behavior of the first release, which older runs need."""
@@ -261,7 +262,7 @@ class MathVerify(Equivalence):
 
     def _compare_amounts(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         """Compare the answers with their amounts in plain notation, and keep "3 cats" apart from "3 dogs"."""
-        read = () if self._is_first or self.predates_version_8 else comparable
+        read = comparable if self.behavior.reads_amounts and not self._is_first else ()
         amounts = {i: amount for i in read if not keys[i].isdigit() and (amount := read_amount(keys[i]))}
         plain = {i: one.latex for i, one in amounts.items() if one.is_scaled or self._needs_rewriting(keys[i])}
         compared = [i for i in comparable if i in plain or self._is_compared(keys[i])]
@@ -304,7 +305,7 @@ class Value(MathVerify):
         return not _is_value(key)
 
     def _is_compared(self, key: str) -> bool:
-        if _is_value(key) or self.predates_version_8:
+        if _is_value(key) or not self.behavior.reads_amounts:
             return _is_value(key)
         value, unit = split_unit(standardize_wording(key))  # Such as "1/2 cup" or "2 hours 10 minutes".
         return bool(unit) and _is_value(value) and (not unit.startswith(UNKNOWN) or "/" in value)

@@ -17,13 +17,14 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field, PrivateAttr
 
+from quorum.configs.behavior import CURRENT, Behavior, following
 from quorum.configs.legacy import without_solution_tags
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import check_plugin, choose, unknown_name
 from quorum.registry import Entry, Options, Registry, built_in_name, declare_built_ins
 
 from .answers.comparison import is_no_answer
-from .extractors import legacy, version_6, version_7
+from .extractors import legacy
 from .extractors.auto import AutoOptions, extract_auto, read_unmarked_record
 from .extractors.boxed import extract_boxed, extract_boxed_raw
 from .extractors.json_record import JsonOptions, extract_json, json_advice, read_empty_record
@@ -97,28 +98,23 @@ class BoundExtractor:
     ineligible: ExtractorFunction | None = field(default=None, repr=False)
     stop: tuple[str, ...] = ()
     """The stop strings to hide from a plug-in extractor (see `_hiding_stop`)."""
-    predates_version_7: bool = False
-    """Whether the extractor follows the rules of an older stored run (see `extractors/version_6.py`)."""
-    predates_version_8: bool = False
+    behavior: Behavior = field(default=CURRENT, repr=False)
     # `ExtractorEntry` describes the following fields.
     is_canonical: bool = False
     is_verbatim: bool = False
     allows_repetition: bool = False
 
-    def before_version_8(self) -> BoundExtractor:
-        """Return this extractor as a stored run of version 7 used it."""
-        return replace(self._wrapped(version_7.activated()), predates_version_8=True)
-
-    def _wrapped(self, wrap: Callable[[ExtractorFunction], ExtractorFunction]) -> BoundExtractor:
-        ineligible = None if self.ineligible is None else wrap(self.ineligible)
-        return replace(self, function=wrap(self.function), ineligible=ineligible)
-
-    def before_version_7(self) -> BoundExtractor:
-        """Return this extractor as a stored run up to version 6 used it."""
-        old = replace(self.before_version_8()._wrapped(version_6.activated()), predates_version_7=True)
-        if built_in_name("extractor", self.name) != self.name:  # Such a run treats it like any other plug-in.
-            return replace(old, is_canonical=False, is_verbatim=False, allows_repetition=False)
-        return old
+    def with_behavior(self, behavior: Behavior) -> BoundExtractor:
+        """Return this extractor with the rules of a stored run."""
+        if behavior == self.behavior:
+            return self
+        apply_rules = following(behavior)
+        ineligible = None if self.ineligible is None else apply_rules(self.ineligible)
+        earlier = replace(self, function=apply_rules(self.function), ineligible=ineligible, behavior=behavior)
+        is_renamed = built_in_name("extractor", self.name) != self.name
+        if is_renamed and not behavior.knows_renamed_plugins:
+            return replace(earlier, is_canonical=False, is_verbatim=False, allows_repetition=False)
+        return earlier
 
     @property
     def preload(self) -> tuple[str, ...]:
@@ -326,14 +322,9 @@ def extractor_of(section: VotingSection, name: str | None = None) -> BoundExtrac
     """Build the extractor of the voting settings, or the extractor `name` that a data source selects instead."""
     plugin = Plugin(name=name) if name and name != section.extractor.name else section.extractor
     stop = () if section.keep_stop_string else section.hidden_stop
-    extractor = make_extractor(without_solution_tags(plugin) if section.predates_version_6 else plugin, stop)
-    return _of_release(extractor, section.predates_version_7, section.predates_version_8)
-
-
-def _of_release(extractor: BoundExtractor, predates_version_7: bool, predates_version_8: bool) -> BoundExtractor:
-    if predates_version_7:
-        return extractor.before_version_7()
-    return extractor.before_version_8() if predates_version_8 else extractor
+    if not section.behavior.reads_solution_tags:
+        plugin = without_solution_tags(plugin)
+    return make_extractor(plugin, stop).with_behavior(section.behavior)
 
 
 def strict_options(plugin: Plugin) -> dict[str, Any] | None:
@@ -377,8 +368,7 @@ def extract_with(
     options: dict[str, Any],
     text: str,
     stop: Sequence[str] = (),
-    predates_version_7: bool = False,
-    predates_version_8: bool = False,
+    rules_off: Sequence[str] = (),
 ) -> tuple[str | None, str | None]:
     """Return one completion's answer and its ineligible answer, given an extractor's name and JSON options.
 
@@ -389,7 +379,8 @@ def extract_with(
         ('7', None)
     """
     extractor = _bound(name, json.dumps(options, sort_keys=True), tuple(stop))
-    return _of_release(extractor, predates_version_7, predates_version_8).read(text)
+    behavior = CURRENT.without(rules_off)
+    return extractor.with_behavior(behavior).read(text)
 
 
 @lru_cache(maxsize=64)

@@ -49,15 +49,16 @@ class GroundTruth:
     def __init__(self, text: str, extract: BoundExtractor, *, reads_amounts: bool = True) -> None:
         """Store the ground truth. `reads_amounts` accepts each reading of a local notation, such as "70.000"."""
         self._text = text
-        self._amount = read_amount(normalize(text)) if reads_amounts and not extract.predates_version_8 else None
-        self._is_earlier_run = extract.predates_version_7
-        self._extracted = set() if self._is_earlier_run else set(map(_standard_form, _extracted_forms(text, extract)))
+        self._behavior = extract.behavior
+        self._amount = read_amount(normalize(text)) if reads_amounts and self._behavior.reads_amounts else None
+        forms = _extracted_forms(text, extract) if self._behavior.grades_other_spellings else set()
+        self._extracted = set(map(_standard_form, forms))
 
     def matches(self, answer: str) -> bool:
         """Return whether an extracted answer states this ground truth."""
         if matches_ground_truth(self._text, answer):
             return True
-        if self._is_earlier_run:
+        if not self._behavior.grades_other_spellings:
             return False
         given = _standard_form(answer)
         return given in self._extracted or _is_same(_standard_form(self._text), given) or self._is_amount(answer)

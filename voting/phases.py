@@ -64,7 +64,7 @@ class Phases:
         self._source, _ = make_source(section.labels)
         self.equivalence = make_equivalence(section.equivalence)
         if isinstance(self.equivalence, MathVerify):
-            self.equivalence.predates_version_8 = section.predates_version_8
+            self.equivalence.behavior = section.behavior
         preload = ("quorum.voting.extract", *self.equivalence.preload, *self._rule.preload, *plugins)
         self.pool = WorkerPool(
             num_workers=section.service.num_workers,

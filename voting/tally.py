@@ -150,7 +150,7 @@ def read_answers(
     if texts:
         options = extract.options.model_dump(mode="json")
         asked = tuple((extract.name, options, text) for text in texts)
-        settings = (extract.stop, extract.predates_version_7, extract.predates_version_8)
+        settings = (extract.stop, extract.behavior.rules_off)
         results = yield Ask("quorum.voting.extract:extract_with", asked, settings, is_remembered=False)
         by_text = dict(zip(texts, results, strict=True))
         for i in read:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from pydantic import ValidationError
 
-from quorum.configs.legacy import without_solution_tags
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import describe, unknown_name
 from quorum.errors import ConfigError, nearest
@@ -92,13 +92,10 @@ def with_options(
 
 def _with_rules_of(base: VotingSection, made: VotingSection, options: Mapping[str, Any]) -> VotingSection:
     """Return `made` with the rules of an earlier release that `base` keeps and `options` does not replace."""
-    if base.predates_version_8:
-        made = made.before_version_8()
-    if base.predates_version_7:
-        made = made.before_version_7()
-    if base.predates_version_6 and options.get("ineligible") == "block":
-        return made.model_copy(update={"extractor": without_solution_tags(made.extractor)})
-    return made.ignoring_ineligible() if base.predates_version_6 else made
+    behavior = base.behavior
+    if options.get("ineligible") == "block":
+        behavior = replace(behavior, counts_ineligible=True)
+    return made.with_behavior(behavior)
 
 
 def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:

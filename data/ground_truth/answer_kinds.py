@@ -45,7 +45,7 @@ def answer_kind(section: VotingSection, extractor: str | None = None) -> AnswerK
     If given, `extractor` is the name of an answer extractor to assume instead of `voting.extractor`.
     """
     name = extractor or section.extractor.name
-    if not section.predates_version_7:  # An older run treats a renamed extractor like any other plug-in.
+    if section.behavior.knows_renamed_plugins:
         name = built_in_name("extractor", name)
     if name in _BY_EXTRACTOR:
         return _BY_EXTRACTOR[name]

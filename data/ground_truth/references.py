@@ -164,7 +164,7 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
     identities = source_identities(sources)
     for given, identity in zip(sources, identities, strict=True):
         answers |= _read_answers(resolved(given), identity, voting)
-    if answers and (len(sources) == 1 or sources[0].is_legacy):
+    if answers and (len(sources) == 1 or not sources[0].behavior.reads_truth_by_layout):
         return References(answers)
     others = with_fallback_answers(sources, voting.columns if voting else ())
     for given, other, identity in zip(sources, others, identities, strict=True):
@@ -240,7 +240,7 @@ def _spelled_out(
     answers: dict[str, tuple[str, ...]], kind: AnswerKind, voting: VotingSection, path: str
 ) -> dict[str, tuple[str, ...]]:
     """Replace class numbers with class names, and BFCL's lists of allowed values with the calls that they allow."""
-    if voting.predates_version_6:  # A run of an earlier release keeps its labels.
+    if not voting.behavior.decodes_ground_truth:
         return answers
     if kind is AnswerKind.TOOL_CALL:
         return {key: tuple(chain.from_iterable(map(allowed_calls, given))) for key, given in answers.items()}
@@ -324,7 +324,7 @@ def _answer_source(source: DataSource) -> DataSource:
             "the prompts by ID. Set columns.id=COLUMN with the ID column that both files share."
         )
     columns = source.columns.model_copy(update={"answer": source.columns.answer or ANSWER_COLUMN})
-    return DataSource(path=source.references, columns=columns).with_legacy_reading(source.is_legacy)
+    return DataSource(path=source.references, columns=columns).with_behavior(source.behavior)
 
 
 def first_answer(values: Mapping[str, Any], names: Sequence[str]) -> Any:

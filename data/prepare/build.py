@@ -18,6 +18,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.behavior import Behavior
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.errors import DataError, one_line
 from quorum.types import Message
@@ -287,7 +288,8 @@ def _make_examples(
         )
     names = {"prompt": columns.get("prompt", origin.prompt), "answer": columns.get("answer", origin.answer)}
     source = DataSource(path=recipe.name, columns=ColumnNames(**names), prompt_template=template)
-    source = source.with_legacy_reading(not recipe.is_own)  # The prompts of a catalog set stay as its paper has them.
+    if not recipe.is_own:  # The prompts of a catalog set stay as its paper has them.
+        source = source.with_behavior(Behavior(reads_whole_questions=False))
     if template is not None:
         whole = [Row(recipe.name, "", row, tuple(row)) for row in kept]
         check_template(source, whole, has_choices=any(find_choices(part_cells(row, source)) for row in whole))

@@ -277,7 +277,7 @@ class _Loader:
         """
         settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
         reader = self._extractor and (source.extractor or self._extractor)
-        if reader and not source.is_legacy:
+        if reader and source.behavior.knows_renamed_plugins:
             reader = built_in_name("extractor", reader)
         rendered, hashes, included = [], [], {}
         for row, setting in product(rows, settings):

@@ -20,11 +20,11 @@ from typing import Any, overload
 import pyarrow as pa
 from pydantic import TypeAdapter
 
+from quorum.configs.behavior import active_behavior
 from quorum.configs.schema import DataSection, DataSource
 from quorum.types import Message, Prompt
 from quorum.utils.storage import replacing
 
-from ..sources.json_escapes import repairs_latex
 from ..sources.rows import content_fingerprint
 from .order import Part
 from .render import custom_template
@@ -144,9 +144,11 @@ def _source_key(source: DataSource) -> dict[str, Any]:
     fields = source.model_dump(mode="json", exclude={"path", "references"})
     if source.prompt_template is None:
         del fields["prompt_template"]
-    if not source.predates_version_8:
+    if source.behavior.hides_voting_columns:
         fields["hidden_columns"] = source.hidden_columns
-    return fields if source.is_legacy else fields | {"whole_questions": True}
+    if source.behavior.reads_whole_questions:
+        fields["whole_questions"] = True
+    return fields
 
 
 def cache_path(
@@ -169,6 +171,6 @@ def cache_path(
     read_by = [backend.to_str(), type(tokenizer).__name__, tokenizer.chat_template, tokenizer.special_tokens_map]
     asked = [section.model_dump(mode="json", exclude={"train", "shuffle", "groups"}), custom_template(section), *others]
     data = list(map(_source_key, sources))
-    asked.append(repairs_latex())
+    asked.append(active_behavior().repairs_latex)
     key = json.dumps([FORMAT, read_by, asked, data, [hashes for _, hashes in contents]], sort_keys=True, default=str)
     return folder / f"{hashlib.blake2b(key.encode(), digest_size=16).hexdigest()}.arrow"

@@ -33,7 +33,7 @@ def rows_in_part(source: DataSource, rows: Iterable[Row]) -> list[bool]:
             "evaluation by setting evaluation.data=[]."
         )
     held_out = set(heapq.nsmallest(min(MAX_QUESTIONS, max(1, round(FRACTION * len(distinct)))), distinct))
-    if source.part == "train" or source.is_legacy:
+    if source.part == "train" or not source.behavior.evaluates_one_copy:
         return [(one in held_out) == (source.part == "held_out") for one in hashes]
     first: dict[bytes, int] = {}
     return [one in held_out and first.setdefault(one, index) == index for index, one in enumerate(hashes)]

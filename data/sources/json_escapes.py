@@ -7,11 +7,9 @@ text is parsed. A real line break or tab before an ordinary word, as in `first\n
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 
-_DISABLED: ContextVar[bool] = ContextVar("latex_repair_disabled")
+from quorum.configs.behavior import active_behavior
+
 # A backslash that does not follow another one.
 _BACKSLASH = r"\\(?<!\\\\)"
 # The pattern for the end of a command's name. An accented letter may be written as an escape, such as `\u00e9`.
@@ -41,24 +39,6 @@ _WINDOWS_PATH = re.compile(r"[ \"'`(](?:[A-Z]:|\.\.?|%\w++%)\\[A-Za-z]|\w\\[A-Za
 """Matches a Windows path whose backslashes are not escaped for JSON."""
 
 
-@contextmanager
-def latex_repair(*, enabled: bool) -> Iterator[None]:
-    """Choose whether unescaped LaTeX backslashes are repaired in JSON files that are read inside the `with` block.
-
-    Runs from older releases turn the repair off, so that their prompts do not change.
-    """
-    token = _DISABLED.set(not enabled)
-    try:
-        yield
-    finally:
-        _DISABLED.reset(token)
-
-
-def repairs_latex() -> bool:
-    """Return whether unescaped LaTeX backslashes in JSON are repaired. `latex_repair` can turn this off."""
-    return not _DISABLED.get(False)
-
-
 def _double_row_breaks(environment: re.Match[str]) -> str:
     r"""Escape the row breaks (`\\`) of a matched LaTeX environment for JSON, by doubling each run of backslashes."""
     return re.sub(r"\\{2,}", lambda run: run[0] * 2, environment[0])
@@ -73,7 +53,7 @@ def escape_latex(text: str) -> str:
         >>> print(escape_latex(r'"Let x \neq \sqrt{2}.\nequal?"'))
         "Let x \\neq \\sqrt{2}.\nequal?"
     """
-    if "\\" not in text or not repairs_latex():
+    if "\\" not in text or not active_behavior().repairs_latex:
         return text
     repaired = _COMMAND.sub(r"\\\\", _ENVIRONMENT.sub(_double_row_breaks, text))
     # If all other LaTeX is escaped correctly, a short command such as `\nu` is a real line break before a letter.

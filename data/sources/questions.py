@@ -1,6 +1,6 @@
 """Assembles the whole question of a row from its prompt, passage, input and choices.
 
-A stored run must keep its prompts, so any change to the assembled text needs a new version in `configs.legacy`.
+A stored run must keep its prompts, so any change to the assembled text needs a new rule in `configs.behavior`.
 """
 
 from __future__ import annotations
@@ -44,8 +44,9 @@ class Question(NamedTuple):
 def whole_question_columns(source: DataSource, others: Iterable[str] = ()) -> frozenset[str]:
     """Return the columns that `read_whole_question` needs, together with `others`."""
     wanted = prompt_columns(source).union(others)
+    parts = PART_COLUMNS if source.behavior.reads_whole_questions else ()
     # A column is read under one spelling only, and a setting's spelling takes precedence.
-    for names in (top_level(template_fields(source.prompt_template)), () if source.is_legacy else PART_COLUMNS):
+    for names in (top_level(template_fields(source.prompt_template)), parts):
         taken = set(map(fold, wanted))
         wanted |= {name for name in names if fold(name) not in taken}
     return wanted
@@ -100,7 +101,7 @@ def _without_field(cell: Any, path: str) -> Any:
 
 def _from_layout(row: Row, source: DataSource, setting: str, *, is_text: bool) -> Question:
     asked = _read_prompt_column(row, source, setting, is_text=is_text)
-    if source.is_legacy or not (cells := part_cells(row, source)):
+    if not source.behavior.reads_whole_questions or not (cells := part_cells(row, source)):
         return Question(asked)
     is_instruction, choices = fold(source.columns.prompt) == "instruction", find_choices(cells)
     if is_instruction and not asked.system and isinstance(cells.get("system"), str):
@@ -139,7 +140,7 @@ def part_cells(row: Row, source: DataSource) -> dict[str, Any]:
 
 def _read_prompt_column(row: Row, source: DataSource, setting: str, *, is_text: bool) -> ParsedPrompt:
     value = require(row, getattr(source.columns, setting), setting)
-    if not source.is_legacy and isinstance(record := decode_cell(value), Mapping):
+    if source.behavior.reads_whole_questions and isinstance(record := decode_cell(value), Mapping):
         value = record.get("stem", value)
     values = row.values if source.prompt_template is None else {**row.values, "input": None}
     is_continued = source.continue_final_message

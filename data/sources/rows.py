@@ -411,6 +411,7 @@ SUFFIXES = {
 PACKED_SUFFIXES = (".gz", ".zst", ".bz2", ".xz")
 DATASETS_MARKERS = ("dataset_dict.json", "state.json")
 """A directory that contains any of these files was saved by `datasets`."""
+_GENERATED_COLUMNS = ("prompt", "answer")
 BATCH_ROWS = 1024
 SAMPLE_ROWS = 1000
 """The number of rows from which the layout of a data set is inferred."""
@@ -444,7 +445,10 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 
 def columns_of(source: DataSource) -> tuple[str, ...]:
     """Return a source's column names. Raises DataError if the source is missing, unreadable or empty."""
-    first = changed(source, {"size": 1, "part": "all"}).before_version_8()  # The only row must not be left out.
+    first = changed(source, {"size": 1, "part": "all"})
+    if source_format(source) == "reasoning_gym":  # `read_rows` could leave the only problem out.
+        _generate_problems(first)  # Checks the task and its options.
+        return _GENERATED_COLUMNS
     return next(read_rows(first, frozenset())).columns
 
 
@@ -613,7 +617,7 @@ def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) ->
         )
     named = top_level([source.columns.prompt, *template_fields(source.prompt_template)])
     header = wanted or frozenset()
-    if not source.is_legacy:  # A name such as "a" or "table" may also be a cell above the header.
+    if source.behavior.reads_whole_questions:  # A name such as "a" or "table" may also be a cell above the header.
         header = (header - PART_COLUMNS) | named
     with text_of(path) as text:
         rows = csv_rows(text, path, header) if kind == "csv" else json_rows(text, path, source.split, named)
@@ -708,20 +712,24 @@ def import_datasets(name: str) -> Any:
     return datasets
 
 
-def _generated_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
-    """Yield the entries of a reasoning-gym task with the columns `prompt` and `answer`, discarding their metadata."""
+def _generate_problems(source: DataSource) -> list[dict[str, Any]]:
     if source.columns != ColumnNames():
         raise DataError(
             f"{source.path}: the `columns` setting does not apply to a reasoning-gym task, whose column names are "
             "fixed; remove `columns`"
         )
+    return generate_rows(source)
+
+
+def _generated_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
+    """Yield the entries of a reasoning-gym task with the columns `prompt` and `answer`, discarding their metadata."""
     task, options = source.path.removeprefix(PREFIX), json.dumps(source.task_options, sort_keys=True)
-    for index, entry in enumerate(generate_rows(source)):
-        if not source.predates_version_8 and has_wrong_answer(entry, task, source.task_options):
+    for index, entry in enumerate(_generate_problems(source)):
+        if source.behavior.omits_wrong_problems and has_wrong_answer(entry, task, source.task_options):
             continue
         values = {"prompt": entry["question"], "answer": entry["answer"]}
         kept = {name: value for name, value in values.items() if wanted is None or name in wanted}
-        yield Row(f"{source.path} entry {index}", f"{index}/{source.seed}/{options}", kept, tuple(values))
+        yield Row(f"{source.path} entry {index}", f"{index}/{source.seed}/{options}", kept, _GENERATED_COLUMNS)
 
 
 READERS: dict[str, Callable[[DataSource, frozenset[str] | None], Iterator[Row]]] = {

@@ -26,10 +26,14 @@ def with_distinct_names(sources: Sequence[DataSource]) -> list[DataSource]:
         choices = _longer_names([sources[index] for index in indices])
         distinct = next((one for one in choices if len(set(one) - taken) == len(indices)), None)
         for index, name in zip(indices, distinct or [f"{shared}#{index}" for index in indices], strict=True):
-            source = NamedSource(**dict(sources[index]), distinct_name=name)
-            source.__pydantic_private__ = sources[index].model_copy().__pydantic_private__
-            names[index], renamed[index] = name, source
+            names[index], renamed[index] = name, _named(sources[index], name)
     return renamed
+
+
+def _named(source: DataSource, name: str) -> DataSource:
+    named = NamedSource(**dict(source), distinct_name=name)
+    named = named.with_behavior(source.behavior)
+    return named.with_id_path(source.id_path).hiding(source.hidden_columns)
 
 
 def _longer_names(sources: Sequence[DataSource]) -> Iterator[list[str]]:

@@ -77,7 +77,7 @@ def other_column_notes(source: DataSource, known: Sequence[str], *, is_text: boo
 
     Answers, IDs, the columns that a setting names and the columns in `known` are not named.
     """
-    if source.is_legacy or source_format(source) == "reasoning_gym":
+    if not source.behavior.reads_whole_questions or source_format(source) == "reasoning_gym":
         return []
     sample = first_rows_of(source)
     there = list(dict.fromkeys(name for row in read_rows(sample, frozenset()) for name in row.columns))

@@ -6,11 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from quorum.configs.legacy import (
-    RECORDED_OVERRIDES_VERSION,
-    SINGLE_FORMAT_VERSION,
-    with_legacy_names,
-)
+from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import inherited_from_auto, load_config, read_places
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin, Section, changed
@@ -20,7 +16,7 @@ from quorum.errors import (
 from quorum.registry import Registry
 from quorum.utils.ray_job import is_ray_job
 
-from .run_dir import as_stored, read_info, readers_of
+from .run_dir import as_stored, read_info, run_behavior
 
 
 def stored_config(
@@ -45,18 +41,18 @@ def stored_config(
         DataError: the directory has no `config.yaml`.
         ConfigError: a setting is invalid or needs approval.
     """
-    file, readers = path / "config.yaml", readers_of(path)
+    file, behavior = path / "config.yaml", run_behavior(path)
     if not file.is_file():
         raise DataError(f"Run directory {path} has no config.yaml. Give a directory that `quorum train` created.")
     if source is None:
         config = load_config(file, overrides, registries)
     else:
         config = load_config(source, overrides, registries, stored=(path, read_info(path).overrides))
-        if readers < RECORDED_OVERRIDES_VERSION or config.run.auto:
+        if not behavior.records_overrides or config.run.auto:
             inherited = inherited_from_auto(source, [*read_info(path).overrides, *overrides])
             config = _with_saved_settings(path, config, inherited, registries)
     config = read_places(path).with_prompt_ids(config)
-    return with_legacy_names(config, readers, overrides if votes_again else ())
+    return with_legacy_names(config, behavior, overrides if votes_again else ())
 
 
 def with_moved_evaluation_data(new: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:
@@ -128,4 +124,4 @@ def suffix_reader(config: RunConfig) -> str | None:
 
     Return None to skip that check, which is the case for runs started by a release that did not have it.
     """
-    return config.voting.extractor.name if readers_of(config.run_path) >= SINGLE_FORMAT_VERSION else None
+    return config.voting.extractor.name if run_behavior(config.run_path).asks_for_one_format else None

@@ -17,7 +17,7 @@ from typing import IO, Any
 
 from quorum import __version__
 from quorum.configs import legacy
-from quorum.configs.legacy import EXTRACTION_VERSION
+from quorum.configs.behavior import CURRENT, CURRENT_VERSION, Behavior, behavior_of
 from quorum.configs.load import dump_config, read_places
 from quorum.configs.places import PLACES_FILE, Places
 from quorum.configs.schema import RunConfig
@@ -134,7 +134,7 @@ class RunDir:
         run_id = uuid.uuid4().hex[:12]
         words, ours = tuple(overrides), _driver_fields(run_id, 0, config)
         info = RunInfo(
-            run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=EXTRACTION_VERSION, overrides=words, **ours
+            run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=CURRENT_VERSION, overrides=words, **ours
         )
         try:
             return create(path, info, config)
@@ -356,18 +356,16 @@ def as_stored(path: Path, config: RunConfig) -> RunConfig:
     When a run from an older release is loaded, its components are renamed to their legacy versions, such as the
     extractor `boxed` to `boxed_1`. This function restores the original names.
     """
-    return legacy.without_legacy_names(config, readers_of(path))
+    return legacy.without_legacy_names(config, run_behavior(path))
 
 
-def readers_of(path: Path) -> int:
-    """Return the version of answer extraction and prompt rendering used by the run in `path`.
-
-    If `path` is not a run directory, return the current version.
-    """
+def run_behavior(path: Path) -> Behavior:
+    """Return the rules that the run in `path` follows. If `path` is not a run directory, return those of a new run."""
     try:
-        return int(json.loads((path / "run.json").read_text(encoding="utf-8")).get("readers", 1))
+        info = json.loads((path / "run.json").read_text(encoding="utf-8"))
+        return behavior_of(int(info.get("readers", 1)))
     except (OSError, ValueError, AttributeError, TypeError):
-        return EXTRACTION_VERSION  # This is an ordinary directory that holds a configuration file.
+        return CURRENT  # This is an ordinary directory that holds a configuration file.
 
 
 def read_info(path: Path) -> RunInfo:

@@ -16,7 +16,6 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from quorum.configs.legacy import DISTINCT_SOURCES_VERSION
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.data.prompts.loading import PromptSet
 from quorum.data.sources.source_names import with_distinct_names
@@ -26,7 +25,7 @@ from quorum.stats import question_key
 from quorum.types import Prompt, Role, SamplingSettings
 
 from ..records.jsonl import needs_reference
-from ..records.run_dir import readers_of
+from ..records.run_dir import run_behavior
 from .sampling import evaluation_sampling, train_sampling
 
 MIN_COMPLETIONS = 4
@@ -68,7 +67,7 @@ def evaluation_sources(config: RunConfig) -> Sequence[DataSource]:
     Nothing is renamed in a run that was started by a release without this renaming.
     """
     sources = config.evaluation.data
-    return with_distinct_names(sources) if readers_of(config.run_path) >= DISTINCT_SOURCES_VERSION else sources
+    return with_distinct_names(sources) if run_behavior(config.run_path).separates_evaluation_sets else sources
 
 
 def evaluated_prompts(config: RunConfig, held_out: PromptSet | None) -> Sequence[Prompt]:

@@ -8,14 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from quorum.caches import spare_folder
-from quorum.configs.legacy import LATEX_REPAIR_VERSION
+from quorum.configs.behavior import following
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.references import load_agreements
 from quorum.data.model_files import check_model_dir, load_tokenizer
 from quorum.data.prompts.loading import PromptSet, load_prompts
 from quorum.data.prompts.table import FOLDER
-from quorum.data.sources.json_escapes import latex_repair
 from quorum.data.sources.voting_columns import require_columns
 from quorum.errors import ConfigError, DataError
 from quorum.scratch import is_writable
@@ -26,7 +25,7 @@ from quorum.voting.resolve import needs_scores
 from ..cluster.resources import Teacher, teacher_of
 from ..records.guard_record import GuardRecord
 from ..records.run_config import stored_config, suffix_reader
-from ..records.run_dir import readers_of
+from ..records.run_dir import run_behavior
 from .checks.model_checks import check_fit, check_round_trip, check_same_rope
 from .checks.tool_checks import check_tools, prompt_tools
 from .checks.weight_checks import check_no_adapter
@@ -105,7 +104,7 @@ def load_training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet,
 
 
 def load_run_prompts(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> PromptSet:
-    with latex_repair(enabled=readers_of(config.run_path) >= LATEX_REPAIR_VERSION):
+    with following(run_behavior(config.run_path)):
         return load_prompts(
             sources,
             config.data,

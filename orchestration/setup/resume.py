@@ -11,7 +11,6 @@ from pydantic_core import to_json
 
 from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.identity import bit_differences, identity_differences
-from quorum.configs.legacy import DISTINCT_SOURCES_VERSION, SINGLE_FORMAT_VERSION
 from quorum.configs.load import read_places, read_tree
 from quorum.configs.places import moved_paths
 from quorum.configs.saved_functions import without_copy_folders
@@ -31,7 +30,7 @@ from ..records.choice_files import logged_choices
 from ..records.code_record import code_changes
 from ..records.remote_copy import fetch_run, is_url
 from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
-from ..records.run_dir import read_info, resolve_run
+from ..records.run_dir import read_info, resolve_run, run_behavior
 from .checks.model_checks import check_same_rope
 from .choosers.hardware import HARDWARE_SETTINGS
 
@@ -128,12 +127,13 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str) -> list[str]:
     check_same_prompts(path, new, prompts_hash)
     found = latest_checkpoint(path)
     notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
-    if read_info(path).readers < SINGLE_FORMAT_VERSION:
+    behavior = run_behavior(path)
+    if not behavior.asks_for_one_format:
         notes.append(
             "This run keeps the prompt rendering, stop conditions and answer extraction of its original release."
         )
     sets = new.evaluation.data
-    if read_info(path).readers < DISTINCT_SOURCES_VERSION and with_distinct_names(sets) != list(sets):
+    if not behavior.separates_evaluation_sets and with_distinct_names(sets) != list(sets):
         notes.append("This run keeps scoring evaluation sets with the same name as one set, as its first release did.")
     old = stored_config(path)
     check_same_rope(old, new, "resume")

@@ -15,18 +15,18 @@ PLAIN_MARKER = "{#- This model is prompted with plain text. -#}\n"
 _PROBE = "What is 0 plus 3?\nSay why."
 
 
-def open_tokenizer(path: str, revision: str | None, trust_remote_code: bool, predates_version_8: bool = False) -> Any:
+def open_tokenizer(path: str, revision: str | None, trust_remote_code: bool, repairs: bool = True) -> Any:
     """Load the tokenizer of a directory or Hub model. Errors of transformers propagate.
 
     Most tokenizer classes take only the vocabulary from tokenizer.json, so a wrongly named class loses text. The whole
-    file is used in that case. `predates_version_8` selects the tokenizer of an older stored run, even a wrong one.
+    file is used in that case. Without `repairs`, the result is the tokenizer of an older run, even a wrong one.
     """
     from transformers import AutoTokenizer, LlamaTokenizer, PreTrainedTokenizerFast
 
     if not Path(path).is_dir():
         use_cache_if_offline()
     options: dict[str, Any] = {"revision": revision, "trust_remote_code": trust_remote_code}
-    if predates_version_8:
+    if not repairs:
         tokenizer = AutoTokenizer.from_pretrained(path, **options)
         if type(tokenizer) is PreTrainedTokenizerFast and _had_llama_class(path, revision):
             tokenizer = LlamaTokenizer.from_pretrained(path, revision=revision)

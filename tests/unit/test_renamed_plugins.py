@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from quorum import load_config
+from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import VotingSection
 from quorum.data.ground_truth.answer_kinds import answer_kind
 from quorum.errors import ConfigError
@@ -88,7 +89,7 @@ def test_conflicts_are_found_after_the_module_has_registered_the_name(tmp_path, 
 def test_an_older_run_keeps_the_rules_of_its_renamed_extractor(monkeypatch):
     monkeypatch.setitem(EXTRACTORS, "mine", EXTRACTORS["boxed_raw"])
     section = VotingSection(extractor="mine")
-    assert [extractor_of(one)(LOOP) for one in (section, section.before_version_7())] == ["12", None]
+    assert [extractor_of(one)(LOOP) for one in (section, section.with_behavior(behavior_of(6)))] == ["12", None]
 
 
 @pytest.mark.all

@@ -10,11 +10,11 @@ from __future__ import annotations
 import re
 from functools import partial
 
+from quorum.configs.behavior import active_behavior
 from quorum.registry import Options
 
 from ..answers.spelling import to_halfwidth
 from ..ineligible import NOTHING
-from . import version_7
 from .boxed import extract_boxed, last_match
 from .claims import check_claim
 from .conclusion import UNANSWERED, extract_conclusion
@@ -338,7 +338,7 @@ def _try_formats(text: str, is_strict: bool = False) -> str | None:
     text = with_short_scale(text)
     for form in forms:
         if (answer := form(text)) is not None:
-            if form is extract_conclusion and not version_7.is_active():
+            if form is extract_conclusion and active_behavior().checks_claims:
                 answer = check_claim(text, answer, is_strict=is_strict)
             return _clean_answer(answer)
     return None
@@ -493,7 +493,7 @@ def _read_statement(text: str, start: int, is_strict: bool) -> str | None:
     if not value or value.endswith("="):
         return None
     answer = _shorten_value(value, text)
-    if answer in ("", value) or version_7.is_active():
+    if answer in ("", value) or not active_behavior().checks_claims:
         return answer
     return check_claim(statement, answer, is_marked=not is_strict)
 

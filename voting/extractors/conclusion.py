@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from fractions import Fraction
 
+from quorum.configs.behavior import active_behavior
+
 from ..answers.numeric import numeric_value
 from ..answers.spelling import to_halfwidth
-from . import version_6
 from .sentence import (
     MARK,
     MOST_OF_ALL,
@@ -99,7 +100,7 @@ def extract_conclusion(text: str) -> str | None:
         cut = max(map(text.rfind, ("\n", ". ")))
         found = _single_calculation_result(text[:cut])
         return None if found and re.search(rf"\b{re.escape(found)}(?: more)? ?[-+*/×÷ ]", text[cut:]) else found
-    if not version_6.is_active() and (derived := _derived_result(whole)):
+    if active_behavior().reads_derived_results and (derived := _derived_result(whole)):
         return derived
     if asked := UNANSWERED.search(said):
         return _single_calculation_result(said[: asked.start()])

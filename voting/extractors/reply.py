@@ -8,9 +8,10 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, TypeVar, cast
 
+from quorum.configs.behavior import active_behavior
 from quorum.utils.reasoning import Parts, split_reasoning
 
-from . import version_6, version_7
+from . import version_6
 
 _Extractor = TypeVar("_Extractor", bound=Callable[..., str | None])
 _TAG = "reasoning>"
@@ -51,7 +52,7 @@ def around_reasoning(extract: _Extractor) -> _Extractor:
 
 def split_explanation(text: str) -> Parts | None:
     """Divide the text after all other reasoning at its `<reasoning>` blocks. Return None if it has no such block."""
-    if _TAG not in text or version_7.is_active():
+    if _TAG not in text or not active_behavior().reads_around_reasoning:
         return None
     size = len(split_reasoning(text.replace(_TAG, _TAG.upper())).reply)
     parts = split_reasoning(text[len(text) - size :])
@@ -74,12 +75,14 @@ def after_thinking(text: str) -> str:
         >>> after_thinking("<think>5? No.</think> It is 6."), after_thinking("It is 6."), after_thinking("<think>5?")
         (' It is 6.', 'It is 6.', '')
     """
-    return version_6.after_thinking(text) if version_6.is_active() else current_parts(text).reply
+    if not active_behavior().shares_reasoning_markers:
+        return version_6.after_thinking(text)
+    return current_parts(text).reply
 
 
 def split_thinking(text: str) -> tuple[str, str]:
     """Split a completion into (reasoning, reply). Everything before the reply counts as reasoning."""
-    if version_6.is_active():
+    if not active_behavior().shares_reasoning_markers:
         return version_6.split_thinking(text)
     parts = current_parts(text)
     return parts.preamble + parts.reasoning, parts.reply

@@ -17,8 +17,9 @@ from functools import lru_cache
 from importlib.resources import files
 from itertools import pairwise
 
+from quorum.configs.behavior import active_behavior
+
 from ..answers.amounts import SCALED, may_be_scaled, scaled_value
-from . import version_7
 from .last_number import extract_last_number
 from .stated import is_inline_math
 
@@ -262,7 +263,12 @@ class Clause:
 
 def with_short_scale(text: str) -> str:
     """Replace "billion" with "trillion" if a text is in a language where that word means 10^12, such as German."""
-    if "lion" not in text or version_7.is_active() or _ENGLISH.search(text) or not _LONG_SCALE.search(text):
+    if (
+        "lion" not in text
+        or not active_behavior().reads_amounts
+        or _ENGLISH.search(text)
+        or not _LONG_SCALE.search(text)
+    ):
         return text
     return _BILLION.sub("trillion", text)
 
@@ -285,7 +291,7 @@ def read_clause(text: str) -> Clause:
     if " / " in text:
         text = _UNREDUCED.sub(r"\1/\2", text)
     text = _PLAIN_MATH.sub(lambda math: (math[1] or math[2] or math[3] or "").strip(), text)
-    is_scaled = not version_7.is_active() and may_be_scaled(text)
+    is_scaled = active_behavior().reads_amounts and may_be_scaled(text)
     is_english = is_scaled and _ENGLISH.search(text) is not None
     return Clause((_WHOLE_QUANTITY if is_scaled else _QUANTITY).sub(mark, text), tuple(values))
 
@@ -376,7 +382,7 @@ def _result_clause(sentence: str) -> Clause:
 
 def _with_scale_word(bold: str, sentence: str) -> str:
     """Extend a sentence's bold passage to the end of its amount, as in "**2** million"."""
-    if version_7.is_active():
+    if not active_behavior().reads_amounts:
         return bold
     text = bold + sentence.partition(f"{bold}**")[2]
     amounts = (one for one in _WHOLE_QUANTITY.finditer(text) if one.lastgroup and one.start() < len(bold) < one.end())

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any, Literal
 
+from quorum.configs.behavior import active_behavior
 from quorum.errors import ConfigError
 from quorum.registry import Options
 from quorum.utils.response_templates import FORMATS, find_format, load_templates, parameter_schemas, parse_calls
@@ -151,7 +152,7 @@ def read_declined_call(text: str, options: ToolCallOptions | None = None) -> str
 
 def _reply(text: str, options: ToolCallOptions | None) -> str:
     """Return a completion without its reasoning."""
-    if version_6.is_active():
+    if not active_behavior().shares_reasoning_markers:
         has_channels = options is not None and options.parser == "transformers"
         return version_6.after_thinking(version_6.without_channels(text) if has_channels else text)
     parts = current_parts(text)

@@ -1,4 +1,4 @@
-"""Keeps the answer extraction of stored runs up to version 6 (see `configs/legacy.py`), so that their rewards stay.
+"""Finds the reasoning as stored runs up to version 6 did (see `configs/behavior.py`), so that their rewards stay.
 
 The rules in this module must not change.
 """
@@ -7,11 +7,6 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
-
-_IS_ACTIVE: ContextVar[bool] = ContextVar("extracts_as_version_6")
 
 _THINKING = ("think", "thinking", "thought")
 _THOUGHT = "(?:think(?:ing)?|thought|reasoning|seed:think)>"
@@ -27,21 +22,6 @@ _MAY_THINK = ("<", "THINK]", "think▷", "\\end{think")
 _REASONING_CHANNEL = re.compile(
     r"<\|channel\|>analysis<\|message\|>.*?(?:<\|end\|>|\Z)|<\|channel>thought.*?(?:<channel\|>|\Z)", re.DOTALL
 )
-
-
-@contextmanager
-def activated() -> Iterator[None]:
-    """Apply the old rules to every extractor that runs in this context, including those that another one calls."""
-    token = _IS_ACTIVE.set(True)
-    try:
-        yield
-    finally:
-        _IS_ACTIVE.reset(token)
-
-
-def is_active() -> bool:
-    """Return whether the running extractor must follow the old rules."""
-    return _IS_ACTIVE.get(False)
 
 
 def after_thinking(text: str) -> str:

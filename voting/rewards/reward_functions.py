@@ -269,7 +269,7 @@ class RewardFunctions:
         )
         has_tools = self._section.has_tools or any(completion.observations for completion in group.completions)
         if has_tools and not isinstance(request["prompt"], str):
-            as_messages = unparsed_messages if self._section.predates_version_7 else transcript_messages
+            as_messages = transcript_messages if self._section.behavior.passes_parsed_messages else unparsed_messages
             request["messages"] = [encode_messages(as_messages(completion)) for completion in completions]
         call = self._call_in_thread if settings.function in self._callables else self._call_in_worker
         late = f"did not return within {service.reward_seconds:g} s (setting voting.service.reward_seconds)."

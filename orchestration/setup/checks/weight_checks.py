@@ -26,7 +26,7 @@ Headers = dict[str, tuple[str, list[int]]]
 
 def check_no_adapter(model: ModelSection, *, is_trained: bool) -> None:
     """Raise `DataError` if a new run's model includes an adapter. Only warn if no learner loads the model."""
-    if model.predates_version_8 or not find_model_file(model.path, model.revision, "adapter_config.json"):
+    if not model.behavior.checks_weights or not find_model_file(model.path, model.revision, "adapter_config.json"):
         return
     problem = (
         f"{model.path} has an adapter (adapter_config.json) beside its full weights. transformers would apply the "
@@ -43,7 +43,7 @@ def check_tensors(model: ModelSection, *, needs_head: bool = True) -> None:
 
     `needs_head` is False for a critic, which does not use the output layer.
     """
-    if model.predates_version_8:
+    if not model.behavior.checks_weights:
         return
     try:
         headers = _read_headers(model)

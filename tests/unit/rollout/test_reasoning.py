@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from trl.chat_template_utils import add_response_schema, parse_response
 
+from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.rollout.engines.vllm_completions import completion_text
 from quorum.rollout.tools.formats import make_format
@@ -69,7 +70,7 @@ def test_answer_before_or_only_inside_a_reasoning_tag_is_read(name):
     texts = [f"{reply}\n{block}", f"<think>{draft}</think>{reply}\n{block}\n", f"{reply}\n<reasoning>Because"]
     texts += [f"<reasoning>{reply}</reasoning>", f"<reasoning>{reply}</reasoning> I hope that this helps."]
     assert list(map(extract, texts)) == [extract(reply)] * len(texts)
-    assert not any(map(extract.before_version_8(), texts[::2]))
+    assert not any(map(extract.with_behavior(behavior_of(7)), texts[::2]))
     assert extract(f"<think>{reply}{block}</think>") is None
 
 
@@ -89,7 +90,8 @@ def test_special_token_is_kept_only_where_it_starts_a_marker(tokenizer):
 def test_earlier_run_keeps_reading_the_draft(name):
     group = ['[THINK]\\boxed{12} {"answer": 12}[/THINK]I give up.']
     section = VotingSection(extractor=Plugin(name=name))
-    assert [vote([group], one)[0].answers for one in (section, section.before_version_7())] == [(None,), ("12",)]
+    earlier = section.with_behavior(behavior_of(6))
+    assert [vote([group], one)[0].answers for one in (section, earlier)] == [(None,), ("12",)]
 
 
 @pytest.mark.timeout(60)

@@ -7,6 +7,7 @@ import pickle
 
 import pytest
 
+from quorum.configs.behavior import behavior_of
 from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
@@ -46,7 +47,8 @@ def test_worked_solution_in_the_tags_is_not_the_answer(text: str) -> None:
 )
 def test_run_of_an_earlier_release_ignores_solution_tags(setting: str, own: str | None) -> None:
     config, text = load_config("demo", [f"voting.extractor={setting}"]), r"\boxed{3} <solution>7</solution>"
-    assert [extractor_of(with_legacy_names(config, n).voting, own)(text) for n in (4, 5, 6)] == ["3", "3", "7"]
+    sections = [with_legacy_names(config, behavior_of(version)).voting for version in (4, 5, 6)]
+    assert [extractor_of(section, own)(text) for section in sections] == ["3", "3", "7"]
 
 
 @pytest.mark.parametrize(
@@ -114,5 +116,5 @@ def test_stop_string_is_hidden_in_workers_unless_the_run_keeps_it(tmp_path, monk
     config, keeping = load_config("demo", words), load_config("demo", [*words, "voting.keep_stop_string=true"])
     [made] = api.vote([["<a>7</a>"]], pickle.loads(pickle.dumps(config.voting)), plugins=["rest_plugin"])
     assert made.answers == ("7",)
-    runs = (keeping, with_legacy_names(config, 5), with_legacy_names(config, 4))
+    runs = (keeping, with_legacy_names(config, behavior_of(5)), with_legacy_names(config, behavior_of(4)))
     assert [extractor_of(one.voting)("<a>7</a>") for one in runs] == ["7</a>", "7</a>", "7"]

@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.types import RevealedLabel
@@ -117,7 +118,9 @@ SAME = [
 ]
 
 
-@pytest.mark.parametrize(("section", "reward"), [(VotingSection(), 1), (VotingSection().before_version_7(), 0)])
+@pytest.mark.parametrize(
+    ("section", "reward"), [(VotingSection(), 1), (VotingSection().with_behavior(behavior_of(6)), 0)]
+)
 def test_given_label_rewards_its_statement_only_in_new_runs(section, reward):
     labels = [RevealedLabel(prompt_id="0", answer=truth, provenance="ground_truth") for truth, _ in SAME]
     juries = [Jury("ground_truth", revealed=(label,)) for label in labels]
@@ -127,7 +130,7 @@ def test_given_label_rewards_its_statement_only_in_new_runs(section, reward):
 
 def test_latex_is_graded_by_value_but_votes_as_text():
     answers = ["2 \\frac{1}{3}", "\\dfrac73", "\\frac{2}{3}"]
-    with Grader(VotingSection()) as grader, Grader(VotingSection().before_version_7()) as earlier:
+    with Grader(VotingSection()) as grader, Grader(VotingSection().with_behavior(behavior_of(6))) as earlier:
         assert grader.grade("2\\frac{1}{3}", answers) == [True, True, False]
         assert earlier.grade("2\\frac{1}{3}", answers) == [False] * 3
     assert api.vote([[BOX % one for one in (*answers, "025", "25")]])[0].clusters == (0, 1, 2, 3, 4)

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from quorum.configs.behavior import behavior_of, following
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.data.ground_truth.answer_forms import accepted_answers
 from quorum.data.ground_truth.references import load_label_table, load_references
 from quorum.data.sources.identity import row_ids
-from quorum.data.sources.json_escapes import latex_repair
 from quorum.data.sources.rows import json_rows, read_rows
 from quorum.errors import DataError
 from tests.support.sample_data import write_jsonl, write_parquet
@@ -141,7 +141,7 @@ def test_real_line_breaks_and_tabs_stay(text):
 
 def test_older_run_keeps_its_unrepaired_prompts():
     line = r'{"prompt": "x \neq 0"}'
-    with latex_repair(enabled=False):
+    with following(behavior_of(4)):
         assert parse(line) == [{"prompt": "x \neq 0"}]
     assert parse(line) == [{"prompt": r"x \neq 0"}]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import DataSource
 from quorum.data.prepare.build import prepare
 from quorum.data.prepare.catalog import CATALOG
@@ -26,7 +27,7 @@ def test_answer_is_checked_against_the_story():
 
 def test_only_a_stored_run_keeps_the_wrong_problems():
     source = DataSource(path=f"reasoning_gym:{FAMILY_TASK}", size=50)
-    old, new = (list(read_rows(one, None)) for one in (source.before_version_8(), source))
+    old, new = (list(read_rows(one, None)) for one in (source.with_behavior(behavior_of(7)), source))
     assert len(old) == 50 and new == [row for row in old if "in-law" not in row.values["answer"]]
     assert f"{50 - len(new)} problems are left out" in wrong_answer_notes(source)[0]
     seed = next(index for index, row in enumerate(old) if row not in new)

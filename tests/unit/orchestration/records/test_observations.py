@@ -12,6 +12,7 @@ import pytest
 
 from quorum.analysis.inspect.group_view import group_json, group_part
 from quorum.analysis.inspect.index import RoleIndex
+from quorum.configs.behavior import behavior_of
 from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import load_config
 from quorum.configs.schema import VotingSection
@@ -145,7 +146,9 @@ def messages_of(completion, readers=7):
         return [0]
 
     settings = ["rollout.tools=[quorum.tools:calc]", "voting.rewards=[{function: 'my:f', format: chat}]"]
-    functions = RewardFunctions(with_legacy_names(load_config("demo", settings), readers).voting, {"my:f": reward})
+    functions = RewardFunctions(
+        with_legacy_names(load_config("demo", settings), behavior_of(readers)).voting, {"my:f": reward}
+    )
     [group] = groups_of(to_batch(0, 0, [make_group([completion])]))
     asyncio.run(functions.call(functions.loaded[0], group, {0: None}))
     return received[0]

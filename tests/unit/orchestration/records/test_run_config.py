@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from quorum.configs.legacy import EXTRACTION_VERSION
+from quorum.configs.behavior import CURRENT_VERSION
 from quorum.configs.load import dump_config, load_config
 from quorum.errors import DataError
 from quorum.orchestration.records.run_config import stored_config
@@ -18,7 +18,7 @@ from quorum.orchestration.records.run_config import stored_config
         (1, ["run.seed=3"], True, "boxed_1"),
         (1, ["voting.extractor=boxed"], False, "boxed_1"),
         (1, ["voting.extractor=boxed"], True, "boxed"),
-        (EXTRACTION_VERSION, [], False, "boxed"),
+        (CURRENT_VERSION, [], False, "boxed"),
     ],
 )
 def test_run_keeps_its_extractor_unless_a_new_vote_names_one(tmp_path, readers, overrides, votes_again, extractor):

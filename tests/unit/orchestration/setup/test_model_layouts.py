@@ -9,6 +9,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from tokenizers import normalizers, pre_tokenizers
 
+from quorum.configs.behavior import behavior_of
 from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import load_config
 from quorum.data.exported_format import write_prompt_format
@@ -29,7 +30,7 @@ UP = "model.layers.0.mlp.up_proj.weight"
 
 def config_for(model, *overrides, readers=8):
     return with_legacy_names(
-        load_config("demo", [f"model.path={model}", "data.chat_template=auto", *overrides]), readers
+        load_config("demo", [f"model.path={model}", "data.chat_template=auto", *overrides]), behavior_of(readers)
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.types import RevealedLabel
@@ -91,7 +92,7 @@ def test_label_rewards_a_local_notation_but_not_its_other_reading():
 
 
 def test_stored_run_keeps_its_votes_and_grades():
-    earlier = VALUE.before_version_8()
+    earlier = VALUE.with_behavior(behavior_of(7))
     assert agreeing([("18", "18 apples"), ("2.5", "2,5"), ("70000", "7万")], earlier) == []
     assert vote([["Es sind 2 Millionen."]], earlier)[0].answers == ("2",)
     with Grader(earlier) as grader:

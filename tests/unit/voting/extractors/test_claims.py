@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import Plugin
 from quorum.voting.extract import make_extractor, strict_options
 
@@ -53,7 +54,7 @@ OPPOSITES = [
 @pytest.mark.parametrize("pair", VERDICTS)
 def test_verdict_is_the_answer_to_a_claim(pair):
     assert [AUTO(text) for text in pair] == [text.partition(",")[0] for text in pair]
-    assert [AUTO.before_version_8()(text) for text in pair] == ["91", "91"]
+    assert [AUTO.with_behavior(behavior_of(7))(text) for text in pair] == ["91", "91"]
 
 
 @pytest.mark.parametrize("claim", CLAIMS)

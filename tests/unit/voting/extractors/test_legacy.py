@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.configs.behavior import behavior_of
 from quorum.configs.legacy import with_legacy_names, without_legacy_names
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
@@ -27,16 +28,16 @@ def test_first_release_configs_map_to_legacy_names() -> None:
     tree = ["run.dir=r", "data.train.0.extractor=choice", "voting.equivalence=math_verify"]
     for name in sorted(EXTRACTORS):
         if f"{name}_1" in EXTRACTORS:
-            config = with_legacy_names(load_config("demo", [*tree, f"voting.extractor={name}"]), 1)
+            config = with_legacy_names(load_config("demo", [*tree, f"voting.extractor={name}"]), behavior_of(1))
             assert config.voting.extractor.name == f"{name}_1"
             assert config.data.train[0].extractor == "choice_1"
             assert config.voting.equivalence.name == "math_verify_1"
-            assert with_legacy_names(config, 1) == config
-            assert without_legacy_names(config, 1).voting.extractor.name == name
+            assert with_legacy_names(config, behavior_of(1)) == config
+            assert without_legacy_names(config, behavior_of(1)).voting.extractor.name == name
     chain = load_config("demo", ["voting.extractor={name: chain, options: {of: [boxed, {name: text}]}}"])
-    held = with_legacy_names(chain, 1).voting.extractor
+    held = with_legacy_names(chain, behavior_of(1)).voting.extractor
     assert (held.name, [member["name"] for member in held.options["of"]]) == ("chain_1", ["boxed_1", "text"])
-    assert with_legacy_names(chain, 1, ["voting.extractor.name=chain"]).voting.extractor.name == "chain"
+    assert with_legacy_names(chain, behavior_of(1), ["voting.extractor.name=chain"]).voting.extractor.name == "chain"
 
 
 def test_compat_presets_use_no_extractor_or_equivalence_that_has_changed() -> None:
