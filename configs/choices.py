@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any
+from typing import Any, Literal
 
 from pydantic_core import to_json
 
@@ -15,6 +15,13 @@ from .sections import changed
 
 _PLAIN_PLUGIN = re.compile(r'\{"name":("\w+"),"options":\{\}\}')
 """Matches the JSON of a plug-in without options, for which the name is enough."""
+ChoiceKind = Literal["planned", "provisional", "fallback"]
+"""How long a choice holds.
+
+- `planned` follows from the model, the data and the hardware. A resume on other GPUs may replace it.
+- `provisional` holds until the pilot has run.
+- `fallback` avoids a failure that has happened. Only the user can undo it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +32,8 @@ class Choice:
     """The setting's dotted name."""
     value: Any
     reason: str
-    """A clause that follows the word "because"."""
+    """A clause that follows the word "because". It is only for display."""
+    kind: ChoiceKind = "planned"
 
     @property
     def override(self) -> str:
@@ -38,9 +46,9 @@ class Choice:
         return to_json(attrgetter(self.setting)(config)) == to_json(self.value)
 
 
-def choices_of(values: Mapping[str, Any], reason: str) -> list[Choice]:
+def choices_of(values: Mapping[str, Any], reason: str, kind: ChoiceKind = "planned") -> list[Choice]:
     """Return one choice for each setting in `values`, all with the same reason."""
-    return [Choice(setting, value, reason) for setting, value in values.items()]
+    return [Choice(setting, value, reason, kind) for setting, value in values.items()]
 
 
 def latest_choices(choices: Iterable[Choice]) -> list[Choice]:

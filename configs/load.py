@@ -155,8 +155,6 @@ _DEMO = "data/demo/"
 _SAMPLING_FIELDS = ("size", "seed", "share", "part")
 # These fields of a data source control how a row becomes a prompt, and how its answers are read.
 _PROMPT_FIELDS = ("columns", "prompt_template", "extractor", "system_prompt", "prompt_suffix", "continue_final_message")
-_STRICT_EXTRACTOR = {"name": "auto", "options": {"strict": True}}
-"""The extractor that `run.auto` stores. Naming another extractor drops the option, which only this one has."""
 _COMMENT = re.compile(r"\s#")
 _MINIMAL_CONFIG: dict[str, Any] = {"run": {"dir": "-"}, "model": {"path": "-"}, "data": {"train": [{"path": "-"}]}}
 """The smallest valid configuration, with placeholders for the required settings."""
@@ -193,8 +191,7 @@ def load_config(
     """
     tree, problems = _read_source(source) if source is not None else ({"run": {}, "model": {}, "data": {}}, [])
     base = deepcopy(tree)
-    for override in (*(stored[1] if stored else ()), *overrides):
-        problems.extend(apply_override(tree, override))
+    problems += _apply_overrides(tree, [*(stored[1] if stored else ()), *overrides])
     if problems and not tree:
         raise ConfigError(problems)
     config, found = _validate(tree)
@@ -264,8 +261,7 @@ def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunCon
     Required settings that are missing, such as `model.path`, get dummy values.
     """
     tree = merged(deepcopy(_MINIMAL_CONFIG), tree)
-    for override in overrides:
-        apply_override(tree, override)
+    _apply_overrides(tree, overrides)
     return _validate(tree)[0]
 
 
@@ -553,6 +549,22 @@ def _concerns_setting(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
     return is_below or (is_on_the_way and detail["type"] == "extra_forbidden")
 
 
+def _apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> list[str]:
+    """Apply overrides to a configuration tree in place, and return any error messages.
+
+    `run.auto` stores the extractor `auto` with the option `strict`, which other extractors lack. That option is dropped
+    if the overrides name another extractor, wherever they set its options.
+    """
+    match tree:
+        case {"voting": {"extractor": {"name": "auto", "options": {"strict": True} as options}}}:
+            renamed = {"voting": {"extractor": {"name": "auto"}}}
+            for override in overrides:
+                apply_override(renamed, override)
+            if dict(flattened(renamed)).get("voting.extractor.name") != "auto":
+                del options["strict"]
+    return [problem for override in overrides for problem in apply_override(tree, override)]
+
+
 def apply_override(tree: dict[str, Any], override: str) -> list[str]:
     """Apply one `section.field=value` override to a configuration tree in place. Return any error messages."""
     name, equals, text = override.partition("=")
@@ -590,8 +602,6 @@ def _put(node: Any, keys: Sequence[str], depth: int, value: Any) -> Any:
     elif isinstance(node, str) and section_at(keys[:depth]) is Plugin:
         node = {"name": node}
     if isinstance(node, dict):
-        if (name, key) == ("voting.extractor", "name") and value != "auto" and node == _STRICT_EXTRACTOR:
-            node = {}
         node[key] = _put(node.get(key), keys, depth + 1, value)
     elif not isinstance(node, list):
         raise LookupError(f"{name} is a value and has no field {key!r}. Set the whole value, as in {name}=VALUE.")

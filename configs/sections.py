@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, Self, TypeVar
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, model_validator
 
@@ -42,18 +42,24 @@ class Section(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, validate_default=True)
 
-    @model_validator(mode="before")
+    @model_validator(mode="wrap")
     @classmethod
-    def _name_plugins(cls, given: Any) -> Any:
-        """Fill in the default plug-in name if only options are given, as in `engine: {options: ...}`."""
+    def _name_plugins(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
+        """Fill in the default plug-in name if only options are given, as in `engine: {options: ...}`.
+
+        Such a name counts as unset, so that `run.auto` may still choose it.
+        """
         if not isinstance(given, dict):
-            return given
-        defaults = {name: field.default for name, field in cls.model_fields.items() if name in given}
-        return given | {
-            name: {"name": default.name, **given[name]}
-            for name, default in defaults.items()
-            if isinstance(default, Plugin) and isinstance(given[name], dict)
-        }
+            return validate(given)
+        named = {}
+        for name, field in cls.model_fields.items():
+            plugin = given.get(name)
+            if isinstance(plugin, dict) and "name" not in plugin and isinstance(field.default, Plugin):
+                named[name] = {"name": field.default.name, **plugin}
+        section = validate(given | named)
+        for name in named:
+            getattr(section, name).model_fields_set.discard("name")
+        return section
 
 
 AnySection = TypeVar("AnySection", bound=Section)
@@ -153,6 +159,18 @@ def changed(section: AnySection, values: Mapping[str, Any]) -> AnySection:
         field, _, rest = name.partition(".")
         inner = changed(getattr(section, field), {rest: value}) if rest else value
         section = section.model_copy(update={field: inner})
+    return section
+
+
+def without_settings(section: AnySection, names: Iterable[str]) -> AnySection:
+    """Return a copy of `section` in which the settings with these dotted names are unset, and have their defaults."""
+    for name in names:
+        field, _, rest = name.partition(".")
+        if rest:
+            section = section.model_copy(update={field: without_settings(getattr(section, field), [rest])})
+        else:
+            section = section.model_copy(update={field: type(section).model_fields[field].default})
+            section.model_fields_set.discard(field)
     return section
 
 

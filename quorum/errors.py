@@ -98,6 +98,8 @@ class FailureKind(Enum):
     """GPU code raised an error or hung, or native code crashed."""
     ENGINE_MEMORY = auto()
     """An engine could not get or release its share of a GPU's memory."""
+    ENGINE_START = auto()
+    """An engine did not start, for a cause that no other kind describes."""
     START_TIMEOUT = auto()
     """A worker without a GPU did not start in time."""
     GPU_START_TIMEOUT = auto()

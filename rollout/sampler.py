@@ -119,7 +119,8 @@ class Sampler:
                     await self._start_tools(settings.tools, engine)
         except ResourceError as exc:
             self._sweep()
-            raise ResourceError(f"{self._name}: its {starting} did not start: {exc}").of_kind(exc.kind) from exc
+            kind = FailureKind.ENGINE_START if exc.kind is FailureKind.OTHER and starting != "tools" else exc.kind
+            raise ResourceError(f"{self._name}: its {starting} did not start: {exc}").of_kind(kind) from exc
         self._engine = engine
         seconds = time.perf_counter() - began
         started_at = watchdog.started_at(pid)

@@ -110,6 +110,8 @@ class ResourcePlan:
     """
     can_grow: bool = False
     """Whether the cluster has an autoscaler that adds and removes nodes."""
+    requested_gpus: int | None = None
+    """The value of `--gpus`, if it was given."""
     available_gpus: int = 0
     """Number of GPUs in the machine or cluster when the plan was made."""
 
@@ -287,10 +289,15 @@ class ResourcePlan:
         """Return a note about GPUs that a GPU run leaves idle, or an empty string if there are none."""
         if self.device != "cuda" or self.total_gpus >= self.available_gpus:
             return ""
+        fix = (
+            f"pass --gpus {self.available_gpus}. If your configuration sets rollout.num_samplers or learner.num_ranks, "
+            "raise those instead"
+        )
+        if self.requested_gpus == self.available_gpus:
+            fix = "change rollout.num_samplers, rollout.tensor_parallel_size or learner.num_ranks"
         return (
             f"The run uses {self.total_gpus} of the {self.available_gpus} available GPUs, and leaves "
-            f"{self.available_gpus - self.total_gpus} unused. To use all, pass --gpus {self.available_gpus}. If your "
-            "configuration sets rollout.num_samplers or learner.num_ranks, raise those instead."
+            f"{self.available_gpus - self.total_gpus} unused. To use all, {fix}."
         )
 
     def _placement(self) -> str:
@@ -374,6 +381,7 @@ def make_plan(
         sequence_parallel_size=config.learner.sequence_parallel_size if with_learner else 1,
         selectors=_selectors(config),
         can_grow=config.cluster.can_grow,
+        requested_gpus=config.cluster.num_gpus,
         available_gpus=local_gpus if cluster is None else int(cluster.get("GPU", 0)),
     )
     if colocate:

@@ -172,7 +172,7 @@ class Attempts:
 
     def _enter_safe_mode(self, part: SafePart, error: QuorumError) -> None:
         parts = (*self.settings.config.safe_parts, part)
-        self.settings.choose(Choice("run.safe_mode", parts, f"a worker failed ({first_line(error)})"))
+        self.settings.choose(Choice("run.safe_mode", parts, f"a worker failed ({first_line(error)})", "fallback"))
         _LOG.warning(
             f"The run restarts in safe mode, in which {EFFECTS[part]}. To try the faster settings again, resume with "
             f"run.safe_mode=auto. The failure was: {first_line(error)}"

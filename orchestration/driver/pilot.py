@@ -25,7 +25,7 @@ from ..monitoring.display import LASTING
 from ..records.choice_files import logged_choices
 from ..records.group_table import list_group_files
 from ..records.log_client import WriteAheadLog
-from ..setup.choosers.token_limits import EVALUATION_LIMIT, UNTIL_PILOT, has_pilot, limits_after_pilot
+from ..setup.choosers.token_limits import EVALUATION_LIMIT, has_pilot, limits_after_pilot
 from ..setup.evaluation_passes import MIN_COMPLETIONS, evaluated_prompts
 from ..setup.sampling import train_sampling
 from .groups.group_state import Group
@@ -64,7 +64,7 @@ def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
     if not lengths:  # The samplers failed on every prompt.
         return
     plan = run.actors.plan
-    if any(choice.reason == UNTIL_PILOT for choice in logged_choices(run.run_dir.path, run.config)):
+    if any(choice.kind == "provisional" for choice in logged_choices(run.run_dir.path, run.config)):
         choices = limits_after_pilot(run.config.rollout.max_completion_tokens, lengths, plan.device)
         if run.config.evaluation.max_completion_tokens is not None:  # The user has set it in a resume.
             choices = [choice for choice in choices if choice.setting != EVALUATION_LIMIT]

@@ -16,7 +16,6 @@ from quorum.errors import (
     LearnerOutOfMemory,
     QuorumError,
     RankFailure,
-    ResourceError,
     RolloutError,
     WeightSyncError,
 )
@@ -112,7 +111,8 @@ def choose_action(error: QuorumError, situation: Situation) -> Action:
 def _may_be_tensor_parallelism(error: QuorumError, phase: Phase) -> bool:
     """Return whether tensor parallelism may have caused `error`, which is not the learner's."""
     if phase is Phase.START:  # The cause need not be the device. For example, vLLM cannot split every model.
-        return isinstance(error, (ResourceError, RolloutError)) and error.kind is not FailureKind.START_TIMEOUT
+        has_engine_failed = error.kind in (FailureKind.ENGINE_START, FailureKind.GPU_START_TIMEOUT)
+        return has_engine_failed or error.kind.is_device_failure or isinstance(error, RolloutError)
     return phase is Phase.FIRST_STEPS and (error.kind.is_device_failure or isinstance(error, WeightSyncError))
 
 

@@ -33,7 +33,7 @@ def budget_choices(stored: RunConfig, run_path: Path) -> list[Choice]:
     if (reduced := read_learned_budgets(run_path).get(configured)) is None:
         return []
     reason = f"the learner ran out of memory with the value {configured}"
-    return [Choice("learner.max_tokens_per_micro_batch", reduced, reason)]
+    return [Choice("learner.max_tokens_per_micro_batch", reduced, reason, "fallback")]
 
 
 def _choices_on_top(stored: RunConfig, run_path: Path) -> list[Choice]:
@@ -95,7 +95,7 @@ class RunSettings:
     def split_samplers(self, reason: str) -> list[Choice]:
         """Turn off tensor parallelism and keep the GPUs. Return the choices."""
         layout, plan = Layout.of(self.config).without_tensor_parallelism(), self._checked.plan
-        choices = choices_of({WIDTH: 1, "rollout.num_samplers": layout.num_samplers}, reason)
+        choices = choices_of({WIDTH: 1, "rollout.num_samplers": layout.num_samplers}, reason, "fallback")
         self.choose(*choices)
         samplers = tuple(part for sampler in plan.samplers for part in sampler.split())
         self._checked = replace(self._checked, plan=replace(plan, samplers=samplers))
@@ -131,7 +131,8 @@ class RunSettings:
         choices = [] if has_kept_layers else self._halve_micro_batch(device)
         # A learner on a CPU never keeps further layers.
         if has_kept_layers or (self.config.learner.gradient_checkpointing is True and device != "cpu"):
-            choices.append(Choice("learner.gradient_checkpointing", "full", "recomputing every layer saves memory"))
+            reason = "recomputing every layer saves memory"
+            choices.append(Choice("learner.gradient_checkpointing", "full", reason, "fallback"))
             self.choose(choices[-1])
         return choices
 

@@ -34,6 +34,7 @@ from ..cluster.diagnostics import has_bfloat16_units
 from ..monitoring.display import LASTING, LOG_FILE, Display
 from ..records.choice_files import append_choices
 from ..records.copy_process import background_copy
+from ..records.layout_record import write_layout
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.selection_record import write_selection
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
@@ -100,6 +101,7 @@ def run_training(
             display.show_notices_of(signals)
             with run_dir.recording_end(), signals.translate_errors():
                 append_choices(run_dir.path, run.choices)
+                write_layout(run_dir.path, run.layout)
                 _announce(run, run_dir.path)
                 settings = RunSettings(resolved, run_dir, checked)
                 times.mark(CHECKS)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from quorum.configs.choices import Choice
+from quorum.configs.choices import Choice, ChoiceKind
 from quorum.configs.schema import RunConfig
 from quorum.errors import DataError
 from quorum.utils.storage import write_atomic
@@ -16,13 +17,21 @@ from quorum.utils.storage import write_atomic
 from .jsonl import append_rows, read_rows
 
 CHOICES = "choices.jsonl"
-"""The log of all choices with their reasons. No value is ever taken from this file."""
+"""The record of which values Quorum chose, and of each choice's kind. `config.yaml` holds the values in force."""
 LEARNED_BUDGETS = "learned_budgets.json"
 """The file with the smaller micro-batch size that a run uses after an out-of-memory error."""
+_KINDS_BY_REASON: dict[str, ChoiceKind] = {
+    "this upper limit fits, and the pilot may lower it": "provisional",
+    "the run failed with tensor parallelism": "fallback",
+    "a worker failed": "fallback",
+    "the learner ran out of memory": "fallback",
+    "recomputing every layer saves memory": "fallback",
+}
+"""The first words of the reasons that 0.7 and earlier releases wrote. Their rows have no field `kind`."""
 
 
 def append_choices(run_path: Path, choices: Iterable[Choice]) -> None:
-    """Add choices to the run's log of choices."""
+    """Add choices to the run's record of choices."""
     if rows := [to_jsonable_python(choice) for choice in choices]:
         append_rows(run_path / CHOICES, rows)
 
@@ -35,10 +44,20 @@ def logged_choices(run_path: Path, config: RunConfig) -> list[Choice]:
     """
     path = run_path / CHOICES
     try:
-        latest = {row["setting"]: Choice(row["setting"], row["value"], row["reason"]) for row in read_rows(path)}
+        latest = {row["setting"]: _choice_of(row) for row in read_rows(path)}
         return [choice for choice in latest.values() if choice.holds_in(config)]
     except (KeyError, TypeError, AttributeError) as exc:
-        raise DataError(f"Cannot read {path} ({exc}). Delete it. That changes none of the run's settings.") from exc
+        raise DataError(
+            f"Cannot read {path} ({exc}). Restore the file, or correct the damaged row. Each row needs the fields "
+            "setting, value and reason."
+        ) from exc
+
+
+def _choice_of(row: Mapping[str, Any]) -> Choice:
+    reason = row["reason"]
+    implied = (kind for words, kind in _KINDS_BY_REASON.items() if reason.startswith(words))
+    kind = row.get("kind") or next(implied, "planned")
+    return Choice(row["setting"], row["value"], reason, kind)
 
 
 def write_learned_budget(run_path: Path, configured: int, reduced: int) -> None:

@@ -110,13 +110,20 @@ def _with_saved_settings(
     kept = {
         change.name: change.old
         for change in setting_changes(saved, given)
-        if not change.is_explicit or (saved.run.auto and (change.name, change.new) in inherited.items())
+        if not change.is_explicit or (saved.run.auto and _is_left_to_auto(change, inherited))
     }
     if is_ray_job():  # The job's cluster replaces the saved one.
         kept.pop("cluster.address", None)
     if kept:
         stored_config(path, (), registries)  # Saved settings need the same approval as in a resume without a file.
     return changed(given, kept)
+
+
+def _is_left_to_auto(change: SettingChange, inherited: Mapping[str, Any]) -> bool:
+    """Return whether a new value comes from the preset `auto`, or only repeats some options of the saved plug-in."""
+    if isinstance(change.new, Plugin) and "name" not in change.new.model_fields_set:
+        return bool(change.new.options.items() <= change.old.options.items())
+    return (change.name, change.new) in inherited.items()
 
 
 def suffix_reader(config: RunConfig) -> str | None:

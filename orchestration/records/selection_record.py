@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from pydantic import TypeAdapter
+from quorum.utils.storage import storage_errors
 
-from quorum.errors import DataError, first_line
-from quorum.utils.storage import storage_errors, write_atomic
+from .record_file import read_record, write_record
 
 FILE_NAME = "selection.json"
 ACCURACY = "accuracy"
@@ -38,15 +37,9 @@ def write_selection(run_path: Path, selection: Selection | None) -> None:
         with storage_errors(path):
             path.unlink(missing_ok=True)
     else:
-        write_atomic(path, TypeAdapter(Selection).dump_json(selection, indent=2).decode() + "\n")
+        write_record(path, selection)
 
 
 def read_selection(run_path: Path) -> Selection | None:
     """Return the selection that `model/` holds, or None if the run made none. Raise DataError for a damaged file."""
-    path = run_path / FILE_NAME
-    try:
-        return TypeAdapter(Selection).validate_json(path.read_bytes())
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError) as error:
-        raise DataError(f"{path} is not readable ({first_line(error)}). Restore or delete the file.") from error
+    return read_record(run_path / FILE_NAME, Selection)

@@ -10,6 +10,7 @@ from quorum.configs.choices import Choice
 from quorum.configs.schema import RunConfig
 from quorum.utils.machine import gc_reduced
 
+from ..records.layout_record import LayoutRecord
 from ..records.remote_copy import check_copy_to
 from .machine import Machine
 from .preflight import Preflight, Purpose, preflight
@@ -30,6 +31,7 @@ class CheckedRun:
     """The directory of the resumed run, or None for a new run."""
     resume_notes: list[str]
     machine: Machine
+    layout: LayoutRecord
 
 
 def check_run(
@@ -48,5 +50,5 @@ def check_run(
     notes = resume_notes(run.resumed, run.config, checked.prompts_hash) if run.resumed else []
     if purpose == "train":
         check_copy_to(run.config, new_run=run.resumed is None)
-    assert run.machine is not None, "The checks refuse a run whose machine is unknown."
-    return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine)
+    assert run.machine is not None and run.layout is not None, "The checks refuse a run whose machine is unknown."
+    return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout)

@@ -18,7 +18,7 @@ from ..cluster.gpus import Gpu, cluster_gpus, visible_gpus
 from ..cluster.resources import ResourcePlan, make_plan, resolve_device
 from ..cluster.running_cluster import nodes_at, processors_of, total_resources
 from ..planning.fit_suggestions import Hardware
-from ..planning.layout import num_gpus
+from ..planning.layout import MAX_AUTO_GPUS, num_gpus
 from .inputs import choose_teacher
 
 
@@ -41,6 +41,12 @@ class Machine:
     @classmethod
     def of(cls, hardware: Hardware) -> Machine:
         return cls("cuda", hardware.gpus, described=hardware)
+
+    def usable_gpus(self, config: RunConfig) -> int:
+        """Return the number of GPUs that an automatic layout may take."""
+        wanted = config.cluster.num_gpus or MAX_AUTO_GPUS
+        # The checks refuse a `cluster.num_gpus` that the machine lacks.
+        return wanted if config.cluster.can_grow else min(wanted, self.num_gpus)
 
     def plan(self, config: RunConfig, *, with_learner: bool) -> ResourcePlan:
         """Return the actors of a run. Raise ResourceError if they do not fit on this machine."""

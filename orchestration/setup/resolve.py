@@ -5,7 +5,7 @@ The choices never depend on timing, so the same hardware, model and data always 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from quorum.utils.ray_job import refuse_run_dir_in_upload
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
 from ..config_loader import load_run_config
+from ..records.layout_record import LayoutRecord
 from .choosers.draft import Draft
 from .choosers.evaluation_schedule import choose_evaluation
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
@@ -38,7 +39,8 @@ from .choosers.training import (
 )
 from .choosers.updates import choose_updates
 from .machine import Machine, detect_machine
-from .resume import job_choices, resized_layout, resumed_config
+from .resume import job_choices, resumed_config
+from .resumed_layout import ResumedLayout, new_layout_record
 
 AUTO = {True}
 NOT_AUTO = {False}
@@ -67,6 +69,15 @@ CHOOSERS = (
 )
 """The choosers of a new run, each with the values of `run.auto` to which it applies. Each sees the earlier choices."""
 RESUME_CHOOSERS = ((choose_checkpointing, NOT_AUTO),)
+RESIZE_CHOOSERS = (
+    (choose_gpu_layout, ALL),
+    (choose_for_unknown_gpus, ALL),
+    (choose_for_untraced_model, ALL),
+    (choose_checkpointing, NOT_AUTO),
+    (choose_memory_settings, AUTO),
+    (choose_fastest_layout, AUTO),
+)
+"""The choosers of a resume on other GPUs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +96,8 @@ class ResolvedRun:
     """The error that left the choices incomplete. The checks report it together with all other problems."""
     usual_limit: int | None = None
     """The completion limit for which the batch was chosen, if the pilot starts from a higher one. Otherwise None."""
+    layout: LayoutRecord | None = None
+    """The record that lets a resume notice other GPUs. None if the machine is unknown."""
 
     def require_complete(self) -> None:
         if self.error is not None:
@@ -107,7 +120,7 @@ def resolve(
         source: a preset name, a YAML file or a configuration object. None uses a resumed run's saved configuration.
         overrides: settings in the form `section.field=value`.
         machine: the hardware to resolve the run for. With None, the hardware at `cluster.address` is detected.
-        resume: the name, directory or URL of the run to resume. That run keeps its stored choices.
+        resume: the name, directory or URL of the run to resume. It keeps its choices, except a layout for other GPUs.
         with_learner: False for a standalone evaluation, which has samplers but no learner regardless of `run.mode`.
         keep_placement: True to change the split of the GPUs and the tensor parallel size only if memory requires it.
         with_pilot: True for a training run, whose pilot can lower the completion limit. It starts from an upper limit.
@@ -125,19 +138,43 @@ def resolve(
         if machine is None or not machine.described:  # A plan creates no directory and calls no function.
             refuse_run_dir_in_upload(given.run_path)
             given = with_answer_parameters(with_absolute_function_paths(given))
-    choices = resized_layout(given, path) if path else job_choices(given)
+    choices = [] if path else job_choices(given)
     config = with_choices(given, choices)
     try:
         machine = machine or detect_machine(config)
     except ResourceError as error:
         return ResolvedRun(config, None, choices, path, error)
+    if path is not None:
+        return _resolve_resume(ResumedLayout(given, path, overrides, machine))
     draft = Draft(config, machine, with_learner=with_learner, keep_placement=keep_placement, with_pilot=with_pilot)
-    failure = None
+    failure = _choose(draft, CHOOSERS)
+    choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
+    layout = new_layout_record(given, machine)
+    return ResolvedRun(with_choices(given, choices), machine, choices, None, failure, draft.usual_limit, layout)
+
+
+def _resolve_resume(layout: ResumedLayout) -> ResolvedRun:
+    """Resolve a resumed run. Its automatic layout is chosen again only if its GPUs have changed."""
+    given, machine = layout.config, layout.machine
+    if layout.has_other_gpus():
+        draft = Draft(layout.reopened(), machine)
+        failure = _choose(draft, RESIZE_CHOOSERS)
+        choices = layout.changes(draft)
+    else:
+        draft = Draft(given, machine)
+        failure = _choose(draft, RESUME_CHOOSERS)
+        choices = latest_choices(draft.choices)
+    return ResolvedRun(with_choices(given, choices), machine, choices, layout.path, failure, layout=layout.record)
+
+
+def _choose(
+    draft: Draft, choosers: Iterable[tuple[Callable[[Draft], None], set[bool]]]
+) -> QuorumError | ImportError | None:
+    """Apply the choosers to `draft` in order. Return the error that stopped them, if any."""
     try:
-        for choose, scope in RESUME_CHOOSERS if path else CHOOSERS:
-            if config.run.auto in scope:
+        for choose, scope in choosers:
+            if draft.config.run.auto in scope:
                 choose(draft)
     except (QuorumError, ImportError) as error:
-        failure = error
-    choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
-    return ResolvedRun(with_choices(given, choices), machine, choices, path, failure, draft.usual_limit)
+        return error
+    return None

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pydantic_core import to_json
 
-from quorum.configs.choices import Choice, choices_of, with_choices
+from quorum.configs.choices import Choice, with_choices
 from quorum.configs.identity import bit_differences, identity_differences
 from quorum.configs.load import read_places, read_tree
 from quorum.configs.places import moved_paths
@@ -24,9 +24,7 @@ from quorum.utils.terminal import counted, shell_quote
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
 
 from ..config_loader import registries
-from ..planning.layout import LAYOUT_SETTINGS, Layout, num_gpus, usual_layout
 from ..records.checkpoint import latest_checkpoint
-from ..records.choice_files import logged_choices
 from ..records.code_record import code_changes
 from ..records.remote_copy import fetch_run, is_url
 from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
@@ -80,24 +78,15 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Ch
         names.append("learner.gradient_checkpointing")
     config = with_answer_parameters(with_absolute_function_paths(with_choices(config, job_choices(config))))
     given = given_settings(config)
-    config = changed(config, {name: attrgetter(name)(run) for name in names if name not in given})
+    for name in names:
+        stored = attrgetter(name)(run)
+        if name not in given:
+            config = changed(config, {name: stored})
+        elif name.endswith(".options"):  # Quorum has added to the user's options.
+            config = changed(config, {name: stored | attrgetter(name)(config)})
     if problems := config.problems():
         raise ConfigError(problems)
     return config
-
-
-def resized_layout(config: RunConfig, path: Path) -> list[Choice]:
-    """Divide the GPUs anew if a resume changes `cluster.num_gpus`, unless the user has chosen the layout."""
-    old, gpus = stored_config(path), config.cluster.num_gpus
-    is_automatic = any(choice.setting in LAYOUT_SETTINGS for choice in logged_choices(path, old))
-    is_automatic |= old.rollout.num_started == old.learner.num_ranks == 1  # Default values are not logged as choices.
-    if gpus is None or gpus in (old.cluster.num_gpus, num_gpus(old)) or not is_automatic:
-        return []
-    if Layout.of(config) != Layout.of(old):  # This resume has overrides for the layout.
-        return []
-    layout = usual_layout(config, gpus, config.cluster.colocate)
-    choices = choices_of(layout.settings, f"the run resumes on {counted(gpus, 'GPU')}")
-    return [choice for choice in choices if not choice.holds_in(config)]
 
 
 def job_choices(config: RunConfig) -> list[Choice]:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from quorum.configs.choices import Choice, choices_of, with_choices
+from quorum.configs.choices import Choice, ChoiceKind, choices_of, with_choices
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed, given_settings
@@ -55,6 +55,11 @@ class Draft:
         self.choices += changes
         self.config = with_choices(self.config, choices)
 
+    def extend(self, choice: Choice) -> None:
+        """Apply a choice of plug-in options that includes all options that the user has set."""
+        self.user_settings -= {choice.setting}
+        self.add([choice])
+
     def fix(self, choice: Choice) -> None:
         """Apply `choice`, and keep later choosers from changing it."""
         self.add([choice])
@@ -68,11 +73,11 @@ class Draft:
         """Return the entries of `values` whose settings the user has left unset."""
         return {name: value for name, value in values.items() if self.are_unset(name)}
 
-    def propose(self, values: Mapping[str, Any], reason: str) -> None:
+    def propose(self, values: Mapping[str, Any], reason: str, kind: ChoiceKind = "planned") -> None:
         """Choose `values` for their unset settings, unless they would conflict with other settings."""
         values = self.unset(values)
         if set(changed(self.config, values).problems()) <= set(self.config.problems()):
-            self.add(choices_of(values, reason))
+            self.add(choices_of(values, reason, kind))
 
     @cached_property
     def model(self) -> ModelFacts:

@@ -8,7 +8,7 @@ from quorum.utils.terminal import counted
 
 from ...cluster.resources import started_teacher
 from ...planning.capacity import supported_dtypes
-from ...planning.layout import COUNT_SETTINGS, LAYOUT_SETTINGS, MAX_AUTO_GPUS, usual_layout
+from ...planning.layout import COUNT_SETTINGS, LAYOUT_SETTINGS, usual_layout
 from .draft import Draft
 
 _TYPES = ("rollout.dtype", "learner.precision")
@@ -29,9 +29,7 @@ def choose_gpu_layout(draft: Draft) -> None:
     config = draft.config if draft.with_learner else changed(draft.config, {"run.mode": "rollout_only"})
     if draft.machine.device != "cuda" or not draft.are_unset(*COUNT_SETTINGS):
         return
-    gpus = config.cluster.num_gpus or MAX_AUTO_GPUS
-    if not config.cluster.can_grow:  # The checks refuse a `cluster.num_gpus` that the machine lacks.
-        gpus = min(gpus, draft.machine.num_gpus)
+    gpus = draft.machine.usable_gpus(config)
     colocate = None if draft.are_unset("cluster.colocate") else config.cluster.colocate
     draft.add(choices_of(usual_layout(config, gpus, colocate).settings, f"the run can use {counted(gpus, 'GPU')}"))
 

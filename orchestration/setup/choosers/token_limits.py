@@ -33,8 +33,6 @@ GROWTH = 3
 _ASSUMED_PILOTS = (64, 16, 2)
 """The numbers of pilots, of prompts and of completions per prompt whose pooled lengths give a plan's limit."""
 EVALUATION_LIMIT = "evaluation.max_completion_tokens"
-UNTIL_PILOT = "this upper limit fits, and the pilot may lower it"
-"""The reason of a provisional limit. A run that resumes before its pilot recognizes the limit by this text."""
 
 
 def thinking_notes(config: RunConfig, prompts: PromptSet, tokenizer: Any) -> list[str]:
@@ -116,7 +114,7 @@ def choose_upper_limit(draft: Draft) -> None:
 
 def _raise_limit(draft: Draft, tokens: int) -> None:
     usual = draft.config.rollout.max_completion_tokens
-    draft.propose({COMPLETION: tokens}, UNTIL_PILOT)
+    draft.propose({COMPLETION: tokens}, "this upper limit fits, and the pilot may lower it", "provisional")
     if draft.config.rollout.max_completion_tokens != usual:
         draft.usual_limit = usual
 

@@ -54,7 +54,7 @@ def choose_equivalence(draft: Draft) -> None:
     config = draft.config
     names = {source.extractor or config.voting.extractor.name for source in config.data.train}
     has_values = any(built_in_name("extractor", name) in _VALUE_EXTRACTORS for name in names)
-    if not has_values or config.rollout.stop_decided or not draft.are_unset("voting.equivalence"):
+    if not has_values or config.rollout.stop_decided or not draft.are_unset("voting.equivalence.name"):
         return
     choices = [Choice("voting.equivalence.name", "value", "equal numbers and formulas should vote together")]
     after = with_choices(config, choices)
@@ -63,5 +63,6 @@ def choose_equivalence(draft: Draft) -> None:
 
 
 def choose_strict_extraction(draft: Draft) -> None:
-    if draft.are_unset("voting.extractor") and (options := strict_options(draft.config.voting.extractor)):
-        draft.propose({"voting.extractor.options": options}, "opposite claims should not vote together")
+    """Add the option `strict` to the user's other options, unless the user has named the extractor."""
+    if draft.are_unset("voting.extractor.name") and (options := strict_options(draft.config.voting.extractor)):
+        draft.extend(Choice("voting.extractor.options", options, "opposite claims should not vote together"))

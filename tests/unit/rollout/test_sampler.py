@@ -103,8 +103,9 @@ async def test_an_update_while_groups_run_is_refused_and_the_version_stays(sampl
 
 def test_failed_start_and_rejected_group_give_descriptive_errors() -> None:
     async def run() -> None:
-        with pytest.raises(ResourceError, match="no memory left"):
+        with pytest.raises(ResourceError, match="no memory left") as failure:
             await Sampler(fake_sampler(fail_start="no memory left")).start()
+        assert failure.value.kind.name == "ENGINE_START"
         sampler = Sampler(fake_sampler(fail_groups=(7,)))
         with pytest.raises(ResourceError, match="s0 has not been started"):
             await sampler.generate(make_request())

@@ -25,6 +25,7 @@ RankFailure GPU_START_TIMEOUT   | ranks [learner]   | ranks [learner] ranks rank
 LearnerOutOfMemory DEVICE       | [learner]         | reduce [learner]            | reduce
 LearnerOutOfMemory OTHER        |                   | reduce                      | reduce
 LearnerError ENGINE_MEMORY      | [memory]          | [memory]                    |
+ResourceError ENGINE_START      |                   |                             |
 ResourceError KILLED            | all all all       | all all all                 | all all all
 ResourceError START_TIMEOUT     | all               | all                         | all
 ResourceError GPU_START_TIMEOUT | all [engine]      | all [engine]                | all
@@ -83,7 +84,8 @@ def test_a_slow_learner_does_not_use_up_the_second_start_of_the_engines():
 @pytest.mark.parametrize(
     ("failure", "phases"),
     [
-        ("ResourceError OTHER", [Phase.START]),
+        ("ResourceError ENGINE_START", [Phase.START]),
+        ("ResourceError OTHER", []),  # For example, Ray did not start, or a download lacked disk space.
         ("RolloutError DEVICE", [Phase.START, Phase.FIRST_STEPS]),
         ("WeightSyncError OTHER", [Phase.FIRST_STEPS]),
         ("ResourceError GPU_START_TIMEOUT", [Phase.START]),

@@ -61,7 +61,7 @@ def test_every_hardware_default_is_listed_as_a_choice(machine):
 @pytest.mark.parametrize("name", [CHOICES, LEARNED_BUDGETS])
 def test_the_error_for_a_damaged_file_suggests_a_fix(tmp_path, name):
     (tmp_path / name).write_text('{"configured": 20}\n')
-    with pytest.raises(DataError, match="Delete it"):
+    with pytest.raises(DataError, match=r"Delete it|Restore the file"):
         choices_in_force(run_config(), tmp_path)
 
 

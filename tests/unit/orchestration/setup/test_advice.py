@@ -17,7 +17,7 @@ MODEL = str(Path(__file__).parents[4] / "data/demo/base")
 @pytest.fixture(autouse=True)
 def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for name, column in (("good.csv", "answer"), ("odd.csv", "correct answer")):
+    for name, column in (("good.csv", "answer"), ("odd.csv", "correct answer"), ("a[v2].csv", "correct answer")):
         Path(name).write_text(f"prompt,{column}\n1 + 1,2\n1 + 2,3\n1 + 3,4\n")
 
 
@@ -27,7 +27,12 @@ def notes(data, *overrides):
 
 
 @pytest.mark.parametrize(
-    ("data", "overrides"), [(["good.csv", "odd.csv"], []), (["good.csv"], ["evaluation.data.0.path=odd.csv"])]
+    ("data", "overrides"),
+    [
+        (["good.csv", "odd.csv"], []),
+        (["good.csv"], ["evaluation.data.0.path=odd.csv"]),
+        (["good.csv", "a[v2].csv"], []),
+    ],
 )
 def test_the_advised_answer_column_removes_the_warning(data, overrides):
     [advice] = re.findall("no ground-truth answers .* Set (.*) if that", notes(data, *overrides))

@@ -23,6 +23,7 @@ from quorum.orchestration.setup import preflight
 from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
+from quorum.orchestration.setup.resume import with_defaults_of_run
 from quorum.voting import vote
 from quorum.voting.balance import MIN_GROUPS
 from tests.support.integration.run_helpers import ROOT
@@ -86,6 +87,27 @@ def test_only_unset_settings_are_chosen(tmp_path, overrides, rate, equivalence):
     assert (config.learner.learning_rate, config.voting.equivalence.name) == (rate, equivalence)
     assert config.voting.extractor.options.get("strict", False) == (config.voting.extractor.name == "auto")
     assert (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) == (4, 8)
+
+
+def test_options_of_plugins_cancel_no_choice(tmp_path):
+    words = [*words_for(tmp_path), "voting.equivalence.options.ignore_case=true"]
+    words.append("voting.extractor.options.solution_tags=false")
+    run = resolve("auto", words)
+    voting = run.config.voting
+    assert (voting.equivalence.name, voting.equivalence.options) == ("value", {"ignore_case": True})
+    assert voting.extractor.options == {"solution_tags": False, "strict": True}
+    assert with_defaults_of_run(load_config("auto", words), run.config, run.choices).voting == voting
+    RunDir.create(run.config, "hash", words).close()
+    assert resolve("auto", words, resume=tmp_path / "run").config.voting == voting
+    lenient = resolve("auto", [*words, "voting.extractor.options.strict=false"]).config
+    assert lenient.voting.extractor.options["strict"] is False
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_other_extractor_drops_the_chosen_option_in_any_order(tmp_path, order):
+    RunDir.create(resolve("auto", words_for(tmp_path)).config).close()
+    words = ["voting.extractor.name=label", "voting.extractor.options.classes=[a, b]"][::order]
+    assert load_config(tmp_path / "run/config.yaml", words).voting.extractor.options == {"classes": ["a", "b"]}
 
 
 def test_resume_and_stored_configuration_choose_nothing_anew(tmp_path):
