@@ -56,7 +56,7 @@ def logged_choices(run_path: Path, config: RunConfig) -> list[Choice]:
 def _choice_of(row: Mapping[str, Any]) -> Choice:
     reason = row["reason"]
     implied = (kind for words, kind in _KINDS_BY_REASON.items() if reason.startswith(words))
-    kind = row.get("kind") or next(implied, "planned")
+    kind: ChoiceKind = row.get("kind") or next(implied, "planned")
     return Choice(row["setting"], row["value"], reason, kind)
 
 
