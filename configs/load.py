@@ -26,7 +26,7 @@ from . import trust
 from .aliases import canonical_name, canonicalize_names
 from .auto_holdout import with_auto_holdout
 from .places import Places
-from .schema import Plugin, RunConfig
+from .schema import Plugin, RunConfig, is_commit
 from .sections import flattened, merged
 from .validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
 
@@ -191,6 +191,8 @@ def load_config(
     """
     tree, problems = _read_source(source) if source is not None else ({"run": {}, "model": {}, "data": {}}, [])
     base = deepcopy(tree)
+    if trust.run_of_config(source) and not problems:
+        _drop_commit_of_other_model(tree, overrides)
     problems += _apply_overrides(tree, [*(stored[1] if stored else ()), *overrides])
     if problems and not tree:
         raise ConfigError(problems)
@@ -210,6 +212,14 @@ def load_config(
     if problems or config is None:
         raise ConfigError(list(dict.fromkeys(problems)))
     return config
+
+
+def _drop_commit_of_other_model(tree: dict[str, Any], overrides: Sequence[str]) -> None:
+    """Remove the commit that a run has stored for its base model if the overrides name another model on the Hub."""
+    model, path = tree.get("model", {}), given_value(None, overrides, "model.path")
+    is_other = isinstance(path, str) and path != model.get("path") and not os.path.isdir(path)
+    if is_other and is_commit(model.get("revision")):
+        del model["revision"]
 
 
 def read_places(home: Path) -> Places:

@@ -7,6 +7,7 @@ starts.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
@@ -45,13 +46,18 @@ from .sections import (
 from .voting_sections import VotingSection
 
 
+def is_commit(revision: object) -> bool:
+    """Return whether a revision on the Hub is a full commit hash, as opposed to a branch or a tag."""
+    return isinstance(revision, str) and re.fullmatch(r"[0-9a-f]{40}", revision) is not None
+
+
 class ModelSection(VersionedSection):
     """The base model, which is a Hugging Face causal language model."""
 
     path: UserPath
     """Local directory or Hugging Face Hub name of the model and its tokenizer."""
     revision: str | None = None
-    """Branch, tag or commit on the Hub. None uses the default branch."""
+    """Branch, tag or commit on the Hub. None uses the default branch. A run stores the commit that it found."""
     trust_remote_code: bool = False
     """Whether to run custom Python code that ships with the model."""
 

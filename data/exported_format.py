@@ -53,7 +53,8 @@ _CARD = """\
 ---
 {base_field}tags: [quorum, self-rewarded-training]
 ---
-Quorum trained this model from {base} without labels, by majority vote over its own answers. {format}
+Quorum trained this model from {base}{method}.
+{format}
 
 ```
 {serve}
@@ -91,7 +92,7 @@ def has_training_template(model: str) -> bool:
 
 
 def write_prompt_format(
-    directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None
+    directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None, method: str = ""
 ) -> None:
     """Write the chat template, stop tokens and model card of an exported model, so that it is prompted as in training.
 
@@ -101,6 +102,7 @@ def write_prompt_format(
         path: The model's final location, which the model card shows. None uses `directory`.
         extractor: Name of the run's answer extractor. If given, the template avoids asking for a second answer format
             in a prompt that already asks for one.
+        method: The words with which the model card says how the model was trained, such as "on ground-truth answers".
 
     Raises:
         DataError: The tokenizer or chat template cannot be read.
@@ -112,7 +114,7 @@ def write_prompt_format(
         for file in directory.glob("additional_chat_templates/*.jinja"):  # such as tool_use, for requests with tools
             named = _build_export_template(tokenizer, config.data, extractor, file.read_text(encoding="utf-8"))
             file.write_text(named or template, encoding="utf-8")
-    (directory / "README.md").write_text(_build_card(config, str(path or directory)), encoding="utf-8")
+    (directory / "README.md").write_text(_build_card(config, str(path or directory), method), encoding="utf-8")
     ends = Renderer(tokenizer, config.data, config.rollout.stop).end_token_ids
     file = directory / "generation_config.json"
     if not ends:
@@ -124,7 +126,7 @@ def write_prompt_format(
     file.write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
-def _build_card(config: RunConfig, path: str) -> str:
+def _build_card(config: RunConfig, path: str, method: str) -> str:
     """Return the model card, whose examples use the run's temperature, length limit and stop strings."""
     model, rollout = config.model, config.rollout
     is_hub_name = re.fullmatch(r"\w[\w.-]*(/[\w.-]+)?", model.path) and not Path(model.path).exists()
@@ -139,7 +141,8 @@ def _build_card(config: RunConfig, path: str) -> str:
         serve = f"VLLM_MAX_STOP_STRINGS={len(rollout.stop)} {serve}"
     return _CARD.format(
         base_field=f"base_model: {model.path}\n" if is_hub_name else "",  # The Hub rejects a local path here.
-        base=model.path,
+        base=f"{model.path} (revision {model.revision})" if is_hub_name and model.revision else model.path,
+        method=f" {method}".rstrip(),
         format=_describe_format(config.data),
         serve=serve + " --trust-remote-code" * model.trust_remote_code,
         request=shlex.quote(json.dumps(request, ensure_ascii=False)),

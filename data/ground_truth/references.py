@@ -7,20 +7,32 @@ is configured to use labels, and then only through the `Dispenser` class.
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from typing import Any
 
 from quorum.configs.schema import DataSource, VotingSection
 from quorum.configs.sections import Ramp, changed
-from quorum.errors import DataError
+from quorum.errors import DataError, join_names
 from quorum.types import RevealedLabel
 
-from ..sources.columns import ANSWER_COLUMNS, MISSING, fold, lookup, require, row_key, top_level
+from ..sources.columns import (
+    ANSWER_COLUMNS,
+    MAX_LISTED_COLUMNS,
+    MISSING,
+    first_column,
+    fold,
+    lookup,
+    require,
+    row_key,
+    top_level,
+)
+from ..sources.conversation import parsed
 from ..sources.identity import ANSWER_COLUMN, resolved, row_ids, source_identities
 from ..sources.rows import SAMPLE_ROWS, read_rows, source_format
 from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
@@ -63,6 +75,11 @@ class References:
     def accepted(self, prompt_id: str) -> tuple[str, ...]:
         """Return all answers that count as correct for a prompt, or an empty tuple if it has none."""
         return self._answers.get(prompt_id, ())
+
+    @cached_property
+    def content_hash(self) -> str:
+        """A hash of all answers, by which a resume notices that they have changed."""
+        return _hash_answers(self._answers)
 
     def __len__(self) -> int:
         return len(self._answers)
@@ -107,6 +124,10 @@ class Dispenser:
         """Number of prompts whose known label training is allowed to use."""
         return len(self._answers)
 
+    def content_hash(self) -> str:
+        """Return a hash of the labels that training may use. It covers no other answer."""
+        return _hash_answers(self._answers)
+
     def reveal(self, prompt_id: str, step: int = 0) -> RevealedLabel | None:
         """Return a prompt's known label for training, or None if it has none or must stay hidden at this step."""
         answer = self._answers.get(prompt_id)
@@ -115,6 +136,10 @@ class Dispenser:
         ):
             return None
         return RevealedLabel(prompt_id=prompt_id, answer=answer, provenance=self._provenance)
+
+
+def _hash_answers(answers: Mapping[str, object]) -> str:
+    return hashlib.blake2b(json.dumps(answers, sort_keys=True).encode(), digest_size=8).hexdigest()
 
 
 def is_in_random_fraction(prompt_id: str, share: float, seed: int, purpose: str) -> bool:
@@ -202,6 +227,7 @@ def _read_answers(given: DataSource, identity: str, voting: VotingSection | None
     if configured and not found:
         require(first, configured, "answer")
     _warn_of_doubtful_answers(located if kind is AnswerKind.SHORT else [], skipped)
+    _warn_of_records(located if kind is AnswerKind.SHORT else [], configured or first_column(first.columns, names))
     return found if voting is None else _spelled_out(found, kind, voting, source.path)
 
 
@@ -301,6 +327,25 @@ def _warn_of_doubtful_answers(answers: Sequence[tuple[str, str]], skipped: Seque
     for problem, places in doubts.items():
         if places:
             _LOG.warning("%s: the ground truth %s. Rows affected: %d.", places[0], problem, len(places))
+
+
+def _warn_of_records(answers: Sequence[tuple[str, str]], column: str | None) -> None:
+    """Warn about answers that are whole records although the run compares short answers.
+
+    The warning names only the fields that all of these records share, because other keys can be part of an answer.
+    """
+    records = {where: parsed(answer) for where, answer in answers if answer.startswith('{"')}
+    fields = {where: list(record) for where, record in records.items() if isinstance(record, dict)}
+    if not fields:
+        return
+    where, first = next(iter(fields.items()))
+    shared = [name for name in first if all(name in names for names in fields.values())]
+    listed = f" with the fields {join_names(shared, MAX_LISTED_COLUMNS)}" if shared else ""
+    _LOG.warning(
+        f"{where}: the ground truth is a record{listed}, which no short answer can match. Name the field that holds "
+        f"the answer in this source's columns.answer, as in {column or 'COLUMN'}.FIELD. If the whole record is the "
+        f"answer, set voting.extractor=json. Rows affected: {len(fields)}."
+    )
 
 
 def _is_european(answers: Sequence[str], is_numeric: bool) -> bool:

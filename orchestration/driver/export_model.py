@@ -24,24 +24,40 @@ from ..cluster.stored_address import with_reachable_cluster
 from ..config_loader import registries
 from ..guard.selection import Candidates
 from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
+from ..records.guard_record import GuardRecord
 from ..records.run_config import stored_config, suffix_reader
 from ..records.run_dir import resolve_run
-from ..records.selection_record import Selection
+from ..records.selection_record import Selection, read_selection
+from ..setup.model_versions import check_base_model
+from ..setup.reward_text import describe_run
 
 _LOG = logging.getLogger(__name__)
 
 
-def select_model(run_path: Path, config: RunConfig) -> Selection | None:
-    """Return the best of the run's saved models and its base model, or None if the last model is to be exported."""
+def select_model(run_path: Path, config: RunConfig, exported: int = 0) -> Selection | None:
+    """Return the best of the run's saved models and its base model, or None if the last model is to be exported.
+
+    `exported` is a step that competes even without a checkpoint, because `model/` holds its weights.
+    """
     if not config.selects_model:
         return None
-    selection = Candidates.of_run(run_path, config).select(checkpoint_steps(run_path))
+    selection = Candidates.of_run(run_path, config).select([exported, *checkpoint_steps(run_path)])
     if selection is None:
         _LOG.warning(
             f"No saved model has a value for checkpoint.best_metric={config.checkpoint.best_metric}, so the last "
             "weights are exported. Check them with `quorum eval` before you use them."
         )
     return selection
+
+
+def exported_step(run_path: Path) -> int:
+    """Return the selected step whose weights `model/` holds, or 0 if there is none."""
+    selection = read_selection(run_path)
+    if selection is None or not (run_path / "model").is_dir():
+        return 0
+    # A rollback to an earlier step may have given this step other weights since the export.
+    targets = [row.rollback_to for row in GuardRecord(run_path).rows if row.rollback_to is not None]
+    return selection.step if all(target >= selection.step for target in targets) else 0
 
 
 def write_model(learner: LearnerRanks, final: Path, config: RunConfig, selection: Selection | None = None) -> None:
@@ -55,7 +71,7 @@ def write_model(learner: LearnerRanks, final: Path, config: RunConfig, selection
         remove_directory(beside)
     learner.export(str(beside))
     with storage_errors(final):
-        write_prompt_format(beside, config, final, suffix_reader(config))
+        write_prompt_format(beside, config, final, suffix_reader(config), describe_run(config.run_path, config))
         with open(beside / "README.md", "a", encoding="utf-8") as card:
             card.write(describe_rewards(config.voting))
             if selection is not None:
@@ -110,6 +126,8 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     checkpoint, state = found
     try:
         check_model_dir(config.model)
+        if is_base:
+            check_base_model(config, path)
     except DataError as error:
         raise DataError(f"Cannot export a checkpoint without the base model of run {path}. {error}") from error
     with storage_errors(final):

@@ -32,19 +32,24 @@ from quorum.utils.worker_log import LOG_ONLY
 from ..cluster.actors import OpenActors
 from ..cluster.diagnostics import has_bfloat16_units
 from ..monitoring.display import LASTING, LOG_FILE, Display
+from ..records.checkpoint import checkpoint_steps
 from ..records.choice_files import append_choices
 from ..records.copy_process import background_copy
+from ..records.input_record import write_inputs
 from ..records.layout_record import write_layout
 from ..records.run_dir import SAMPLE_FILE, RunDir
 from ..records.selection_record import write_selection
 from ..records.start_times import CHECKS, IMPORTS, StartTimes
+from ..setup.changed_data import held_out_hash
 from ..setup.checked_run import CheckedRun, check_run
+from ..setup.model_versions import check_base_model
 from ..setup.plan_text import dtype_notes, mode_notes, summary_lines
 from .attempts import Attempts
 from .callbacks import Callbacks
-from .export_model import select_model, write_model
+from .export_model import exported_step, select_model, write_model
 from .guard_actions import RollbackOrdered
 from .loop import TrainingLoop
+from .rescoring import update_scores
 from .settings import RunSettings, choices_in_force
 
 _LOG = logging.getLogger(__name__)
@@ -102,7 +107,10 @@ def run_training(
             with run_dir.recording_end(), signals.translate_errors():
                 append_choices(run_dir.path, run.choices)
                 write_layout(run_dir.path, run.layout)
+                write_inputs(run_dir.path, run.inputs)
                 _announce(run, run_dir.path)
+                if run.resumed is not None:
+                    update_scores(run_dir.path, resolved, held_out_hash(resolved, checked))
                 settings = RunSettings(resolved, run_dir, checked)
                 times.mark(CHECKS)
                 num_steps = _train(Attempts(settings, run_dir, checked, display, signals, open_stack, times, callbacks))
@@ -176,8 +184,14 @@ def _attempt(attempts: Attempts) -> int:
 def _export(attempts: Attempts, loop: TrainingLoop) -> None:
     """Write the last model to `model/`, or the best one if `checkpoint.export` asks for that."""
     path = loop.run_dir.path
-    selection = select_model(path, loop.config)
+    selection = select_model(path, loop.config, exported_step(path))
     attempts.display.phase("export", "model/")
+    if selection is not None and selection.step not in (0, *checkpoint_steps(path)):
+        _LOG.info(f"model/ keeps the weights of step {selection.step}, because no later model is better.")
+        write_selection(path, replace(selection, stop_reason=loop.stop_reason))
+        return
+    if selection is not None and selection.step == 0:
+        check_base_model(loop.config, path)
     if selection is not None and selection.step != loop.state.step:
         attempts.load_for_export(loop, selection.step)
     assert loop.actors.learner is not None

@@ -13,8 +13,9 @@ from typing import Self
 
 from quorum.configs.schema import RunConfig
 
-from ..records.jsonl import is_evaluation
-from ..records.run_reader import RunReader
+from ..records.evaluation_identity import attempts_with_other_prompts
+from ..records.jsonl import is_evaluation, needs_reference
+from ..records.run_reader import EVALUATIONS_FILE, RunReader
 from ..records.selection_record import ACCURACY, Selection
 from .diversity import DIVERSITY, DIVERSITY_NOISE
 from .guard import HEALTH, rows_of_run
@@ -44,9 +45,13 @@ class Candidates:
     def of_run(cls, path: Path, config: RunConfig) -> Self:
         """Read the evaluations that can be compared with the run's latest one."""
         evaluations = {step: row for step, row in rows_of_run(path) if is_evaluation(row)}
-        for scored in RunReader(path).evaluations:  # The audit may have finished after the driver logged its row.
-            if scored["step"] in evaluations:
-                evaluations[scored["step"]] |= {name: scored[name] for name in _SCORES if scored.get(name) is not None}
+        other_prompts = attempts_with_other_prompts(path)
+        # The audit may have finished after the driver logged its row, or have scored it again with other answers.
+        for step, (*_, scored) in RunReader(path).rows(EVALUATIONS_FILE).items():
+            if step in evaluations and scored["incarnation"] not in other_prompts:
+                label_free = {name: value for name, value in evaluations[step].items() if not needs_reference(name)}
+                scores = {name: value for name, value in scored.items() if needs_reference(name) and value is not None}
+                evaluations[step] = label_free | scores
         # A rollback trains on from a kept checkpoint, so ground truth must not decide which ones are kept.
         return cls(evaluations, config.checkpoint.best_metric, "rollback" not in config.guard.actions)
 

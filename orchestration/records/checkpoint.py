@@ -352,6 +352,12 @@ def _verify(checkpoint: Path) -> None:
             )
 
 
+def replace_ranking(run_path: Path, section: CheckpointSection, scores: Mapping[int, float | None]) -> None:
+    """Rank the checkpoints by these values of `checkpoint.best_metric`, by step. None rules a checkpoint out."""
+    best = _BestCheckpoints(run_path / "checkpoints", section, current_evaluation_hash(run_path, section.best_metric))
+    best.rank({f"step-{step:06d}": score for step, score in scores.items() if score is not None})
+
+
 class _BestCheckpoints:
     """Tracks the checkpoints with the highest `checkpoint.best_metric` and records them in `checkpoints/best`."""
 
@@ -406,7 +412,10 @@ class _BestCheckpoints:
         if not self._count or value is None:
             return
         self.names()
-        every = {**self._values, name: value}
+        self.rank({**self._values, name: value})
+
+    def rank(self, every: Mapping[str, float]) -> None:
+        """Replace the ranking with the best of these metric values, keyed by checkpoint name, and save it."""
         self._values = {one: every[one] for one in sorted(every, key=lambda one: (-every[one], one))[: self._count]}
         record = {**self._measure, "checkpoints": self._values} | ({"others": self._others} if self._others else {})
         write_atomic(self._folder / FILE_NAME, json.dumps(record) + "\n")

@@ -55,9 +55,8 @@ def logged_choices(run_path: Path, config: RunConfig) -> list[Choice]:
 
 def _choice_of(row: Mapping[str, Any]) -> Choice:
     reason = row["reason"]
-    implied = (kind for words, kind in _KINDS_BY_REASON.items() if reason.startswith(words))
-    kind: ChoiceKind = row.get("kind") or next(implied, "planned")
-    return Choice(row["setting"], row["value"], reason, kind)
+    implied = [kind for words, kind in _KINDS_BY_REASON.items() if reason.startswith(words)]
+    return Choice(row["setting"], row["value"], reason, row.get("kind", implied[0] if implied else "planned"))
 
 
 def write_learned_budget(run_path: Path, configured: int, reduced: int) -> None:

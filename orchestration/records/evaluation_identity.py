@@ -34,13 +34,29 @@ def record_evaluation_settings(
     Raises:
         StorageError: the write failed.
     """
-    # Hash the content, because a different file can have the same prompt IDs.
-    asked = PromptSet(tuple(prompts)).content_hash()
+    asked = hash_of_prompts(prompts)
     row = {"incarnation": incarnation, "prompts": asked, "evaluation": _hash([how, asked])}
     if label_free is not None:
         row["label_free"] = _hash(label_free)
     if row not in read_rows(run_path / EVALUATED_ON):
         append_rows(run_path / EVALUATED_ON, [row])
+
+
+def hash_of_prompts(prompts: Sequence[Prompt]) -> str:
+    """Hash the content of the prompts, because a different file can have the same prompt IDs."""
+    return PromptSet(tuple(prompts)).content_hash()
+
+
+def current_prompts_hash(run_path: Path) -> str:
+    """Return the hash of the latest evaluation prompts, or an empty string if the run has recorded none."""
+    rows = read_rows(run_path / EVALUATED_ON)
+    return str(rows[-1].get("prompts", "")) if rows else ""
+
+
+def attempts_with_prompts(run_path: Path, prompts_hash: str) -> frozenset[int]:
+    """Return the attempts (starts or restarts) that evaluated the prompts with this hash."""
+    rows = read_rows(run_path / EVALUATED_ON)
+    return frozenset(row["incarnation"] for row in rows if row.get("prompts") == prompts_hash)
 
 
 def first_comparable_attempt(run_path: Path) -> int:

@@ -16,6 +16,7 @@ from quorum.errors import (
 from quorum.registry import Registry
 from quorum.utils.ray_job import is_ray_job
 
+from .input_record import with_recorded_commit
 from .run_dir import as_stored, read_info, run_behavior
 
 
@@ -51,7 +52,7 @@ def stored_config(
         if not behavior.records_overrides or config.run.auto:
             inherited = inherited_from_auto(source, [*read_info(path).overrides, *overrides])
             config = _with_saved_settings(path, config, inherited, registries)
-    config = read_places(path).with_prompt_ids(config)
+    config = read_places(path).with_prompt_ids(with_recorded_commit(config, path))
     return with_legacy_names(config, behavior, overrides if votes_again else ())
 
 

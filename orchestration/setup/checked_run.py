@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from quorum.configs.choices import Choice
+from quorum.configs.choices import Choice, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.utils.machine import gc_reduced
 
+from ..records.input_record import BASE_MODEL, InputRecord
 from ..records.layout_record import LayoutRecord
 from ..records.remote_copy import check_copy_to
+from .changed_data import held_out_notes, label_hashes, label_notes
 from .machine import Machine
+from .model_versions import commit_choices, model_versions
 from .preflight import Preflight, Purpose, preflight
 from .resolve import resolve
 from .resume import resume_notes
@@ -32,6 +35,7 @@ class CheckedRun:
     resume_notes: list[str]
     machine: Machine
     layout: LayoutRecord
+    inputs: InputRecord
 
 
 def check_run(
@@ -47,8 +51,15 @@ def check_run(
     with gc_reduced():  # The checks import PyTorch and transformers.
         run = resolve(source, overrides, resume=resume, with_learner=purpose != "evaluate", with_pilot=with_pilot)
         checked = preflight(run, purpose)
-    notes = resume_notes(run.resumed, run.config, checked.prompts_hash) if run.resumed else []
+    models, notes = model_versions(run.config, run.resumed) if purpose in ("train", "evaluate") else ({}, [])
+    if models and (commit := commit_choices(run.config, models[BASE_MODEL])):
+        run = replace(run, config=with_choices(run.config, commit), choices=[*run.choices, *commit])
+    inputs = InputRecord(models, label_hashes(checked))
+    if run.resumed:
+        notes += resume_notes(run.resumed, run.config, checked.prompts_hash)
+        notes += held_out_notes(run.resumed, run.config, checked)
+        checked = replace(checked, notes=(*checked.notes, *label_notes(run.resumed, inputs.labels)))
     if purpose == "train":
         check_copy_to(run.config, new_run=run.resumed is None)
     assert run.machine is not None and run.layout is not None, "The checks refuse a run whose machine is unknown."
-    return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout)
+    return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout, inputs)

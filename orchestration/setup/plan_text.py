@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
-from quorum.configs.schema import RunConfig
+from quorum.configs.schema import RunConfig, is_commit
 from quorum.data.prompts.preview import PromptSample, describe_requested_format, format_stop_conditions, format_tokens
 from quorum.utils.terminal import counted, escape_control_characters
 
@@ -12,6 +13,7 @@ from ..planning.capacity import disk_lines
 from .checks.reward_trial import trial_notes
 from .data_summary import data_lines
 from .preflight import Preflight
+from .reward_text import describe_run
 
 
 def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
@@ -39,12 +41,18 @@ def summary_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     rollout, terms = config.rollout, config.voting.rewards
     lora = f", with LoRA of rank {config.learner.lora.rank}" if config.learner.lora.rank else ""
     yield f"run directory    {config.run.dir}"
-    yield f"model            {config.model.path}, on {checked.plan.device}{lora}"
+    is_pinned = is_commit(config.model.revision) and not Path(config.model.path).is_dir()
+    commit = f" at commit {config.model.revision}" if is_pinned else ""
+    yield f"model            {config.model.path}{commit}, on {checked.plan.device}{lora}"
     yield from (f"data             {line}" for line in data_lines(config, checked))
-    yield f"reward           {' + '.join(f'{term.weight:g} x {term.key}' for term in terms) or 'vote'}"
+    if config.run.mode != "rollout_only":
+        yield f"learning         {describe_run(config.run_path, config)}"
+    if terms:
+        yield f"reward           {' + '.join(f'{term.weight:g} x {term.key}' for term in terms)}"
+    updates = counted(config.run.num_steps * config.learner.updates_per_step, "update")
     yield (
         f"training         {counted(config.run.num_steps, 'step')} of {rollout.prompts_per_step} prompts x "
-        f"{rollout.completions_per_prompt} completions, at learning rate {config.learner.learning_rate:g}"
+        f"{rollout.completions_per_prompt} completions, {updates} at learning rate {config.learner.learning_rate:g}"
     )
 
 

@@ -31,6 +31,7 @@ from ..records.run_config import setting_changes, stored_config, with_moved_eval
 from ..records.run_dir import read_info, resolve_run, run_behavior
 from .checks.model_checks import check_same_rope
 from .choosers.hardware import HARDWARE_SETTINGS
+from .model_versions import renamed_models
 
 _LOG = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ def resumed_config(
     _refuse_another_place(path, given, overrides)
     new = with_moved_evaluation_data(with_defaults_of_run(given, old), old, overrides)
     new = read_places(path).with_prompt_ids(new)
-    different = identity_differences(old, new)
+    different = sorted(set(identity_differences(old, new)) - renamed_models(path, old, new))
     if different:
         source = "the configuration" if isinstance(config, RunConfig) else config
         way_out = "remove those overrides" if config is None else f"omit {source} to use the run's saved settings"

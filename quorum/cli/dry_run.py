@@ -7,18 +7,21 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from quorum.configs.choices import describe_choices
 from quorum.configs.load import dump_config
-from quorum.configs.schema import RunConfig
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
+from quorum.orchestration.monitoring.audit.answer_count import few_answers_notes
+from quorum.orchestration.monitoring.audit.stale_scores import stale_files
 from quorum.orchestration.records.run_dir import as_stored
-from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.changed_data import held_out_hash
+from quorum.orchestration.setup.checked_run import CheckedRun, check_run
 from quorum.orchestration.setup.choosers.draft import Draft
 from quorum.orchestration.setup.choosers.updates import updates_advice
+from quorum.orchestration.setup.evaluation_passes import evaluated_prompts
 from quorum.orchestration.setup.plan_text import note_lines, plan_lines, summary_lines
-from quorum.orchestration.setup.preflight import Preflight
 
 from ..errors import DataError
-from ..utils.terminal import print_escaped
+from ..types import Role
+from ..utils.terminal import counted, print_escaped
 
 
 def print_dry_run(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
@@ -34,8 +37,10 @@ def print_dry_run(config: str | None, overrides: list[str], resume: str | None, 
     if path is None and (advice := updates_advice(Draft(resolved, run.machine), len(checked.train.prompts))):
         automatic.append(f"faster           {advice}")
     _print_section("resource plan", [*plan_lines(resolved, checked), *automatic])
-    _print_section("summary", _summary_lines(resolved, checked, typed))
-    if notes := [*(f"note             {note}" for note in run.resume_notes), *note_lines(resolved, checked)]:
+    verdict, answer_notes = _check_held_out_answers(run)
+    _print_section("summary", _summary_lines(run, verdict, typed))
+    own_notes = [f"note             {note}" for note in (*run.resume_notes, *answer_notes)]
+    if notes := [*own_notes, *note_lines(resolved, checked)]:
         _print_section("notes and warnings", notes)
 
 
@@ -46,21 +51,28 @@ def _print_section(title: str, entries: Iterable[str]) -> None:
         print_escaped(f"#   {line}")
 
 
-def _summary_lines(config: RunConfig, checked: Preflight, overrides: Sequence[str]) -> Iterator[str]:
+def _summary_lines(run: CheckedRun, verdict: str, overrides: Sequence[str]) -> Iterator[str]:
     """Yield the summary of a dry run. `overrides` holds the settings that the user typed."""
-    yield from summary_lines(config, checked)
-    yield f"verdict          {_describe_verdict(config, checked)}"
+    yield from summary_lines(run.config, run.checked)
+    yield f"verdict          {verdict}"
     if overrides:
         yield f"your overrides   {' '.join(' '.join(overrides).split())}"
 
 
-def _describe_verdict(config: RunConfig, checked: Preflight) -> str:
-    if checked.evaluation is None:
-        return "None, because no prompts are held out. Set evaluation.data to measure whether training helps."
+def _check_held_out_answers(run: CheckedRun) -> tuple[str, list[str]]:
+    """Return a sentence on the ground truth that the run's verdict will rest on, and notes about those answers."""
+    config, held_out = run.config, run.checked.evaluation
+    if held_out is None:
+        return "None, because no prompts are held out. Set evaluation.data to measure whether training helps.", []
     try:
         references = load_references(config.evaluation.data, config.voting)
     except DataError as error:
-        return f"The ground truth cannot be read: {error}"
-    count = sum(references.get(one) is not None for one in checked.evaluation.column("prompt_id"))
-    text = f"{count:,} of {len(checked.evaluation.prompts):,} held-out prompts have a ground-truth answer."
-    return text if count else f"{text} Judge the trained model with `quorum review`."
+        return f"The ground truth cannot be read: {error}", []
+    evaluated = evaluated_prompts(config, held_out)
+    num_answered = sum(references.get(prompt.prompt_id) is not None for prompt in evaluated)
+    notes = few_answers_notes(config, num_answered, len(evaluated))
+    if run.resumed and (stale := stale_files(run.resumed, Role.EVAL, references, held_out_hash(config, run.checked))):
+        notes.append(f"The held-out answers have changed. A resume scores {counted(len(stale), 'evaluation')} again.")
+    count = sum(references.get(one) is not None for one in held_out.column("prompt_id"))
+    text = f"{count:,} of {len(held_out.prompts):,} held-out prompts have a ground-truth answer."
+    return text if count else f"{text} Judge the trained model with `quorum review`.", notes

@@ -33,6 +33,7 @@ from quorum.orchestration.jobs.following import OutageTolerantCaller
 from quorum.orchestration.jobs.submissions import submission_from_config
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.choice_files import logged_choices
+from quorum.orchestration.records.input_record import with_recorded_commit
 from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info
@@ -103,6 +104,7 @@ class ArmRun:
             return "new"
         held = stored_config(self.path)
         wanted = with_defaults_of_run(self.trained_config, held, logged_choices(self.path, held))
+        wanted = with_recorded_commit(wanted, self.path)
         different = result_differences(held, wanted) if self.has_parent_model(held.model.path) else ["starts_from"]
         if different:
             raise ConfigError(

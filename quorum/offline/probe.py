@@ -19,6 +19,7 @@ from quorum.orchestration.cluster.diagnostics import detect_device
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
 from quorum.orchestration.records.choice_files import logged_choices
+from quorum.orchestration.records.input_record import with_recorded_commit
 from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
@@ -373,6 +374,7 @@ def with_majority_check(
         return trial
     stored = stored_config(path)
     config = with_defaults_of_run(config, stored, logged_choices(path, stored))
+    config = with_recorded_commit(config, path)
     rollout = config.rollout
     sources = tuple(
         source if source_format(source) == "reasoning_gym" else changed(source, {"size": None})

@@ -36,7 +36,14 @@ _LOG = logging.getLogger(__name__)
 # Starts each line of `audit.log` that the driver shows to the user.
 _WARNING_PREFIX = "ground-truth warning: "
 # The loggers that warn about ground truth without quoting it. The driver may show only their messages.
-_SHOWN_LOGGERS = ("quorum.data.ground_truth.references", "quorum.orchestration.monitoring.audit.grader")
+_AUDITOR_LOGGER = "quorum.orchestration.monitoring.audit.auditor"
+_SHOWN_LOGGERS = (
+    _AUDITOR_LOGGER,
+    "quorum.data.ground_truth.references",
+    "quorum.orchestration.monitoring.audit.grader",
+)
+# The option with which a resume passes the hash of its held-out prompts.
+_RESCORE = "--rescore="
 
 
 class AuditProcess:
@@ -58,10 +65,10 @@ class AuditProcess:
         self._was_killed = False
 
     @classmethod
-    def start(cls, run_dir: Path) -> AuditProcess:
+    def start(cls, run_dir: Path, rescore: str | None = None) -> AuditProcess:
         """Start the process that scores a run against ground truth, without waiting for it.
 
-        Raise StorageError if the process's log file cannot be written.
+        See `auditor.run` for `rescore`. Raise StorageError if the process's log file cannot be written.
         """
         paths = [str(Path(quorum.__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
         log = run_dir / "audit" / "audit.log"
@@ -77,6 +84,7 @@ class AuditProcess:
                         "quorum.orchestration.monitoring.audit.audit",
                         str(run_dir),
                         "--follow",
+                        *([] if rescore is None else [_RESCORE + rescore]),
                     ],
                     stdin=subprocess.PIPE,
                     stdout=output,
@@ -192,7 +200,8 @@ def main(arguments: list[str]) -> int:
     `arguments` is the command line without the program name: `RUN_DIR [--follow]`.
     """
     flags, paths = [a for a in arguments if a.startswith("-")], [a for a in arguments if not a.startswith("-")]
-    if len(paths) != 1 or set(flags) - {"--follow"}:
+    rescore = next((flag.removeprefix(_RESCORE) for flag in flags if flag.startswith(_RESCORE)), None)
+    if len(paths) != 1 or set(flags) - {"--follow", f"{_RESCORE}{rescore}"}:
         sys.stderr.write("usage: python -m quorum.orchestration.monitoring.audit.audit RUN_DIR [--follow]\n")
         return 2
     from .auditor import run
@@ -200,12 +209,12 @@ def main(arguments: list[str]) -> int:
     if flags:
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter(f"{_WARNING_PREFIX}%(message)s"))
-        for name in _SHOWN_LOGGERS:
+        for name in _SHOWN_LOGGERS if rescore is None else [_AUDITOR_LOGGER]:  # The run's own audit shows the rest.
             logging.getLogger(name).addHandler(handler)
         # Stopping a job may send SIGTERM to all of its processes. The driver still needs the audit while it shuts down,
         # and stops it afterwards.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    return run(Path(paths[0]), should_follow=bool(flags))
+    return run(Path(paths[0]), should_follow=bool(flags), rescore=rescore)
 
 
 if __name__ == "__main__":

@@ -13,12 +13,13 @@ these files:
 from __future__ import annotations
 
 import heapq
+import logging
 import os
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -31,14 +32,20 @@ from quorum.data.ground_truth.references import References, load_references
 from quorum.errors import QuorumError
 from quorum.types import Role
 from quorum.utils.storage import replacing, storage_errors
+from quorum.utils.terminal import counted
 
 from ...records.group_table import ClosedFiles, GroupFile, closed_files
 from ...records.jsonl import append_rows, read_rows, stream_rows
 from ...records.run_config import stored_config
 from ...records.run_reader import RunReader
+from .answer_count import few_answers_notes
 from .audit_scores import PromptHistory, add_greedy_scores, label_metrics, read_scored, summarize, threshold_row
 from .grader import Grader
-from .protocol import FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
+from .protocol import ANSWERS_HASH, FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
+from .stale_scores import remove_scores, stale_files
+
+# The training driver shows these messages, so they must not quote ground truth.
+_LOG = logging.getLogger(__name__)
 
 FILE_NAME = "pass_rates.parquet"
 """The file under `audit/` that stores each prompt's pass rate, the fraction of its completions that are correct."""
@@ -52,14 +59,14 @@ class Auditor:
     After a restart, it skips the steps already scored.
     """
 
-    def __init__(self, run_dir: Path, config: RunConfig) -> None:
-        """Prepare to score the run in `run_dir` against ground truth, and load any scores that it already has.
+    def __init__(self, run_dir: Path, config: RunConfig, roles: Collection[Role] = FILES) -> None:
+        """Prepare to score the groups of these `roles` against ground truth, and load the run's existing scores.
 
         Raises:
             ConfigError: the configuration names an unknown plug-in or method of comparing answers.
             StorageError: `audit/` cannot be created.
         """
-        self._run_dir, self._config = run_dir, config
+        self._run_dir, self._config, self._roles = run_dir, config, roles
         self._folder = run_dir / "audit"
         with storage_errors(self._folder):
             self._folder.mkdir(exist_ok=True)
@@ -101,14 +108,13 @@ class Auditor:
         if time.time_ns() - changed > _CLOCK_TICK_NS:
             self._scanned_mtime_ns = changed
         for file in self._files.find_new():
-            if file.role in FILES:
+            if file.role in self._roles:
                 heapq.heappush(self._waiting, (file.role is not Role.EVAL, file))
 
     def _score(self, file: GroupFile) -> None:
         place: dict[str, Any] = {"step": file.step, "branch": file.branch, "incarnation": file.incarnation}
         if file.role not in self._references:
-            sources = self._config.evaluation.data if file.role is Role.EVAL else self._config.data.train
-            self._references[file.role] = load_references(sources, self._config.voting)
+            self._references[file.role] = _load_answers(self._config, file.role)
         scores = read_scored(file.path, self._references[file.role], self._grader)
         prompts = self._history.add(place, file.role, scores)
         result = summarize(scores) if file.role is Role.EVAL else label_metrics(scores)
@@ -118,17 +124,35 @@ class Auditor:
         unusable = filter(self._references[file.role].accepted, self._grader.unusable_prompts)
         if file.role is Role.EVAL and (count := len(list(unusable))):
             result["num_unusable_references"] = count
+        if file.role is Role.EVAL:
+            for note in few_answers_notes(self._config, len(scores), pq.read_metadata(file.path).num_rows):
+                _LOG.warning(note)
         if prompts:
             append_rows(self._folder / PROMPTS_FILE, prompts)
             row = place | {"role": file.role.value} | threshold_row(scores)
             append_rows(self._folder / THRESHOLDS_FILE, [row])
-        append_rows(self._folder / FILES[file.role], [place | result])
+        answers = {ANSWERS_HASH: self._references[file.role].content_hash}
+        append_rows(self._folder / FILES[file.role], [place | answers | result])
         step, branch, incarnation = place.values()
         self._done.add((file.role, step, branch, incarnation))
 
     def close(self) -> None:
         """Stop the grader's worker processes."""
         self._grader.close()
+
+
+def _load_answers(config: RunConfig, role: Role) -> References:
+    return load_references(config.evaluation.data if role is Role.EVAL else config.data.train, config.voting)
+
+
+def discard_stale_scores(run_dir: Path, config: RunConfig, held_out_hash: str) -> None:
+    """Remove the scores whose ground truth has changed. See `stale_files` for `held_out_hash`."""
+    for role, data, noun in ((Role.EVAL, "held-out", "evaluation"), (Role.TRAIN, "training", "step")):
+        if not (run_dir / "audit" / FILES[role]).exists():
+            continue
+        if files := stale_files(run_dir, role, _load_answers(config, role), held_out_hash):
+            remove_scores(run_dir, role, files)
+            _LOG.warning(f"The {data} answers have changed, so Quorum scores {counted(len(files), noun)} again.")
 
 
 def follow(auditor: Auditor, driver: int) -> None:
@@ -151,15 +175,17 @@ def follow(auditor: Auditor, driver: int) -> None:
         auditor.poll()
 
 
-def run(run_dir: Path, *, should_follow: bool) -> int:
+def run(run_dir: Path, *, should_follow: bool, rescore: str | None = None) -> int:
     """Score a run's completions against ground truth, and return the process's exit code.
 
     With `should_follow`, keep scoring new steps until training ends. A `QuorumError` is printed to stderr without a
-    traceback.
+    traceback. With `rescore`, the hash of the held-out prompts, discard stale scores and score only the evaluations.
     """
     try:
         config = stored_config(run_dir)
-        auditor = Auditor(run_dir, config)
+        if rescore is not None:
+            discard_stale_scores(run_dir, config, rescore)
+        auditor = Auditor(run_dir, config, FILES if rescore is None else [Role.EVAL])
         try:
             if should_follow:
                 os.nice(5)

@@ -11,5 +11,7 @@ Each file has one row per training step or per evaluation.
 """
 PROMPTS_FILE = "prompts.jsonl"
 THRESHOLDS_FILE = "thresholds.jsonl"
+ANSWERS_HASH = "answers_hash"
+"""The field of a row in `FILES` that identifies the ground truth against which the row was scored."""
 FINISH = b"finish\n"
 POLL_SECONDS = 0.2

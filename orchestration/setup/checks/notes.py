@@ -14,6 +14,7 @@ from quorum.errors import join_names, nearest
 from quorum.learner.model.lora_lag import rounding_warning
 from quorum.utils.terminal import counted, shell_quote
 
+from ...monitoring.audit.answer_count import FEW_PROMPTS
 from ...planning.fit_suggestions import LORA_RATE
 from ...planning.kv_cache import has_quantized_cache
 from ..evaluation_passes import health_notes
@@ -22,7 +23,6 @@ from .prompt_notes import instruction_notes
 
 _LITERAL_BREAK = re.compile(r"\\n(?![a-z])")
 """Matches a literal backslash-n that was probably meant as a newline, but not a LaTeX command that starts with n."""
-FEW_PROMPTS = 20
 MIN_LORA_RATE = 1e-5
 HIGH_RATE = 0.1
 """Learning rates at or above this value are assumed to be typing mistakes."""
@@ -48,6 +48,7 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
             f"learner.learning_rate={rate:g} suits full training, and LoRA adapters learn very slowly at that rate. "
             f"Try learner.learning_rate={LORA_RATE:g}."
         )
+    notes += _warmup_notes(config) if is_trained else []
     notes += _text_notes(config) + instruction_notes(config) + balance_notes(config)
     if config.rollout.adaptive and config.run.mode != "train_only":
         notes.append(
@@ -76,6 +77,16 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
             f"{wanted:,}, because a prompt's completions stay in one update."
         )
     return notes
+
+
+def _warmup_notes(config: RunConfig) -> list[str]:
+    warmup, total = config.learner.warmup_steps, config.run.num_steps * config.learner.updates_per_step
+    if warmup <= total:
+        return []
+    return [
+        f"learner.warmup_steps={warmup} exceeds the run's {counted(total, 'update')}, so the learning rate never "
+        "reaches learner.learning_rate. Shorten the warm-up, or raise run.num_steps."
+    ]
 
 
 def size_notes(config: RunConfig, num_trained: int, num_evaluated: int) -> list[str]:

@@ -15,6 +15,7 @@ from quorum.orchestration.planning.measured_steps import run_tradeoffs
 from quorum.orchestration.planning.tradeoffs import tradeoff_lines
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.run_dir import is_locked
+from quorum.orchestration.setup.reward_text import describe_run
 
 from ...utils.terminal import counted, shell_quote
 from ..charts import number, share
@@ -107,10 +108,10 @@ def _describe_training(view: RunView) -> str:
             f"{config.model.path} ran generation and voting for {steps} of {config.run.num_steps} steps. "
             f"{completions}. Nothing was learned, because run.mode is rollout_only.{status}"
         )
-    on = "without labels" if config.voting.uses_own_vote else f"with voting.labels={config.voting.labels.name}"
+    method = describe_run(view.path, config)
     size = f"{'up to ' if config.rollout.adaptive else ''}{config.rollout.completions_per_prompt}"
     return (
-        f"{config.model.path} was trained for {steps} of {config.run.num_steps} steps {on}, using "
+        f"{config.model.path} was trained for {steps} of {config.run.num_steps} steps {method}, using "
         f"{config.rollout.prompts_per_step} prompts x {size} completions per step. "
         f"{completions}.{status}"
     )

@@ -1,0 +1,69 @@
+"""Says where a run's labels and rewards come from, for its summaries and its model card."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from quorum.configs.schema import RunConfig, VotingSection
+from quorum.configs.sections import Plugin, changed
+from quorum.errors import ConfigError
+from quorum.registry import built_in_name
+from quorum.voting.sources import GroundTruthOptions, NoiseOptions, TableOptions, make_source
+
+from ..records.guard_record import GuardRecord
+from ..records.run_config import stored_config
+
+_OWN_VOTE = "majority vote over its own answers"
+_CONTROLS = {"random": "random rewards", "format_only": "rewards for the answer format alone"}
+
+
+def describe_run(path: Path, config: RunConfig) -> str:
+    """Return the words that complete "The model was trained ...", such as "on ground-truth answers"."""
+    if not GuardRecord(path).is_vote_switched:
+        return _describe_rewards(config.voting)
+    first = stored_config(path).voting  # `config` may already have the labels to which the guard has switched.
+    later = changed(first, {"labels": config.guard.safe_labels})
+    return f"{_describe_rewards(first)}, and after a rollback {_describe_rewards(later)}"
+
+
+def _describe_rewards(section: VotingSection) -> str:
+    terms = [term.key for term in section.rewards if term.weight]
+    others = ", ".join(key for key in terms if key != "vote")
+    if others and "vote" not in terms:
+        text = f"with rewards from {others}"
+        # A reward function can receive the label.
+        return text if section.uses_own_vote else f"{text}, given {_describe_labels(section.labels)}"
+    text = _describe_vote(section)
+    return f"{text}, and with rewards from {others}" if others else text
+
+
+def _describe_vote(section: VotingSection) -> str:
+    rule = built_in_name("rule", section.rule.name)
+    labels = _OWN_VOTE if section.uses_own_vote else _describe_labels(section.labels)
+    if rule in _CONTROLS:
+        return f"as a control, with {_CONTROLS[rule]}"
+    if rule == "inverted":
+        return f"as a control, with rewards for disagreeing with {labels}"
+    return f"without labels, by {labels}" if section.uses_own_vote else f"on {labels}"
+
+
+def _describe_labels(labels: Plugin) -> str:
+    """Describe the labels of a source other than the plain vote."""
+    setting = f"voting.labels={labels.name}"
+    try:
+        source, options = make_source(labels)
+    except ConfigError:  # A report does not import the run's plug-ins.
+        return f"the labels of {setting}"
+    if isinstance(options, GroundTruthOptions):
+        is_partial = options.share.least < 1 or bool(options.data_sources)
+        text = "ground-truth answers for some prompts" if is_partial else "ground-truth answers"
+    elif isinstance(options, TableOptions):
+        text = f"the labels in {options.path}"
+    elif source.supply == "teacher":
+        teacher = getattr(options, "model", None) or "a copy of itself"
+        text = f"votes by {teacher}" if source.electorate == "jury" else f"votes by itself and {teacher}"
+    else:
+        text = "votes over its own answers"
+    if isinstance(options, NoiseOptions) and options.noise:
+        text += f", of which {options.noise:.0%} were made wrong"
+    return f"{text} ({setting})"
