@@ -16,7 +16,7 @@ from pydantic import PrivateAttr
 
 from .sections import Section
 
-CURRENT_VERSION = 8
+CURRENT_VERSION = 9
 """The value of `readers` for a new run. A run that stores no number has version 1."""
 
 
@@ -89,6 +89,13 @@ class Behavior:
     """The tokenizer keeps the prompt's text and Mistral's chat template, or else is refused."""
     checks_weights: bool = _since(8)
     """A model with missing weights, or with an adapter beside its weights, is refused."""
+
+    checks_scale_words: bool = _since(9)
+    """A word such as "bin" or "mn" multiplies a number only where it has no other meaning."""
+    checks_units: bool = _since(9)
+    """Pounds sterling are not a weight, and "below zero" is not a unit."""
+    reads_result_subjects: bool = _since(9)
+    """Without `strict`, a sentence such as "15 is missing" gives a result instead of a claim."""
 
     @property
     def rules_off(self) -> tuple[str, ...]:

@@ -27,7 +27,8 @@ from quorum.errors import DataError
 from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Outcome
 
-from .answers.amounts import read_amount
+from .answers.ambiguity import find_false_matches, find_products
+from .answers.amounts import Amount, read_amount
 from .answers.comparison import has_unit
 from .answers.mathematics import is_comparable
 from .answers.numeric import numbers_equal, numeric_value
@@ -262,16 +263,25 @@ class MathVerify(Equivalence):
 
     def _compare_amounts(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         """Compare the answers with their amounts in plain notation, and keep "3 cats" apart from "3 dogs"."""
-        read = comparable if self.behavior.reads_amounts and not self._is_first else ()
-        amounts = {i: amount for i in read if not keys[i].isdigit() and (amount := read_amount(keys[i]))}
+        amounts = self._read_amounts(keys, comparable)
+        products = find_products(keys) if self.behavior.checks_scale_words and not self._is_first else set()
+        amounts = {i: amount for i, amount in amounts.items() if i not in products}
         plain = {i: one.latex for i, one in amounts.items() if one.is_scaled or self._needs_rewriting(keys[i])}
-        compared = [i for i in comparable if i in plain or self._is_compared(keys[i])]
+        compared = [i for i in comparable if i in plain or i in products or self._is_compared(keys[i])]
         if len(compared) < 2:
             return _unrelated(keys)
         found = yield from self._compare_in_workers([plain.get(i, key) for i, key in enumerate(keys)], compared)
         rewritten = (pair for pair in combinations(amounts, 2) if not plain.keys().isdisjoint(pair))
         apart = {(i, j) for i, j in rewritten if amounts[i].counts_other_things(amounts[j])}
+        if self.behavior.checks_units and not self._is_first:
+            apart |= find_false_matches(keys)
         return replace(found, pairs=found.pairs - apart, apart=found.apart | apart)
+
+    def _read_amounts(self, keys: Sequence[str], comparable: Sequence[int]) -> dict[int, Amount]:
+        if self._is_first or not self.behavior.reads_amounts:
+            return {}
+        amounts = {i: read_amount(keys[i], self.behavior) for i in comparable if not keys[i].isdigit()}
+        return {i: amount for i, amount in amounts.items() if amount is not None}
 
     def _is_compared(self, key: str) -> bool:
         return True

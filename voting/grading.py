@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
+from .answers.ambiguity import find_false_matches
 from .answers.amounts import read_amount
 from .answers.ground_truth import matches_ground_truth
 from .answers.numeric import MAX_CHARACTERS
@@ -50,7 +51,8 @@ class GroundTruth:
         """Store the ground truth. `reads_amounts` accepts each reading of a local notation, such as "70.000"."""
         self._text = text
         self._behavior = extract.behavior
-        self._amount = read_amount(normalize(text)) if reads_amounts and self._behavior.reads_amounts else None
+        reads_amounts = reads_amounts and self._behavior.reads_amounts
+        self._amount = read_amount(normalize(text), self._behavior) if reads_amounts else None
         forms = _extracted_forms(text, extract) if self._behavior.grades_other_spellings else set()
         self._extracted = set(map(_standard_form, forms))
 
@@ -68,7 +70,9 @@ class GroundTruth:
         return self._is_amount(answer, first=1)
 
     def _is_amount(self, answer: str, first: int = 0) -> bool:
-        if (truth := self._amount) is None or (given := read_amount(answer)) is None:
+        if (truth := self._amount) is None or (given := read_amount(answer, self._behavior)) is None:
+            return False
+        if self._behavior.checks_units and find_false_matches([self._text, answer]):
             return False
         may_be_lists = all(_PAIR.fullmatch(one) for one in (self._text, answer))
         has_same_unit = truth.unit == given.unit or (not truth.unit and given.unit != "%")

@@ -228,6 +228,7 @@ class _Loader:
         # Counts, for each (data path, column), the prompts in which the column's content does not appear.
         self._unseen: Counter[tuple[str, str]] = Counter()
         self._notes: list[str] = []
+        self._withheld_notes: list[str] = []
         # The further columns that the current source's prompts include, and those that `voting.columns` keeps out.
         self._shown: set[str] = set()
         self._withheld: set[str] = set()
@@ -257,7 +258,7 @@ class _Loader:
                 require(last, source.columns.tools, "tools")  # Single rows may lack the column, but not all of them.
             self._parts.append(Part(start, stop, source.share))
             if last is not None and self._withheld:
-                self._notes.append(withheld_column_note(last, source, self._withheld, self._shown))
+                self._withheld_notes.append(withheld_column_note(last, source, self._withheld, self._shown))
             self._notes += wrong_answer_notes(source)
             self._notes += other_column_notes(source, [*unused, *columns], is_text=self._section.renders_as_first)
 
@@ -370,7 +371,8 @@ class _Loader:
             num_dropped_too_long=len(self._dropped),
             remarks={remark.value: count for remark, count in self._remarks.items() if count},
             end_token_ids=self._renderers[0].end_token_ids,
-            notes=tuple(dict.fromkeys([*notes, *self._notes])),
+            notes=tuple(dict.fromkeys([*notes, *self._withheld_notes, *self._notes])),
+            withheld_notes=tuple(dict.fromkeys(self._withheld_notes)),
             parts=tuple(self._parts),
         )
 

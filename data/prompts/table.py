@@ -39,7 +39,7 @@ the question as the data has it, without the configured prompt suffix and system
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
 """Name of the folder that caches tokenized prompts. It is created next to the run directory."""
-FORMAT = 4
+FORMAT = 5
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 MIN_CACHED_BYTES = 1 << 18
 """Tokenized prompts are cached only for data of at least this size. Less data is tokenized in a second or two."""
@@ -64,6 +64,8 @@ class PromptFacts:
     """One-line warnings about the chat template and about columns that the model does not see."""
     parts: tuple[Part, ...]
     """Index range of each data source."""
+    withheld_notes: tuple[str, ...] = ()
+    """The `notes` about parts of the question that `voting.columns` keeps out of the prompts."""
 
 
 class PromptTable(Sequence[Prompt]):

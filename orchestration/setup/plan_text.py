@@ -59,7 +59,7 @@ def summary_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
 def note_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     """Yield the warnings of the checks and of a trial call of each reward function."""
     for note in (*checked.notes, *trial_notes(config.voting, checked.train.prompts)):
-        yield f"note             {note}"
+        yield f"warning          {note}"
 
 
 def sample_lines(sample: PromptSample, most_tokens: int) -> Iterator[str]:

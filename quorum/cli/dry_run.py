@@ -21,7 +21,7 @@ from quorum.orchestration.setup.plan_text import note_lines, plan_lines, summary
 
 from ..errors import DataError
 from ..types import Role
-from ..utils.terminal import counted, print_escaped
+from ..utils.terminal import counted, print_escaped, print_status
 
 
 def print_dry_run(config: str | None, overrides: list[str], resume: str | None, typed: list[str]) -> None:
@@ -42,6 +42,9 @@ def print_dry_run(config: str | None, overrides: list[str], resume: str | None, 
     own_notes = [f"note             {note}" for note in (*run.resume_notes, *answer_notes)]
     if notes := [*own_notes, *note_lines(resolved, checked)]:
         _print_section("notes and warnings", notes)
+    if checked.train.facts is not None and not sys.stdout.isatty():
+        for note in checked.train.facts.withheld_notes:  # An incomplete question must not go unnoticed in a file.
+            print_status(f"warning: {note}")
 
 
 def _print_section(title: str, entries: Iterable[str]) -> None:

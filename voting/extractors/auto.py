@@ -30,7 +30,7 @@ from .sentence import (
     read_clause,
     stated_name,
     stated_quantity,
-    with_short_scale,
+    with_english_scales,
 )
 from .stated import ChoiceOptions, extract_choice, read_value, statement_at
 from .structure import Structure, closing_bracket, find_structures
@@ -335,7 +335,7 @@ def _try_formats(text: str, is_strict: bool = False) -> str | None:
         extract_conclusion,
         _read_whole_text,
     )
-    text = with_short_scale(text)
+    text = with_english_scales(text)
     for form in forms:
         if (answer := form(text)) is not None:
             if form is extract_conclusion and active_behavior().checks_claims:

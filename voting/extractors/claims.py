@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+from quorum.configs.behavior import active_behavior
+
 from ..answers.spelling import to_halfwidth
 from .sentence import MARK, Clause, phrase, phrases, read_clause
 
@@ -21,6 +23,7 @@ _VERDICT = re.compile(
 _IS, _IS_NOT, _NEGATION = phrases("is"), phrases("is_not"), phrases("negation")
 _DENIED = re.compile(rf"(?i){phrase('denies')} ?\Z")
 _IDENTIFIES, _COMPARES = phrases("identifies"), phrases("compares")
+_DESCRIBES_RESULT = phrases("describes_result")
 _OPENING = re.compile(rf"(?i)\W*(?:{phrase('concludes')}\W*)?")
 _PREDICATE = re.compile(r"\S* [^\W\d]\S* \S")
 _GIVES_RESULT = re.compile(rf"(?i)\b(?:{phrase('answer_is')}|{phrase('answer_elsewhere_is')}) \Z")
@@ -59,7 +62,9 @@ def check_claim(text: str, answer: str, *, is_strict: bool = False, is_marked: b
     if _IS_NOT.match(after) or _DENIED.search(before):
         return instead
     is_measure = answer.endswith("%") or f"${answer}" in text.replace(f"${answer}$", "")
-    is_result = is_measure or _IDENTIFIES.search(after) or (_COMPARES.search(after) and not (verdict or is_strict))
+    is_described = active_behavior().reads_result_subjects and _DESCRIBES_RESULT.search(after)
+    may_be_result = is_described or _COMPARES.search(after)
+    is_result = is_measure or _IDENTIFIES.search(after) or (may_be_result and not (verdict or is_strict))
     is_result = is_result or (is_marked and not verdict)
     if (_IS.match(after) and not is_result) or (verdict and verdict["no"] and not _GIVES_RESULT.search(before)):
         return answer if answer in whole.results else instead

@@ -19,6 +19,7 @@ from itertools import pairwise
 
 from quorum.configs.behavior import active_behavior
 
+from ..answers.ambiguity import BELOW_ZERO, has_false_scale, is_english, is_product, without_minutes
 from ..answers.amounts import SCALED, may_be_scaled, scaled_value
 from .last_number import extract_last_number
 from .stated import is_inline_math
@@ -104,6 +105,10 @@ _ENGLISH = re.compile(r"(?i)\b(?:the|she|there|they|it|and)\b")
 _BILLION = re.compile(r"(?i)(?<=[0-9*] )bill?ions?\b(?![^{}<>]{0,40}[}<])")
 """Matches "billion" after a number, except in a box or in tags."""
 _LONG_SCALE = phrases("long_scale")
+_ENGLISH_NAMES = re.compile(r"\b(?:IST|DAS)\b|(?<=\w )Das\b|(?<=M[rs]\. )Das\b")
+"""Matches abbreviations and names that are spelled like a word of such a language."""
+_SENTENCE_CHARACTERS = 1000
+"""This many characters at the end of a text are read to interpret an ambiguous scale word."""
 _CURRENCY = re.compile(r"\\?[$€£¥₹]\s?")
 _SMALL = (
     "zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen seventeen "
@@ -261,39 +266,60 @@ class Clause:
         return self.pattern.count(MARK, 0, place)
 
 
-def with_short_scale(text: str) -> str:
-    """Replace "billion" with "trillion" if a text is in a language where that word means 10^12, such as German."""
-    if (
-        "lion" not in text
-        or not active_behavior().reads_amounts
-        or _ENGLISH.search(text)
-        or not _LONG_SCALE.search(text)
-    ):
+def with_english_scales(text: str) -> str:
+    """Rewrite the scale words that a text's language uses differently, such as the German "Billion" for 10^12."""
+    behavior = active_behavior()
+    if behavior.checks_scale_words:
+        text = without_minutes(text)
+    if "lion" not in text or not behavior.reads_amounts or _ENGLISH.search(text):
         return text
-    return _BILLION.sub("trillion", text)
+    if behavior.checks_scale_words and is_english(text):
+        return text
+    evidence = _ENGLISH_NAMES.sub("", text) if behavior.checks_scale_words else text
+    return _BILLION.sub("trillion", text) if _LONG_SCALE.search(evidence) else text
 
 
 def read_clause(text: str) -> Clause:
     """Extract the quantities of a text: "Tom has $5" gives the pattern "Tom has ¤" and the values ("5",)."""
+    behavior = active_behavior()
     values: list[str] = []
 
     def mark(found: re.Match[str]) -> str:
         if not found.lastgroup or _QUANTITY.fullmatch(found[0]):
-            values.append(_plain(found[0]))
-        elif is_english and _SHORT_WORD.fullmatch(found[0]):  # "5 bin bags" is not Turkish for 5000.
-            return _QUANTITY.sub(mark, found[0])
+            below_zero = BELOW_ZERO.match(found.string, found.end()) if behavior.checks_units else None
+            number = _plain(found[0])
+            values.append(f"{number} {below_zero[1]}" if below_zero else number)
+        elif behavior.checks_scale_words and _is_algebra(found[0], given):
+            values.append(found[0])
+        elif (has_english_word and _SHORT_WORD.fullmatch(found[0])) or _has_false_scale(found, text):
+            return _QUANTITY.sub(mark, found[0])  # "5 bin bags" is not Turkish for 5000.
         else:
             value = scaled_value(found["scaled"]) if found["scaled"] else None
             values.append("-" * bool(found["sign"]) + (found[found.lastgroup] if value is None else f"{value:f}"))
         return MARK
 
+    given = text[-_SENTENCE_CHARACTERS:]
     text = _EMPHASIS.sub("", text.replace(MARK, " "))
     if " / " in text:
         text = _UNREDUCED.sub(r"\1/\2", text)
     text = _PLAIN_MATH.sub(lambda math: (math[1] or math[2] or math[3] or "").strip(), text)
-    is_scaled = active_behavior().reads_amounts and may_be_scaled(text)
-    is_english = is_scaled and _ENGLISH.search(text) is not None
+    is_scaled = behavior.reads_amounts and may_be_scaled(text)
+    has_english_word = is_scaled and _ENGLISH.search(text) is not None
     return Clause((_WHOLE_QUANTITY if is_scaled else _QUANTITY).sub(mark, text), tuple(values))
+
+
+def _has_false_scale(amount: re.Match[str], sentence: str) -> bool:
+    if not active_behavior().checks_scale_words:
+        return False
+    rest = amount.string[amount.end() : amount.end() + _CONTEXT_CHARACTERS]
+    return has_false_scale(amount[0], rest, sentence[-_SENTENCE_CHARACTERS:])
+
+
+def _is_algebra(quantity: str, text: str) -> bool:
+    """Return whether a quantity such as "2mn" is a product, because it is the whole text or ends a formula."""
+    if not is_product(quantity):
+        return False
+    return text.strip(" *`.") == quantity or any(quantity + end in text for end in ("$", "\\)", "\\]"))
 
 
 @lru_cache(maxsize=4096)
@@ -386,7 +412,7 @@ def _with_scale_word(bold: str, sentence: str) -> str:
         return bold
     text = bold + sentence.partition(f"{bold}**")[2]
     amounts = (one for one in _WHOLE_QUANTITY.finditer(text) if one.lastgroup and one.start() < len(bold) < one.end())
-    return next((text[: one.end()] for one in amounts), bold)
+    return next((text[: one.end()] for one in amounts if not _has_false_scale(one, sentence)), bold)
 
 
 def _clause_result(clause: Clause, results: Collection[str]) -> str | None:

@@ -203,3 +203,13 @@ def test_dry_run_in_a_terminal_is_short_and_ends_with_warnings(model, capsys, mo
 def test_runs_that_start_in_the_same_second_get_different_directories(monkeypatch):
     monkeypatch.setattr("time.strftime", lambda _: "20270104-153000")
     assert configure().run.dir != configure().run.dir
+
+
+def test_redirected_dry_run_warns_on_the_terminal_about_a_withheld_input(model, capsys):
+    Path("p.csv").write_text("instruction,input\n" + "".join(f"{i}+,1=\n" for i in range(30)))
+    settings = ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8", "voting.columns=[input]"]
+    with pytest.raises(SystemExit):
+        run(["train", "stable", "--model", model, "--data", "p.csv", *settings, "--dry-run"])
+    output = capsys.readouterr()
+    assert "warning          p.csv: the model does not see 'input'" in output.out
+    assert "warning: p.csv: the model does not see 'input'" in output.err

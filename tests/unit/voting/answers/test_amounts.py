@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.configs.behavior import behavior_of
+from quorum.configs.behavior import behavior_of, following
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.types import RevealedLabel
 from quorum.voting.api import vote
+from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.auto import extract_auto
+from quorum.voting.grading import GroundTruth
 from quorum.voting.tally import Jury
 
 VALUE = VotingSection(equivalence=Plugin(name="value"))
@@ -40,7 +42,26 @@ READINGS = {
     "It is 2 billions.": "2000000000",
     "Answer: $1 Billion": "1000000000",
     "It takes 5 min.": "5",
+    "Revenue reached 45 mn.": "45000000",
+    "Le prix est $45 mn.": "45000000",
+    "It has 2mn users.": "2000000",
+    "Her ay 5 bin lira öder.": "5000",
+    "Das macht 2 Billion.": "2000000000000",
+    r"Donc la réponse est \boxed{2mn}.": "2mn",
     "It costs $2B.": "2B",
+}
+# Each text has its reading, and the one that a stored run of 0.7 keeps.
+CORRECTED = {
+    **dict.fromkeys(("La réponse est 45 mn.", "Réponse : 45 mn", "Elle met **45** mn."), ("45", "45000000")),
+    **dict.fromkeys(("He needs 5 bin bags.", "Answer: 5 bin liners", "Tom has **5** bin bags."), ("5", "5000")),
+    **dict.fromkeys(("The answer is 2mn.", "So the product is $2mn$."), ("2mn", "2000000")),
+    **dict.fromkeys(
+        ("As of 5 pm IST, total revenue is 2 billion.", "Total (IST): 2 billion", "Mr. Das earns 2 billion."),
+        ("2000000000", "2000000000000"),
+    ),
+    **dict.fromkeys(("The answer is 5 below zero.", "It is 5 degrees below zero."), ("5 below zero", "5")),
+    "He has 3 Ming vases.": ("3", "3000"),
+    "The force is 5 mN.": ("5", "5000000"),
 }
 EQUAL = [
     *(("18", one) for one in (r"18\text{ apples}", r"18\text{元}", "18 Äpfel", "18 m", "18 km/h", "₹18", "18°")),
@@ -71,6 +92,32 @@ def agreeing(pairs, section):
 
 def test_whole_amount_is_extracted():
     assert {text: extract_auto(text) for text in READINGS} == READINGS
+
+
+def test_only_new_runs_tell_scale_words_from_their_other_meanings():
+    earlier = following(behavior_of(8))(extract_auto)
+    assert {text: (extract_auto(text), earlier(text)) for text in CORRECTED} == CORRECTED
+
+
+def test_only_new_runs_keep_lookalike_amounts_apart():
+    different = [("£1", "16 oz"), ("£1", "1 lb"), ("2mn", "2000000"), ("5 bin bags", "5000"), ("5 mN", "5000000")]
+    different += [("5", "5 below zero"), ("5", "5 Grad unter Null"), ("5", "5 over six")]
+    equal = [("£1", "1 pound"), ("1 pound", "16 oz"), ("5", "5 above zero"), ("3bn", "3000000000")]
+    equal += [(r"\$2mn", "2000000"), ("2.5mn", "2500000"), ("70 bin lira", "70000")]
+    products = [("2mn", "2nm"), ("3bn", "3nb")]
+    symbolic = VotingSection(equivalence=Plugin(name="math_verify"))
+    assert agreeing(different + equal + products, symbolic) == equal + products
+    assert agreeing(different + equal, VALUE) == equal
+    for version, expected in ((8, True), (9, False)):
+        extract = make_extractor(Plugin(name="auto")).with_behavior(behavior_of(version))
+        pairs = [*different[1:2], *different[5:], ("2000000", "2mn"), ("5 below zero", "5")]
+        assert {GroundTruth(truth, extract).matches(answer) for truth, answer in pairs} == {expected}
+
+
+@pytest.mark.all
+def test_pound_does_not_join_sterling_and_ounces():
+    [group] = vote([[rf"\boxed{{{answer}}}" for answer in ("£1", "1 pound", "16 oz")]], VALUE)
+    assert group.tally.cluster[0] != group.tally.cluster[2]
 
 
 def test_value_joins_only_equal_amounts():

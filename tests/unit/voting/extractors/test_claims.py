@@ -26,6 +26,8 @@ CLAIMS = [
     "The year **1900** is %sa leap year.",
     "So $91$ is %sprime.",
     "91 is %sdivisible by 7.",
+    "So 3 is %srejected.",
+    "So 91 is %scomposed of two primes.",
     "We test the small factors.\n\nTherefore, 91 is %sa prime number.",
 ]
 OPPOSITES = [
@@ -91,6 +93,13 @@ def test_result_is_still_read(text):
 )
 def test_only_the_strict_option_doubts_a_number_that_may_be_the_result(text):
     assert (AUTO(text), STRICT(text)) == ("12", None)
+
+
+@pytest.mark.parametrize("predicate", ["equal to x", "x", "missing", "still owed to Tom", "spent", "also the sum"])
+def test_subject_that_describes_a_result_is_read_since_version_9(predicate):
+    text = f"Therefore, 45 is {predicate}."
+    assert (AUTO(text), STRICT(text), AUTO.with_behavior(behavior_of(8))(text)) == ("45", None, None)
+    assert AUTO(f"Therefore, 45 is not {predicate}.") is None
 
 
 def test_strict_options_respect_the_users_choice():
