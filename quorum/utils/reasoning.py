@@ -38,10 +38,27 @@ _DATA = "|".join(
     )
 )
 """The pattern for a complete tool call or a quoted value. A marker inside one is ordinary text."""
-_MARKER = re.compile(f"{_OPENING}|{_CLOSING}")
-_MARKER_OR_DATA = re.compile(f"(?P<opening>{_OPENING})|(?P<closing>{_CLOSING})|{_DATA}", re.DOTALL)
-_END = re.compile(rf"{_CLOSING}|\Z")
-_END_OF_ANALYSIS = re.compile(rf"<\|end\|>(?:<\|start\|>assistant)?|{_END.pattern}")
+_MARKER = re.compile(f"(?P<opening>{_OPENING})|{_CLOSING}")
+_MARKER_OR_DATA = re.compile(f"(?P<marker>{_OPENING}|{_CLOSING})|{_DATA}", re.DOTALL)
+_END = re.compile(_CLOSING)
+_END_OF_ANALYSIS = re.compile(rf"<\|end\|>(?:<\|start\|>assistant)?|{_CLOSING}")
+_CALL_OPENING = re.compile(r"<(?:\|?tool_call>|parameter=)")
+
+
+def _starting_with(character: str) -> re.Pattern[str]:
+    """Compile a pattern for the markers with this first character. A common first character makes a search fast."""
+    markers = (*ALL_MARKERS, "<|end|>", "\\end{think")
+    rests = [re.escape(marker[1:]) for marker in markers if marker[0] == character]
+    return re.compile(f"{re.escape(character)}(?:{'|'.join(rests)})")
+
+
+_SEARCHES = {
+    "<": _starting_with("<"),
+    "THINK]": _starting_with("["),
+    "◁": _starting_with("◁"),
+    "{think": _starting_with("\\"),
+}
+"""Maps a substring to the pattern for the markers that contain it."""
 
 
 class Parts(NamedTuple):
@@ -71,22 +88,27 @@ def split_reasoning(text: str, context: str = "") -> Parts:
     """
     if context:
         text = trailing_opening(context) + text
-    if not _has_marker(text):
+    if not (places := _marker_places(text)):
         return Parts("", "", text)
     reasoning: list[str] = []
     preamble: list[str] = []
     start = position = 0
-    while found := _MARKER_OR_DATA.search(text, position):
-        position = found.end()
-        if found["closing"]:
-            reasoning.append(text[start : found.start()])
-            start = position
-        elif found["opening"]:
+    closing: re.Pattern[str] | None = None  # It is set inside a block.
+    for place in places:
+        if place < position or not (found := (closing or _MARKER).match(text, place)):
+            continue
+        if closing is None and (position := _after_data(text, position, place)) > place:
+            continue
+        if closing is None and found["opening"]:
+            preamble.append(text[start:place])
             closing = _END_OF_ANALYSIS if found[0] == ANALYSIS_CHANNEL else _END
-            end = next(closing.finditer(text, position))
-            preamble.append(text[start : found.start()])
-            reasoning.append(text[position : end.start()])
-            start = position = end.end()
+        else:
+            reasoning.append(text[start:place])
+            closing = None
+        start = position = found.end()
+    if closing is not None:
+        reasoning.append(text[start:])
+        start = len(text)
     return Parts("\n".join(filter(None, reasoning)), "".join(preamble), text[start:])
 
 
@@ -95,6 +117,29 @@ def trailing_opening(text: str) -> str:
     return next(filter(text.rstrip().endswith, MARKERS), "")
 
 
-def _has_marker(text: str) -> bool:
-    # Most texts fail the substring tests, which are much faster than the search.
-    return ("<" in text or "think" in text or "THINK" in text) and _MARKER.search(text) is not None
+def _marker_places(text: str) -> list[int]:
+    """Return the positions at which a marker may start, in order."""
+    if "<" not in text and "think" not in text and "THINK" not in text:
+        return []
+    patterns = [pattern for sign, pattern in _SEARCHES.items() if sign[0] in text and sign in text]
+    return sorted(found.start() for pattern in patterns for found in pattern.finditer(text))
+
+
+def _after_data(text: str, position: int, place: int) -> int:
+    """Return the end of the call or quoted value that contains the marker at `place`, or else `place`.
+
+    The text before `position` has been read. The search for data is slow, so it starts as late as possible.
+    """
+    if not _may_open_call(text, position, place):
+        line_start = text.rfind("\n", position, place) + 1
+        if line_start and not text.endswith("\\\n", 0, line_start):  # A quoted value can contain an escaped newline.
+            position = line_start
+        if text.find('"', position, place) < 0 and not text.startswith(ANALYSIS_CHANNEL, place):
+            return place
+    found = next(one for one in _MARKER_OR_DATA.finditer(text, position) if one.end() > place)
+    return place if found["marker"] else found.end()
+
+
+def _may_open_call(text: str, start: int, end: int) -> bool:
+    first = text.find("<", start, end)
+    return first >= 0 and _CALL_OPENING.search(text, first, end) is not None

@@ -52,7 +52,7 @@ _NEXT_QUESTION = re.compile(
 # rare characters, because searching for that character first is faster.
 _FAST_PATH_BLOCKERS = (
     *(('"', 'nswer"'), (">", "nswer>")),
-    *((sign[0], sign) for sign in ("</s>", "<eo", "<|", *_QUESTION_MARKERS)),
+    *((sign[0], sign) for sign in ("</s>", "<eo", "<|", *_QUESTION_MARKERS[1:-1])),  # "Q" and "<|" cover the others.
 )
 
 _FIELD = re.compile(r'"(?:final[ _]?)?answer"\s*:\s*(?:"((?:[^"\\]|\\.)*)"|([^",}\n]+))', re.IGNORECASE)
@@ -226,7 +226,8 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     only = _ONLY_BOX.fullmatch(text, start) if start >= 0 else None
     if only:  # Fast path for the most common format.
         for character, sign in _FAST_PATH_BLOCKERS:
-            if character in text and sign in text:
+            first = text.find(character)
+            if first >= 0 and text.find(sign, max(0, first - len(sign))) >= 0:
                 break
         else:
             return only[1]
@@ -277,7 +278,12 @@ def _thinking_and_reply(text: str) -> tuple[str, str]:
 
 
 def _before_end(text: str) -> str:
-    return _END.split(text[-_MAX_CHARACTERS:].replace('"""', ""), maxsplit=1)[0]
+    text = text[-_MAX_CHARACTERS:]
+    if '"' in text:
+        text = text.replace('"""', "")
+    first_tag = text.find("<")
+    end = _END.search(text, first_tag) if first_tag >= 0 else None
+    return text[: end.start()] if end else text
 
 
 def _marks_answer(text: str) -> bool:

@@ -52,7 +52,10 @@ def around_reasoning(extract: _Extractor) -> _Extractor:
 
 def split_explanation(text: str) -> Parts | None:
     """Divide the text after all other reasoning at its `<reasoning>` blocks. Return None if it has no such block."""
-    if _TAG not in text or not active_behavior().reads_around_reasoning:
+    first_closing = text.find(">")
+    if first_closing < 0 or text.find(_TAG, max(0, first_closing - len(_TAG))) < 0:
+        return None
+    if not active_behavior().reads_around_reasoning:
         return None
     size = len(split_reasoning(text.replace(_TAG, _TAG.upper())).reply)
     parts = split_reasoning(text[len(text) - size :])

@@ -316,10 +316,10 @@ def _has_false_scale(amount: re.Match[str], sentence: str) -> bool:
 
 
 def _is_algebra(quantity: str, text: str) -> bool:
-    """Return whether a quantity such as "2mn" is a product, because it is the whole text or ends a formula."""
+    """Return whether a quantity such as "2mn" is a product, because it is the whole text or part of a formula."""
     if not is_product(quantity):
         return False
-    return text.strip(" *`.") == quantity or any(quantity + end in text for end in ("$", "\\)", "\\]"))
+    return text.strip(" *`.") == quantity or any(quantity + end in text for end in ("/", "$", "\\)", "\\]"))
 
 
 @lru_cache(maxsize=4096)

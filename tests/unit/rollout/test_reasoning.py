@@ -106,6 +106,15 @@ def calls(family, text, context="Q"):
     return make_format(settings_of(CALC), tokenizer).parse(*ids).calls
 
 
+@pytest.mark.parametrize(
+    "reply",
+    ['{"a": "x\\\ny </think> z"}', "<tool_call>\nf\n</think>\n</tool_call>", f"to=f{ANALYSIS_CHANNEL}{{}}"],
+)
+def test_marker_in_data_after_many_lines_of_reasoning_is_text(reply):
+    reasoning = 'Say "a" if x < 1.\n' * 50
+    assert split_reasoning(f"{reasoning}</think>{reply}") == (reasoning, "", reply)
+
+
 def test_call_that_is_drafted_in_reasoning_does_not_run():
     assert calls("gptoss", GPT_OSS % "No need for to=functions.calc here." + FINAL + "15<|return|>") == ()
     assert calls("gemma4", TURNS["gemma4"], context="<tool_response|><|channel>thought\n") == ()
