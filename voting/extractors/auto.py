@@ -226,8 +226,8 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     only = _ONLY_BOX.fullmatch(text, start) if start >= 0 else None
     if only:  # Fast path for the most common format.
         for character, sign in _FAST_PATH_BLOCKERS:
-            first = text.find(character)
-            if first >= 0 and text.find(sign, max(0, first - len(sign))) >= 0:
+            place = text.find(character)
+            if place >= 0 and text.find(sign, max(0, place - len(sign))) >= 0:
                 break
         else:
             return only[1]
