@@ -188,11 +188,16 @@ class RolloutSection(Section):
         """Whether the engine is vLLM, under any registered name."""
         return built_in_name("engine", self.engine.name) == "vllm"
 
+    @property
+    def has_quantized_weights(self) -> bool:
+        """Whether the engine quantizes the weights that it receives."""
+        return any(self.engine.options.get(name) for name in ("quantization", "quantization_config"))
+
     def off_policy_reasons(self) -> Iterator[str]:
         """Yield a phrase for each setting that makes training off-policy, for use in error messages."""
         if self.max_off_policy_steps:
             yield f"rollout.max_off_policy_steps {self.max_off_policy_steps} trains on tokens of older policies"
-        if any(self.engine.options.get(name) for name in ("quantization", "quantization_config")):
+        if self.has_quantized_weights:
             yield "rollout.engine.options.quantization trains on tokens sampled with quantized weights"
 
     @property

@@ -84,8 +84,9 @@ class SyncSection(Section):
     `rollout.fleet` includes CPU samplers, they use P+2 and P+3.
     """
     verify_every: NonNegativeInt = 1
-    """Compare the learner's and the samplers' weight checksums every N syncs, starting with the first. 0 disables the
-    check, which takes about 0.1 s per GB on one core.
+    """Compare the learner's and the samplers' weight checksums every N syncs, starting with the first, which takes
+    about 0.1 s per GB on one core. Both sides also score a fixed text at the start, at the end, and every N steps but
+    at most every 5. The run stops if a sampler's scores show that it has other weights. 0 disables both checks.
     """
     kv_cache: Literal["recompute", "keep"] = "recompute"
     """In asynchronous training, how to treat the KV cache of completions that are running during a weight update.

@@ -267,9 +267,8 @@ class LocalSums:
         if sums["unknown"]:
             raise LearnerError(
                 f"The samplers reported non-finite log-probabilities for {int(sums['unknown']):,} trained tokens, so "
-                "their output cannot be trusted. Set sync.verify_every=1 to check for an incomplete weight sync. "
-                "Change rollout.dtype to rule out numerical overflow. Check that any kernels chosen in "
-                "rollout.engine.options support the device."
+                "their output cannot be trusted. Change rollout.dtype to rule out numerical overflow. Check that any "
+                "kernels chosen in rollout.engine.options support the device."
             )
         share = dist.get_world_size() // world_size
         bad = [f"rank {rank * share}: {loss}" for rank, loss in enumerate(losses) if not np.isfinite(loss)]

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, WeightSyncError
-from quorum.sync.messages import WeightManifest
+from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.sync.wire import select_nccl_interface, serve_store
 from quorum.types import GroupScores, RolloutGroup
 from quorum.utils.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.utils.profiling import PeakMemory, Profile, peak_gpu_memory, profile_folder
+from quorum.utils.tokenizer import open_tokenizer
 from quorum.utils.worker_log import Message, WorkerLog
 
 from .batching import RankBatchPlan, StepSums
@@ -106,6 +107,7 @@ class Rank:
         self._has_loaded_checkpoint = False
         self._log: WorkerLog | None = None
         self._peak = PeakMemory()
+        self._text_tokens: list[int] = []
         self._prepare_environment()
 
     def _prepare_environment(self) -> None:
@@ -349,6 +351,18 @@ class Rank:
             scores = score_groups(self._models.policy, fetched, limit, self._engine.device, self._report)
         self._empty_cache_if_colocated()
         return scores
+
+    def score_text(self, prompt: Sequence[int], context_length: int) -> ScoredText:
+        """Score a fixed text after the tokens `prompt`, as a sampler should. This is a collective call."""
+        from .fixed_text import score_text, text_tokens
+        from .memory import translate_out_of_memory
+
+        config = self.settings.config
+        if not self._text_tokens:
+            model = config.model
+            self._text_tokens = text_tokens(open_tokenizer(model.path, model.revision, model.trust_remote_code))
+        with translate_out_of_memory(self.settings.rank, "the weight check"):
+            return score_text(self._models, prompt, self._text_tokens, context_length, config.rollout.dtype)
 
     def _empty_cache_if_colocated(self) -> None:
         """If a sampler shares this rank's GPU, release torch's cached GPU memory so that the sampler can use it."""

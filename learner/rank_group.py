@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import FailureKind, QuorumError, RankFailure, ResourceError, StorageError
-from quorum.sync.messages import WeightManifest
+from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.types import GroupScores, TrainingBatch, UpdateStats
 from quorum.utils.progress import Task
 from quorum.utils.worker_log import relay
@@ -289,6 +289,10 @@ class LearnerRanks:
         refs = [actor.score.remote(list(groups[i // together :: count])) for i, actor in enumerate(self.actors)]
         parts = self._collect(refs, "the scoring pass", self._update_timeout())[::together]
         return [parts[i % count][i // count] for i in range(len(groups))]
+
+    def score_text(self, prompt: Sequence[int], context_length: int) -> ScoredText:
+        """Score a fixed text after the tokens `prompt`, in sequences that fit the samplers' `context_length`."""
+        return self._call_all("score_text", prompt, context_length, limit=self._update_timeout())[0]
 
     def release_gpu_memory(self, *, offload: bool) -> int | None:
         """Free the ranks' GPU memory for colocated engines. With `offload`, the optimizer state moves to the host.

@@ -32,7 +32,7 @@ from quorum.errors import (
     WeightSyncError,
     first_line,
 )
-from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
+from quorum.sync.messages import ScoredText, TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, FinishReason, Float32Array, GroupRequest, RolloutGroup, RolloutMetadata
 from quorum.utils.machine import gc_paused
@@ -237,6 +237,15 @@ class Sampler:
     async def score(self, token_ids: Sequence[int]) -> Float32Array:
         """Return the log-probabilities of a token sequence under the current weights. See `Engine.score`."""
         return await self._running_engine().score(token_ids)
+
+    async def score_text(self, text: ScoredText, seconds: float) -> list[float]:
+        """Return this sampler's counterpart of `text.logprobs`. Raise `EngineTimeout` after `seconds`."""
+        try:
+            async with asyncio.timeout(seconds):
+                sequences = await asyncio.gather(*map(self.score, text.sequences))
+        except TimeoutError as exc:
+            raise EngineTimeout(f"{self._name} did not score a text within {seconds:g} s.") from exc
+        return [float(value) for scores in sequences for value in scores[text.prompt_tokens - 1 :]]
 
     async def abandon(self) -> None:
         """Abort all generation and wait until the engine is idle. Pending `generate` calls raise `RolloutError`.

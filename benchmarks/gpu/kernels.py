@@ -41,7 +41,7 @@ def compare_kernels(root: Path, device: str, is_tiny: bool) -> Figures:
     config = learner_config(model, rollout={"max_completion_tokens": length}, **section)
     work = SyntheticBatch(1, 4, tokens=length)
     rank, plan, groups = open_rank(config, work, device)
-    policy = rank._models.policy._policy
+    policy = rank._models.policy.policy
     if device == "cpu":  # A CPU rank never selects the fused output layer itself.
         policy.fused_head = FusedHead(policy.temperature, length)
     supports_attention = device == "cuda" and torch.cuda.get_device_capability()[0] in kernels.FLASH_ATTENTION_4_GPUS

@@ -34,6 +34,7 @@ from ..models import PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_m
 from ..results import Figures
 from .faults import train_through_faults
 from .kernels import compare_kernels
+from .random_start import sync_to_random_sampler
 
 ROOT = Path(__file__).resolve().parents[2]
 LIMIT_SECONDS = 480.0
@@ -343,6 +344,12 @@ STAGES = {
         "complete training runs on the GPU", partial(gpu_tests, file="test_run_on_gpu.py"), _PASSES, has_cpu_form=False
     ),
     "train": Stage("the demo, with the sampler and the learner on one device", run_of_demo, _TRAINS_WELL),
+    "random-start": Stage(
+        "a sampler that starts from random weights agrees with the learner after one sync",
+        sync_to_random_sampler,
+        ("gap_before_sync >= 1", "gap_after_sync <= 0.05"),
+        usual_seconds=180.0,
+    ),
     "transfer-ipc": Stage(
         "transfer time of a 1.5B model to a sampler on the same GPU, relative to a plain copy",
         partial(transfer, backend="ipc"),

@@ -8,8 +8,11 @@ merged copies, which have the base model's parameter names.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -180,19 +183,48 @@ class WithoutAdapters:
 
     def __init__(self, engine: ZeroEngine, model: nn.Module) -> None:
         self._engine = engine
-        self._layers = list(_adapters(model).values())
+        self._model = model
 
     @torch.no_grad()
     def forward(self, *inputs: Any, **options: Any) -> Any:
         """Run the base model's forward pass without gradients. Under ZeRO-3, all ranks must call this."""
-        # peft's enable_adapters() also sets requires_grad, which would unhook the parameters from the optimizer.
-        for layer in self._layers:
-            layer._disable_adapters = True
-        try:
+        with adapters_disabled(self._model):
             return self._engine.forward(*inputs, **options)
-        finally:
-            for layer in self._layers:
-                layer._disable_adapters = False
+
+
+@contextmanager
+def adapters_disabled(model: nn.Module) -> Iterator[None]:
+    """Make the model compute without its adapters inside the `with` block."""
+    layers = _adapters(model).values()
+    # peft's enable_adapters() also sets requires_grad, which would unhook the parameters from the optimizer.
+    for layer in layers:
+        layer._disable_adapters = True
+    try:
+        yield
+    finally:
+        for layer in layers:
+            layer._disable_adapters = False
+
+
+def merges_by_layer(model: nn.Module, engine: ZeroEngine) -> dict[nn.Module, Callable[[Tensor], Tensor]]:
+    """Return a function for each adapted base layer, which merges the layer's adapter into a given base weight.
+
+    Under ZeRO-3, all ranks must call this together to gather the adapters.
+    """
+    layers = list(_adapters(model).values())
+    merges: dict[nn.Module, Callable[[Tensor], Tensor]] = {}
+    with engine.gathered([part for layer in layers for part in _parts(layer)]):
+        for layer in layers:
+            a, b = (part.detach().clone() for part in _parts(layer))
+            merges[layer.base_layer] = partial(
+                merge_adapter,
+                a=a,
+                b=b,
+                scale=layer.scaling[ADAPTER],
+                is_transposed=layer.fan_in_fan_out,
+                dither_key=getattr(layer, "dither_key", None),
+            )
+    return merges
 
 
 def collect_adapter(model: nn.Module, engine: ZeroEngine, dtype: str, *, keep: bool) -> dict[str, Tensor]:

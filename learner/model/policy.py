@@ -400,7 +400,7 @@ class Forward:
     """
 
     def __init__(self, module: Any, policy: Policy, device: Any) -> None:
-        self._module, self._policy, self._device = module, policy, device
+        self._module, self.policy, self._device = module, policy, device
 
     def __call__(self, batch: Collated, **options: bool) -> tuple[Tensor, ...]:
         """Return the log-probabilities [N] and entropies [N] of the completion tokens. A critic returns only values.
@@ -411,7 +411,7 @@ class Forward:
         row, positions, targets = (
             torch.from_numpy(array).to(self._device) for array in (batch.input_ids, batch.positions, batch.targets)
         )
-        num_chunks = self._policy.num_chunks(batch.row_tokens, row.device.type)
+        num_chunks = self.policy.num_chunks(batch.row_tokens, row.device.type)
         if groups() is None:
             inputs = (row, batch.lengths, positions, targets, num_chunks)
             return self._module.forward(*inputs, continues=batch.continues, **options)
@@ -421,7 +421,7 @@ class Forward:
 
     def may_share(self) -> bool:
         """Return whether the model can compute a prompt once for several completions."""
-        return self._policy.shares_prompts(self._device)
+        return self.policy.shares_prompts(self._device)
 
 
 def run_passes(

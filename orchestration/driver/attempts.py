@@ -51,6 +51,7 @@ from .recovery import (
 from .restore import checkpoint_to_load
 from .run import Run
 from .settings import RunSettings
+from .weight_check import WeightCheck
 
 _LOG = logging.getLogger(__name__)
 
@@ -235,6 +236,7 @@ class Attempts:
             signals=self.signals,
             actors=actors,
             handover=Handover(actors, self._escalates),
+            weight_check=WeightCheck(config, actors, run_dir.path, self.checked.train),
             audit=audit,
             scaling=scaling,
             times=self.times,

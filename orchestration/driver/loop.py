@@ -128,6 +128,7 @@ class TrainingLoop:
                     self.checkpoints.finish_pending()  # The node may vanish during the next step.
                 elif is_last or self.checkpoints.is_due(self.state.step, self._ranking()):
                     self._begin_save()
+            self._check_last_weights()
             self.log.flush()
             self.checkpoints.finish_pending()
 
@@ -148,7 +149,9 @@ class TrainingLoop:
         synced = self._sync_weights(stats)
         self._profile_samplers(is_start=False)
         visits = self._commit_step(vote, stats)
-        return self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
+        metrics = self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
+        self.run.weight_check.verify(self.state.step)
+        return metrics
 
     def _profile_samplers(self, *, is_start: bool) -> None:
         """Start or finish the samplers' profiles in a step of `report.profile_steps`. Ranks read that setting too."""
@@ -172,6 +175,8 @@ class TrainingLoop:
             self.run.handover.to_learner(self.weights, self.run.signals.check)
             self.can_checkpoint = False
             stats = self._update(TrainingBatch(step=step, branch=self.state.branch, groups=groups, receipts=receipts))
+            if step + 1 == self._last_step or self.run.weight_check.is_due(step + 1):
+                self.run.weight_check.score_learner()
             self.run.handover.wake_engines()
         empty = self._num_empty_steps(stats, vote)
         if empty >= self.config.run.max_empty_steps:
@@ -233,11 +238,22 @@ class TrainingLoop:
     # ---- Work between steps
 
     def publish_start(self) -> None:
-        """Send the initial weights to every sampler."""
+        """Send the initial weights to every sampler, and check that the samplers compute with them."""
         self.run.display.phase("sync", "sending the initial weights to the samplers")
         self.run.times.mark(FILES)
+        self.run.weight_check.score_learner()
         self.run.handover.to_samplers(self.weights, self.state.version)
+        self.run.weight_check.verify(self.state.step, is_first_sync=True)
         self.run.times.mark(WEIGHTS)
+
+    def _check_last_weights(self) -> None:
+        """Check the samplers' weights before the export, if a callback or the guard ended the run between checks."""
+        check = self.run.weight_check
+        if check.is_on and check.checked_step != self.state.step:
+            self.run.handover.to_learner(self.weights)
+            check.score_learner()
+            self.run.handover.to_samplers(self.weights, self.weights.version)
+            check.verify(self.state.step)
 
     def _run_pilot_if_due(self) -> None:
         """Run the pilot, and adopt its completion limit. Only the requests for training and the export depend on it."""

@@ -30,6 +30,7 @@ from .callbacks import Callbacks
 from .handover import Handover
 from .recovery import Phase
 from .settings import RunSettings
+from .weight_check import WeightCheck
 
 
 @dataclass
@@ -43,6 +44,7 @@ class Run:
     signals: StopSignals
     actors: RunActors
     handover: Handover
+    weight_check: WeightCheck
     audit: AuditProcess | None
     scaling: Scaling | None
     """Handles requests to change the number of samplers. It is None if the run has no samplers."""

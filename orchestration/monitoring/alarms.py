@@ -97,9 +97,8 @@ ADVICE = {
         "for a call in the prompts"
     ),
     GAP: (
-        "Check rollout.dtype, learner.precision and rollout.engine.options. Set sync.verify_every=1 to verify that "
-        "the samplers receive the correct weights. A mismatch is expected with rollout.top_p, top_k or min_p, which "
-        "only the samplers apply"
+        "Check rollout.dtype, learner.precision and rollout.engine.options. A mismatch is expected with "
+        "rollout.top_p, top_k or min_p, which only the samplers apply"
     ),
 }
 """Maps a metric to the advice in its alarm message, without the final period."""

@@ -327,7 +327,7 @@ def transfer_bytes(config: RunConfig, shape: ModelShape) -> TransferBytes:
     largest = width * shape.largest_published
     of_layer = shape.largest_in_layers
     gathered, merging = width * of_layer, 2 * FLOAT * of_layer if config.learner.lora.rank else 0
-    is_quantized = any(config.rollout.engine.options.get(name) for name in ("quantization", "quantization_config"))
+    is_quantized = config.rollout.has_quantized_weights
     loading = 2 * largest if is_quantized else largest
     by_nccl = TransferBytes(
         sender=2 * largest + 4 * bucket + 2 * gathered + merging, receiver=loading + 3 * bucket + 2 * gathered

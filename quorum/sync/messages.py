@@ -122,3 +122,15 @@ class WeightReceipt:
     """Number of those draft tokens that the engine's speculative decoding accepted."""
     peak_memory_bytes: int = 0
     """The peak GPU memory of the tensors of the engine's first worker. 0 on a CPU."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScoredText:
+    """A text that the learner has scored, with which the driver checks the samplers' weights."""
+
+    sequences: tuple[tuple[int, ...], ...]
+    """The token IDs of each sequence, which consists of a prompt and a part of the text."""
+    prompt_tokens: int
+    """The length of the prompt, which is not scored."""
+    logprobs: tuple[float, ...]
+    """The learner's log-probability of each token of the text."""

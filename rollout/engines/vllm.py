@@ -49,7 +49,7 @@ from ..engine import Engine, EngineProbe, SamplerSettings, group_of, tokenizer_o
 from ..transfer import register
 from ..transfer.progress import ProgressFile
 from .engine_host import HostedEngine
-from .vllm_completions import finished_text, sampling_params
+from .vllm_completions import ROLE, SCORE_ROLE, finished_text, sampling_params
 from .vllm_options import can_fork, engine_arguments, set_environment
 
 # ---- Capturing the output of vLLM's processes
@@ -440,7 +440,9 @@ class VllmEngine:
             raise RolloutError(
                 "Cannot compute log-probabilities, because the last weight update failed. Send the weights again."
             )
-        params = SamplingParams(max_tokens=1, prompt_logprobs=0, temperature=0.0, detokenize=False)
+        params = SamplingParams(
+            max_tokens=1, prompt_logprobs=0, temperature=0.0, detokenize=False, extra_args={ROLE: SCORE_ROLE}
+        )
         output = await self._run(list(token_ids), params, f"score-{next(self._serial)}")
         pairs = zip(token_ids[1:], output.prompt_logprobs[1:], strict=True)
         return np.array([entry[token].logprob for token, entry in pairs], dtype=np.float32)

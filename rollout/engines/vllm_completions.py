@@ -143,6 +143,8 @@ def _removed_names(tokenizer: Any, kept: tuple[str, ...]) -> tuple[str, ...]:
 
 ROLE = "quorum_role"
 """The key under which a vLLM request's `extra_args` pass the group's role to admission control."""
+SCORE_ROLE = "score"
+"""The role of a request that only scores its prompt."""
 
 
 def sampling_params(request: GroupRequest) -> Any:

@@ -25,7 +25,7 @@ class CountingRank(ChunkingRank):
     def watch(self, is_fused: bool) -> None:
         self._patches = ExitStack()
         self._resets: Any = self._patches.enter_context(count_prefetch_resets())
-        policy = self._models.policy._policy
+        policy = self._models.policy.policy
         policy.fused_head = FusedHead(policy.temperature, policy.max_chunk) if is_fused else None
 
     def num_resets(self) -> int:

@@ -42,7 +42,7 @@ from quorum.rollout.engines.fake import FakeEngine, FakeOptions
 from quorum.rollout.engines.vllm import VllmEngine
 from quorum.rollout.engines.vllm_options import VllmOptions, engine_arguments
 from quorum.rollout.sampler import Sampler
-from quorum.sync.messages import TensorMeta, TransferInit, WeightManifest
+from quorum.sync.messages import ScoredText, TensorMeta, TransferInit, WeightManifest
 from quorum.types import GroupScores
 from tests.simulation.in_process_ray import in_process_ray
 
@@ -161,6 +161,10 @@ class SimulatedEngine(FakeEngine):
         await self._real.score([0, 1])  # Every request takes the same path to the KV cache.
         self._node.record("generate", request=request, sampler=self._name)
         return await super().generate(request, version, on_completion)
+
+    async def score(self, token_ids):
+        await self._real.score([0, 1])
+        return await super().score(token_ids)
 
     async def update_weights(self, update, sampler_id):
         assert (self.vllm, "engine weights") in self.vllm.gpus[0].bookings(), "weights arrive while the engine sleeps"
@@ -333,6 +337,10 @@ class SimulatedRank(Rank):
         self._published[of], self._weights[of] = version, self._models
         meta = TensorMeta("weight", "bfloat16", (1,))
         return WeightManifest(version=version, incarnation=incarnation, buckets=((meta,),))
+
+    def score_text(self, prompt, context_length):
+        self._models.cache("weight check", ("sync",))
+        return ScoredText(((1, 1),), 1, (-0.5,))  # The fake engine gives the same score.
 
     def export(self, path):
         self._models.cache("export", ("sync",))

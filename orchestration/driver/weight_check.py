@@ -1,0 +1,219 @@
+"""Checks that the samplers compute with the learner's weights, by scoring one fixed text on both sides.
+
+Checksums cover only the bytes that a sampler receives. An engine may still compute with an older copy of a weight, or
+with a wrong shard. Healthy differences depend on the model and the hardware, so each run measures its own at its start.
+
+All differences are means of absolute differences between log-probabilities, in nats per token.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from quorum.configs.schema import RunConfig
+from quorum.data.prompts.loading import PromptSet
+from quorum.errors import FailureKind, WeightSyncError, reason
+from quorum.registry import built_in_name
+from quorum.rollout.handle import SamplerHandle, SamplerState
+from quorum.sync.messages import ScoredText
+from quorum.sync.wire import REPLY_SECONDS
+from quorum.utils.worker_log import LOG_ONLY
+
+from ..cluster.actors import RunActors
+from ..planning.kv_cache import has_quantized_cache
+from ..records.calibration import Calibration, read_calibration, write_calibration
+
+_LOG = logging.getLogger(__name__)
+
+MIN_INTERVAL_STEPS = 5
+"""The steps between two checks, unless `sync.verify_every` is larger."""
+GROSS_NATS, GROSS_SHARE = 1.0, 0.1
+"""A difference is gross if it exceeds both `GROSS_NATS` and this share of the mean absolute log-probability."""
+NOISE_FACTOR = 10
+"""A difference or a movement counts only if it is this many times the run's first difference."""
+MIN_NOISE_NATS = {"float32": 0.001, "float16": 0.005, "bfloat16": 0.01}
+"""The least first difference that is assumed. It covers a token that the two sides route to different experts."""
+MOVEMENT_SHARE = 0.05
+"""A sampler may also miss this share of the learner's movement, because rounding errors grow with the logits."""
+MAX_UNANSWERED = 2
+"""The checks end if no sampler has returned its scores this many times in a row."""
+_HOW_TO_SKIP = "If you are sure that the difference is harmless, set sync.verify_every=0."
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The differences beyond which a sampler does not have the learner's weights, at one moment of a run."""
+
+    gross: float
+    noise: float = 0.0
+    """The healthy difference, or 0 in the first check."""
+    movement: float = 0.0
+    """The difference between the learner's current scores and its first ones."""
+
+    @classmethod
+    def of(cls, logprobs: Sequence[float], calibration: Calibration | None, dtypes: Sequence[str]) -> Limits:
+        """Return the limits for the learner's current `logprobs`, given the data types of the two sides."""
+        gross = max(GROSS_NATS, GROSS_SHARE * float(np.abs(logprobs).mean()))
+        if calibration is None:
+            return cls(gross)
+        noise = max(calibration.difference, *(MIN_NOISE_NATS[dtype] for dtype in dtypes))
+        return cls(gross, noise, mean_difference(logprobs, calibration.logprobs))
+
+    @property
+    def stale(self) -> float:
+        """The difference beyond which a sampler has not followed the learner."""
+        return max(NOISE_FACTOR * self.noise, MOVEMENT_SHARE * self.movement)
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether the learner has moved far enough to expose a sampler that has not followed."""
+        return self.movement > NOISE_FACTOR * self.noise
+
+
+def mean_difference(ours: Sequence[float], theirs: Sequence[float]) -> float:
+    """Return the mean absolute difference of two lists of log-probabilities. It is infinite if one holds a NaN."""
+    differences = np.abs(np.subtract(ours, theirs))
+    return float(np.where(np.isnan(differences), np.inf, differences).mean())
+
+
+def find_fault(sampler_id: str, difference: float, limits: Limits, *, is_first_sync: bool) -> WeightSyncError | None:
+    """Return the error for a sampler whose scores differ from the learner's by `difference`, or None if it is fine."""
+    is_gross = difference > limits.gross
+    is_stale = limits.has_moved and difference > limits.stale
+    measured = f"Its log-probabilities of a fixed text differ from the learner's by {difference:.3g} nats per token"
+    if is_gross and (is_first_sync or not is_stale):
+        return WeightSyncError(
+            f"Sampler {sampler_id} does not compute with the weights that it received. {measured}, and the limit is "
+            f"{limits.gross:.3g}. Its engine may load shards wrongly, or lose data when it sleeps. Try "
+            f"rollout.tensor_parallel_size=1 or cluster.colocate=false. {_HOW_TO_SKIP}"
+        ).of_kind(FailureKind.DEVICE)
+    if is_stale:
+        return WeightSyncError(
+            f"Sampler {sampler_id} has not followed the learner's updates. {measured}, and the limit is "
+            f"{limits.stale:.3g}. The learner's own have moved by {limits.movement:.3g} nats per token. The engine "
+            "probably keeps an old copy of some weights, so the run's completions and evaluations do not come from "
+            f"the trained model. Try run.safe_mode=always, or other rollout.engine.options. {_HOW_TO_SKIP}"
+        )
+    return None
+
+
+class WeightCheck:
+    """Runs the checks for one start of the actors. A check calls `score_learner`, syncs, and calls `verify`.
+
+    The two halves are separate because a colocated learner computes only while the engines sleep.
+    """
+
+    def __init__(self, config: RunConfig, actors: RunActors, run_path: Path, prompts: PromptSet) -> None:
+        """Prepare the checks. The fixed text is scored as an answer to the first of the training `prompts`."""
+        self._config = config
+        self._actors = actors
+        self._run_path = run_path
+        self._prompts = prompts
+        has_both_sides = actors.plan.num_ranks > 0 and actors.pool is not None
+        has_model = built_in_name("engine", config.rollout.engine.name) != "fake"
+        self.is_on = has_both_sides and has_model and config.sync.verify_every > 0
+        self.checked_step = -1
+        """The number of steps that the policy had finished at the latest check."""
+        self._expected: ScoredText | None = None
+        self._learner_seconds = 0.0
+        self._num_unanswered = 0
+        self._has_warned = False
+
+    def is_due(self, step: int) -> bool:
+        """Return whether the policy after `step` steps is due for a check."""
+        interval = max(MIN_INTERVAL_STEPS, self._config.sync.verify_every)
+        return self.is_on and (self._num_unanswered > 0 or step % interval == 0)
+
+    def score_learner(self) -> None:
+        """Score the text with the learner's current weights."""
+        if self.is_on and self._actors.learner is not None:
+            began = time.monotonic()
+            prompt = self._prompts.prompts[0].token_ids.tolist()
+            self._expected = self._actors.learner.score_text(prompt, self._config.max_model_len)
+            self._learner_seconds = time.monotonic() - began
+
+    def verify(self, step: int, *, is_first_sync: bool = False) -> None:
+        """Compare every ready sampler with the latest `score_learner`. Do nothing if that result was already used.
+
+        Raises:
+            WeightSyncError: a sampler of the built-in, unquantized vLLM engine does not have the learner's weights.
+        """
+        expected, self._expected = self._expected, None
+        if expected is None or not np.isfinite(expected.logprobs).all():  # The update reports a broken learner.
+            return
+        began = time.monotonic()
+        differences = self._measure(expected)
+        if not differences:
+            return
+        self.checked_step = step
+        dtypes = (self._config.learner.precision, self._config.rollout.dtype)
+        conditions = repr((expected.sequences, dtypes, self._actors.plan.device, self._config.rollout.engine))
+        calibration = read_calibration(self._run_path, conditions) if step else None
+        limits = Limits.of(expected.logprobs, calibration, dtypes)
+        worst = max(differences, key=differences.__getitem__)
+        seconds = self._learner_seconds + time.monotonic() - began
+        _LOG.info(_describe(step, differences[worst], limits, seconds), extra=LOG_ONLY)
+        fault = find_fault(worst, differences[worst], limits, is_first_sync=is_first_sync)
+        if fault is not None:
+            self._report(fault)
+        elif calibration is None:
+            write_calibration(self._run_path, conditions, Calibration(expected.logprobs, differences[worst]))
+
+    def _measure(self, expected: ScoredText) -> dict[str, float]:
+        """Return the difference of each sampler that answers, by ID. The pool replaces samplers that have died."""
+        pool = self._actors.pool
+        assert pool is not None
+        ready = pool.supervisor.in_state(SamplerState.READY)
+        scores, errors = _score_on(ready, expected, self._config.deadlines.sync_seconds)
+        pool.supervisor.reset_health_timers()
+        for sampler_id, error in errors.items():
+            _LOG.info(f"Sampler {sampler_id} could not score the text of the weight check: {error}", extra=LOG_ONLY)
+        self._num_unanswered = self._num_unanswered + 1 if errors and not scores else 0
+        if self._num_unanswered == MAX_UNANSWERED:
+            self.is_on = False
+            _LOG.warning(
+                "warning: The samplers cannot score a text, so the run continues without checking that they compute "
+                f"with the learner's weights. The last error was: {errors.popitem()[1]}"
+            )
+        return {sampler_id: mean_difference(own, expected.logprobs) for sampler_id, own in scores.items()}
+
+    def _report(self, fault: WeightSyncError) -> None:
+        rollout = self._config.rollout
+        is_quantized = rollout.has_quantized_weights or has_quantized_cache(self._config)
+        if rollout.uses_vllm and not is_quantized:
+            raise fault
+        if not self._has_warned:
+            self._has_warned = True
+            cause = "quantization" if is_quantized else "an engine plug-in"
+            _LOG.warning(f"warning: {fault} The run continues, because {cause} can cause this difference.")
+
+
+def _score_on(
+    samplers: Sequence[SamplerHandle], text: ScoredText, seconds: float
+) -> tuple[Mapping[str, Sequence[float]], dict[str, str]]:
+    """Return the scores of the samplers that answer within `seconds`, and the errors of the others, by sampler ID."""
+    import ray
+
+    calls = {one.sampler_id: one.actor.score_text.remote(text, seconds) for one in samplers}
+    deadline = time.monotonic() + seconds + REPLY_SECONDS
+    scores, errors = {}, {}
+    for sampler_id, call in calls.items():
+        try:
+            scores[sampler_id] = ray.get(call, timeout=max(0.0, deadline - time.monotonic()))
+        except (ray.exceptions.RayError, TimeoutError) as error:
+            errors[sampler_id] = reason(error)
+    return scores, errors
+
+
+def _describe(step: int, difference: float, limits: Limits, seconds: float) -> str:
+    limit = min(limits.gross, limits.stale) if limits.noise else limits.gross
+    return (
+        f"weight check at step {step}, in nats per token: largest difference {difference:.3g}, limit {limit:.3g}, "
+        f"movement of the learner {limits.movement:.3g} ({seconds:.2f} s)"
+    )
