@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -247,13 +247,24 @@ def packed_attention(
         return tiled_attention(packing.tiles(window), q, k, v, scale, softcap, s_aux), None
     if packing.keys is not None:
         k, v = packing.keys.of_row(k), packing.keys.of_row(v)
-    suits_kernel = softcap is None and query.shape[-1] <= devices.MAX_FLASH_HEAD_DIM
-    if not suits_kernel or not devices.has_varlen_kernel(device, query.dtype):
+    if not _suits_kernel(query, softcap) or not devices.has_varlen_kernel(device, query.dtype):
         return _attention_by_runs(packing, q, k, v, s_aux, ScoreOptions(scale, window, softcap)), None
     if s_aux is not None:
         rows = [states.squeeze(0) for states in (q, k, v)]
         return SinkAttention.apply(*rows, s_aux, packing.kernel_layout, scale, _window_size(window)).unsqueeze(0), None
     return choose_kernel(packing, q, v, window)(packing, q, k, v, scaling, window), None
+
+
+def _suits_kernel(query: Tensor, softcap: float | None) -> bool:
+    return softcap is None and query.shape[-1] <= devices.MAX_FLASH_HEAD_DIM
+
+
+def kernel_shape(module: nn.Module, query: Tensor, value: Tensor, options: Mapping[str, Any]) -> AttentionShape | None:
+    """Return the shape with which a call of `packed_attention` would use the variable-length kernel, or None."""
+    if not _suits_kernel(query, options.get("softcap")):
+        return None
+    window = options.get("sliding_window") or _configured_window(module)
+    return AttentionShape(query.shape[1], value.shape[1], query.shape[3], window > 0)
 
 
 def _attention_by_runs(

@@ -27,6 +27,7 @@ from . import attention
 from .attention import AttentionShape, Packing
 from .head import FusedHead, compile_rowwise, logit_gradient, token_statistics
 from .kernel_checks import ModelCheck, check_attention, check_head
+from .layer_memory import layer_memory_of
 from .linear_attention import has_delta_rule
 from .norms import use_fast_norms
 from .policy import Policy
@@ -56,7 +57,7 @@ def select_kernels(policy: Policy, config: RunConfig, device: str) -> None:
         devices.disabled_kernels.update(devices.ON_BY_DEFAULT)
         return
     wanted = {
-        VARLEN_ATTENTION: bool(attention_shapes(policy)),
+        VARLEN_ATTENTION: attention_shapes(policy) != [],
         FLOAT32_LOGITS: policy.compute_dtype == torch.bfloat16,
         DELTA_RULE: policy.compute_dtype == torch.bfloat16 and has_delta_rule(policy.model),
         LIGER: config.learner.fused_kernels,
@@ -114,31 +115,26 @@ def enable_fused_head(policy: Policy, device: str) -> bool:
 # ---- Attention
 
 
-def attention_shapes(policy: Policy) -> list[AttentionShape]:
+def attention_shapes(policy: Policy) -> list[AttentionShape] | None:
     """Return the shapes with which this rank's attention layers call the variable-length kernel.
 
-    The list is empty if the model does not use that kernel.
+    The list is empty if the model does not use that kernel. The result is None if the model cannot be traced.
     """
-    config = policy.model.config.get_text_config()
-    is_packed = policy.model.config._attn_implementation in (attention.PACKED, attention.ULYSSES)
+    config = policy.model.config
+    is_packed = config._attn_implementation in (attention.PACKED, attention.ULYSSES)
     if not is_packed or policy.compute_dtype != torch.bfloat16:
         return []
+    shapes = layer_memory_of(config).attention_shapes()
+    if shapes is None:
+        return None
     parallel = attention.groups()
     ranks = parallel.size if parallel else 1
-    shapes = set()
-    for layer in config.per_layer_config:  # The layers of some models, such as Gemma 4, differ in their heads.
-        heads = layer.num_attention_heads
-        key_heads = getattr(layer, "num_key_value_heads", None) or heads
-        head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // heads
-        windows = (False, True) if getattr(layer, "sliding_window", None) else (False,)
-        if head_dim <= devices.MAX_FLASH_HEAD_DIM:
-            shapes |= {AttentionShape(heads // ranks, max(1, key_heads // ranks), head_dim, one) for one in windows}
-    return sorted(shapes)
+    return sorted(one._replace(heads=one.heads // ranks, key_heads=max(1, one.key_heads // ranks)) for one in shapes)
 
 
 def enable_flash_attention(policy: Policy, device: str) -> bool:
     """Use FlashAttention 4 for the attention layers of `policy` if it passes its check, and return whether it did."""
-    shapes = [] if VARLEN_ATTENTION in devices.disabled_kernels else attention_shapes(policy)
+    shapes = [] if VARLEN_ATTENTION in devices.disabled_kernels else attention_shapes(policy) or []
     is_supported = bool(shapes) and torch.cuda.get_device_capability()[0] in FLASH_ATTENTION_4_GPUS
     if not memory.min_over_ranks(int(is_supported), device):
         logger.warning(

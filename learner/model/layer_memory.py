@@ -1,6 +1,7 @@
 """Describes the activation memory of a model's layers at any sequence length, from traces at a few lengths.
 
-The planner and the learner's choice of recomputed layers both use this description. Importing it needs no PyTorch.
+The planner and the learner's choices of recomputed layers and of kernels use this description. Importing it needs no
+PyTorch.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from quorum.configs.schema import LearnerSection
 from quorum.errors import first_line
 
 if TYPE_CHECKING:
+    from .attention import AttentionShape
     from .layer_trace import Trace, Tracer
 
 Precision = Literal["float32", "bfloat16", "autocast"]
@@ -83,6 +85,14 @@ class LayerMemory:
         if short is None or long is None:
             return []
         return [max(0.0, saved - short.saved[-1]) for saved in long.saved]
+
+    def attention_shapes(self) -> frozenset[AttentionShape] | None:
+        """Return the shapes with which layers call the variable-length kernel, or None if they cannot be traced."""
+        try:
+            # A trace for the CPU calls none of the GPU kernels that an earlier model may have selected.
+            return self._trace("bfloat16", "cpu", TRACED_LENGTHS[0]).attention_shapes
+        except Exception:  # noqa: BLE001 - a model's code can fail in any way on tensors without data
+            return None
 
     def _make_tracer(self, precision: Precision, device: str) -> Tracer:
         from .layer_trace import Tracer

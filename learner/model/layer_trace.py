@@ -21,9 +21,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import _disable_current_modes
+from transformers import AttentionInterface
 
 from .. import devices
-from .attention import PACKED, ULYSSES
+from .attention import PACKED, ULYSSES, AttentionShape, kernel_shape, packed_attention
 from .fake_tensors import Allocation, FakeOperations, FakeTensor
 from .norms import use_fast_norms
 from .policy import Policy
@@ -41,6 +42,8 @@ class Trace(NamedTuple):
     outside: int
     """The bytes of the tensors before and after the layers, such as embeddings and attention masks."""
     num_allocations: int
+    attention_shapes: frozenset[AttentionShape]
+    """The shapes with which the layers call the variable-length kernel on a GPU."""
 
 
 @dataclass(slots=True)
@@ -62,6 +65,7 @@ class Tracer:
         self._operations = FakeOperations()
         self._times: dict[int, _Times] = {}
         self._last_output: Any = None
+        self._attention_shapes: set[AttentionShape] = set()
         with _isolated():
             model = _empty_model(config, precision, trust_remote_code)
             layers = _decoder_layers(model)
@@ -93,7 +97,7 @@ class Tracer:
         tokens = torch.zeros(1, length, dtype=torch.long)
         last = torch.tensor([length - 1])
         sdpa = nullcontext() if self._device == "cpu" else _FusedAttention()
-        with _isolated(), torch.enable_grad(), operations, sdpa:
+        with _isolated(), torch.enable_grad(), operations, sdpa, _recording_attention(self._attention_shapes):
             logprobs, _ = self._policy(tokens, (length,), last, tokens[0, :1])
             self._last_output = None
             forward_end = operations.clock
@@ -119,6 +123,7 @@ class Tracer:
             peak=tuple(peak[index] for index in self._traced_as),
             outside=before + after,
             num_allocations=len(self._operations.allocations),
+            attention_shapes=frozenset(self._attention_shapes),
         )
 
     def _prepare_layers(self, model: nn.Module, layers: nn.ModuleList) -> None:
@@ -236,6 +241,22 @@ def _isolated() -> Iterator[None]:
             yield
     finally:
         logging.disable(disabled)
+
+
+@contextmanager
+def _recording_attention(shapes: set[AttentionShape]) -> Iterator[None]:
+    """Add the `kernel_shape` of each call of packed attention to `shapes`."""
+
+    def attend(module: nn.Module, query: Tensor, key: Tensor, value: Tensor, *args: Any, **options: Any) -> Any:
+        if shape := kernel_shape(module, query, value, options):
+            shapes.add(shape)
+        return packed_attention(module, query, key, value, *args, **options)
+
+    AttentionInterface.register(PACKED, attend)
+    try:
+        yield
+    finally:
+        AttentionInterface.register(PACKED, packed_attention)
 
 
 @contextmanager

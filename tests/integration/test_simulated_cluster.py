@@ -35,12 +35,13 @@ def test_several_nodes_train_all_weights(tmp_path, monkeypatch, model, device, g
 @pytest.mark.parametrize(
     ("model", "gpus"), [("Qwen3.5-9B", 8), ("gpt-oss-20b", 8), ("Qwen3.6-27B", 64), ("Gemma 4 31B", 64)]
 )
-def test_reasoning_models_train_all_weights_at_32768_tokens(tmp_path, monkeypatch, model, gpus):
+def test_reasoning_models_train_at_32768_tokens(tmp_path, monkeypatch, model, gpus):
     monkeypatch.setattr("quorum.orchestration.setup.preflight.check_torchvision", lambda *_: None)
     node = node_of(model, "h100", gpus)
     use_cluster(monkeypatch, gpus_of("h100", node.gpus[0].total_bytes >> 20, gpus))
     finish(node, tmp_path, model, "cluster.address=auto", "rollout.max_completion_tokens=32768")
-    assert not node.config.learner.lora.rank and node.config.learner.offload == "none"
+    assert node.config.learner.offload == "none"
+    assert bool(node.config.learner.lora.rank) == (model == "gpt-oss-20b"), "its full training needs 16 GPUs"
 
 
 def test_auto_recomputes_activations_after_running_out_of_memory(tmp_path):

@@ -43,8 +43,8 @@ TOKENS, COMPLETIONS = 1600, 10
 Each rank trains on one prompt per update. These sizes make that prompt's completions fill one micro-batch.
 """
 GIB = 2**30
-ENGINES, KERNELS, LIGER, DELTA_RULE = "engines", "kernels", "liger", "delta-rule"
-PARTS = [ENGINES, *BACKENDS, KERNELS, LIGER, DELTA_RULE, *LEARNERS]
+ENGINES, KERNELS, LIGER, DELTA_RULE, PLANS = "engines", "kernels", "liger", "delta-rule", "plans"
+PARTS = [ENGINES, *BACKENDS, KERNELS, LIGER, DELTA_RULE, PLANS, *LEARNERS]
 MAX_PLANNER_ERROR = 0.03
 """The largest accepted relative difference between the planner's FLOPs and the counted ones."""
 PART_SECONDS = 1800
@@ -195,8 +195,7 @@ def main() -> None:
 def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
     """Run one GPU simulation in a child process, and send its result through `pipe`.
 
-    `name` is in `LEARNERS` or `BACKENDS`, `ENGINES` to check vLLM's configuration, `KERNELS` to compile the fused
-    kernels, or `LIGER` or `DELTA_RULE` to interpret those. Each needs a separate process, because it patches libraries.
+    `name` is one of `PARTS`. Each part needs a separate process, because it patches libraries.
     """
     if name in BACKENDS:
         from tests.gpu.rehearsal.backends import check_backends
@@ -216,6 +215,10 @@ def serve_part(pipe: Connection, name: str, overrides: list[str]) -> None:
         from tests.gpu.rehearsal.delta_rule import check_delta_rule
 
         pipe.send(check_delta_rule())
+    elif name == PLANS:
+        from tests.gpu.rehearsal.plans import compare_plans
+
+        pipe.send(compare_plans())
     else:
         pipe.send(engines() if name == ENGINES else update(LEARNERS[name], overrides))
 
