@@ -19,7 +19,8 @@ import numpy as np
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import FailureKind, WeightSyncError, reason
-from quorum.registry import built_in_name
+from quorum.rollout.engines import ENGINES
+from quorum.rollout.engines.fake import FakeEngine
 from quorum.rollout.handle import SamplerHandle, SamplerState
 from quorum.sync.messages import ScoredText
 from quorum.sync.wire import REPLY_SECONDS
@@ -116,8 +117,7 @@ class WeightCheck:
         self._run_path = run_path
         self._prompts = prompts
         has_both_sides = actors.plan.num_ranks > 0 and actors.pool is not None
-        has_model = built_in_name("engine", config.rollout.engine.name) != "fake"
-        self.is_on = has_both_sides and has_model and config.sync.verify_every > 0
+        self.is_on = has_both_sides and config.sync.verify_every > 0 and not _is_simulated(config.rollout.engine.name)
         self.checked_step = -1
         """The number of steps that the policy had finished at the latest check."""
         self._expected: ScoredText | None = None
@@ -192,6 +192,12 @@ class WeightCheck:
             self._has_warned = True
             cause = "quantization" if is_quantized else "an engine plug-in"
             _LOG.warning(f"warning: {fault} The run continues, because {cause} can cause this difference.")
+
+
+def _is_simulated(engine: str) -> bool:
+    """Return whether the engine with this name runs no model."""
+    target = ENGINES[engine].target
+    return isinstance(target, type) and issubclass(target, FakeEngine)
 
 
 def _score_on(

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -11,10 +13,13 @@ import pytest
 import torch
 
 from quorum.configs.schema import ModelSection
+from quorum.learner.fixed_text import NUM_TOKENS, score_text
 from quorum.learner.model.packed import choose_attention, run_model
-from quorum.learner.model.policy import load_policy_model
+from quorum.learner.model.policy import Forward, Policy, load_policy_model
 from quorum.learner.model.sampler_parity import PHIMOE_NAME
 from quorum.learner.sync.export import published_parts
+from quorum.orchestration.driver.weight_check import MIN_NOISE_NATS, mean_difference
+from quorum.rollout.sampler import Sampler
 from tests.support.families import FAMILIES, SPECIAL_FAMILIES, save_family
 from tests.support.integration.engine_weights import EngineSender
 from tests.support.integration.forked_engines import start_engine
@@ -37,6 +42,15 @@ def find_nan(worker: Any) -> list[str]:
     return [name for name, one in worker.model_runner.model.named_parameters() if one.isnan().any()]
 
 
+async def difference_in_weight_check(engine: Any, model: Any, dtype: str) -> float:
+    policy = Policy(model, temperature=1.0)
+    zero_engine = SimpleNamespace(gathered=lambda _: nullcontext(), release=lambda: None)
+    models = SimpleNamespace(model=model, engine=zero_engine, policy=Forward(policy, policy, "cpu"))
+    expected = score_text(models, PROBE[:8], np.resize(PROBE, NUM_TOKENS).tolist(), CONTEXT, dtype)
+    scores = await Sampler.score_text(SimpleNamespace(score=engine.score), expected, 60)
+    return mean_difference(scores, expected.logprobs)
+
+
 async def update_and_generate(directory: Path, model: Any, dtype: str) -> tuple[np.ndarray, list[tuple[Any, Any]]]:
     """Erase a new engine's weights, and send it those of `model`.
 
@@ -51,6 +65,7 @@ async def update_and_generate(directory: Path, model: Any, dtype: str) -> tuple[
         weights = [pair for part in published_parts(model, dtype) for pair in part.read()]
         await sender.push(weights, 0, keeps_requests=False, bucket_bytes=8_000)
         assert await engine._llm.collective_rpc(find_nan) == [[]]
+        assert await difference_in_weight_check(engine, model, dtype) < MIN_NOISE_NATS[dtype]
         requests = [request(length, prompt_tokens=length, k=2, tokens=40) for length in (1, 27, 70)]
         groups = [group for group, _ in await asyncio.gather(*(engine.generate(one, 0) for one in requests))]
         generated = [(group.prompt_token_ids, one) for group in groups for one in group.completions]

@@ -11,6 +11,8 @@ from quorum.configs.sections import changed
 from quorum.errors import FailureKind, WeightSyncError
 from quorum.orchestration.driver import weight_check
 from quorum.orchestration.driver.weight_check import WeightCheck
+from quorum.registry import Entry
+from quorum.rollout.engines import ENGINES
 from quorum.sync.messages import ScoredText
 
 FIRST = np.full(128, -3.0)
@@ -26,6 +28,7 @@ class Rig:
         )
         prompts = SimpleNamespace(prompts=[SimpleNamespace(token_ids=np.array([1]))])
         config = changed(RunConfig.model_validate(BASE), settings)
+        monkeypatch.setitem(ENGINES, "mine", Entry(lambda *_: None))
         self.check = WeightCheck(config, actors, path, prompts)
         monkeypatch.setattr(weight_check, "_score_on", self._score_on)
 
