@@ -116,7 +116,7 @@ class WeightCheck:
         self._actors = actors
         self._run_path = run_path
         self._prompts = prompts
-        has_both_sides = actors.plan.num_ranks > 0 and actors.pool is not None
+        has_both_sides = actors.pool is not None and actors.plan.num_ranks > 0
         self.is_on = has_both_sides and config.sync.verify_every > 0 and not _is_simulated(config.rollout.engine.name)
         self.checked_step = -1
         """The number of steps that the policy had finished at the latest check."""

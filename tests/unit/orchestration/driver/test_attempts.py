@@ -82,7 +82,7 @@ def make(path: Path, actors: Stack, **learner: Any) -> tuple[Attempts, io.String
     )
     said = io.StringIO()
     display = DISPLAYS.enter_context(Display(config, path, live=False, stream=said))
-    checked, run_dir = SimpleNamespace(plan=make_plan(config), gpus=(), teacher=None), RunDir.create(config)
+    checked, run_dir = SimpleNamespace(plan=make_plan(config), gpus=(), teacher=None, train=None), RunDir.create(config)
     settings = RunSettings(config, run_dir, checked)
     made = Attempts(settings, run_dir, checked, display, StopSignals(), lambda *_: nullcontext(actors))
     attempt(made)
@@ -208,9 +208,7 @@ def test_run_ended_by_empty_steps_can_still_be_checkpointed() -> None:
     loop: Any = TrainingLoop.__new__(TrainingLoop)
     loop.config, loop.clock, loop.state = run_config(), StepClock(), replace(state(40), num_empty_steps=4)
     loop.actors = SimpleNamespace(plan=SimpleNamespace(colocate=False), pool=None, learner=None)
-    loop.run = SimpleNamespace(
-        display=SimpleNamespace(phase=lambda name, text: None), signals=StopSignals(), handover=Mock()
-    )
+    loop.run, loop.stop_reason = Mock(signals=StopSignals()), ""
     loop.weights = SimpleNamespace(version=40, syncs=[])
     with pytest.raises(StageError, match="5 steps in a row"):
         loop._learn(StepVote())
