@@ -92,7 +92,7 @@ def simulated_bytes(config, directory):
     found = {"start": measure(new)}
     new.run(None, None)
     found["update"] = measure(new)
-    new.save(directory, {})
+    new.save(None, directory, {})
     resumed.load(directory, {})
     return found | {"load": measure(resumed)}
 

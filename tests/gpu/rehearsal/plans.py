@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 from quorum.benchmarks.gpu.stages import ROOT
@@ -32,7 +31,7 @@ def compare_plans() -> dict[str, Any]:
     """Plan here and in `.venv`, which runs without the stand-in driver."""
     subprocess.run([ROOT / "scripts/setup.sh"], check=True, timeout=SECONDS)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("LD_")}
-    command = [Path(ROOT, ".venv/bin/python"), "-m", __name__]
+    command = [str(ROOT / ".venv/bin/python"), "-m", __name__]
     output = subprocess.check_output(command, env=environment, text=True, timeout=SECONDS)
     ours, theirs = describe_plans(), output.splitlines()
     problems = [f"CUDA build: {a} CPU build: {b}" for a, b in zip(ours, theirs, strict=True) if a != b]
