@@ -70,7 +70,7 @@ options = {options}
 print(ask([{{"role": "user", "content": "..."}}], **options)[0]["generated_text"][-1]["content"])
 ```
 """
-_SAME_FORMAT = "The chat template\napplies the prompt format used in training, so send only the question:"
+_SAME_FORMAT = "The chat template applies the prompt format used in training, so send only the question:"
 _DIFFERENT_FORMATS = """The data sources were
 prompted differently, so the chat template does not add the following texts. Add those of the source that matches your
 task: append a `prompt_suffix` to the question, and send a `system_prompt` as the system message.

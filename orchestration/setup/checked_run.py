@@ -36,6 +36,7 @@ class CheckedRun:
     machine: Machine
     layout: LayoutRecord
     inputs: InputRecord
+    """Like `layout`, a record that the run stores for its next resume to compare with."""
 
 
 def check_run(
