@@ -146,7 +146,9 @@ class VersionedSection(Section):
     @property
     def behavior(self) -> Behavior:
         """The rules of the release that started the run."""
-        return self._behavior
+        private = self.__pydantic_private__ or {}  # Code asks for every row, and `self._behavior` is far slower.
+        behavior: Behavior = private["_behavior"]
+        return behavior
 
     def with_behavior(self, behavior: Behavior) -> Self:
         """Return a copy of these settings that follows other rules."""

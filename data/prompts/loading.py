@@ -5,13 +5,15 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice, product, takewhile
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -19,7 +21,8 @@ import pyarrow as pa
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
 from quorum.registry import built_in_name
-from quorum.types import Prompt
+from quorum.types import Int32Array, Prompt
+from quorum.utils.progress import Task
 
 from ..sources.choices import CHOICE_COLUMNS
 from ..sources.columns import (
@@ -36,7 +39,7 @@ from ..sources.conversation import ParsedPrompt
 from ..sources.identity import resolved, row_ids, source_identities
 from ..sources.questions import read_whole_question, whole_question_columns
 from ..sources.reasoning_gym_source import wrong_answer_notes
-from ..sources.rows import columns_of, read_rows, with_prompt_column
+from ..sources.rows import columns_of, estimate_rows, read_rows, with_prompt_column
 from ..sources.tools import Tools, read_tools
 from ..sources.unused_columns import (
     is_missing_from,
@@ -47,11 +50,13 @@ from ..sources.unused_columns import (
 )
 from ..sources.voting_columns import columns_to_read, encode_columns
 from .order import Part, PromptOrder
-from .render import Remark, Renderer
+from .render import Remark, RenderedText, Renderer
 from .table import SCHEMA, PromptFacts, PromptTable, cache_path, read_cache, write_cache
 
 ROWS_PER_BATCH = 1024
 """Number of rows tokenized in one batch, which the tokenizer spreads over all cores."""
+TOKENIZE_SECONDS = 3600.0
+"""The timeout for one such batch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +114,8 @@ class PromptSet:
     @property
     def longest(self) -> int:
         """Length of the longest prompt in tokens, or 0 if the set is empty."""
+        if isinstance(self.prompts, PromptTable):
+            return self.prompts.longest
         return max(map(len, self.column("token_ids")), default=0)
 
     def first_token_from(self, token: int) -> tuple[int, int] | None:
@@ -116,6 +123,8 @@ class PromptSet:
 
         Return (prompt index, token ID), or None if there is no such token.
         """
+        if isinstance(self.prompts, PromptTable) and self.prompts.largest_token < token:
+            return None
         beyond = ((place, ids[ids >= token]) for place, ids in enumerate(self.column("token_ids")))
         return next(((place, int(ids[0])) for place, ids in beyond if len(ids)), None)
 
@@ -199,6 +208,30 @@ def _hash_question(asked: ParsedPrompt) -> str:
     return hashlib.blake2b(ascii((turns, asked.tools)).encode(), digest_size=8).hexdigest()
 
 
+class _Rendered(NamedTuple):
+    """A batch of rows with their prompts. A row's paraphrase follows its prompt."""
+
+    rows: Sequence[Row]
+    texts: Sequence[RenderedText]
+    question_hashes: Sequence[str]
+    included: Mapping[str, frozenset[str]]
+    """The columns that need no warning about missing content, by row key."""
+
+
+def _with_tokens(batches: Iterator[_Rendered], renderer: Renderer) -> Iterator[tuple[_Rendered, list[Int32Array]]]:
+    """Yield each batch with its tokens. The tokenizer uses the other cores while this thread renders the next batch."""
+    executor = ThreadPoolExecutor(max_workers=1)
+    try:
+        batch = next(batches, None)
+        while batch is not None:
+            tokens = executor.submit(renderer.tokenize, batch.texts)
+            following = next(batches, None)
+            yield batch, tokens.result(timeout=TOKENIZE_SECONDS)
+            batch = following
+    finally:
+        executor.shutdown(wait=False)
+
+
 class _Loader:
     """Renders the rows of each source in order, drops overlong prompts and collects statistics."""
 
@@ -247,13 +280,14 @@ class _Loader:
             start = stop = self._parts[-1].stop if self._parts else 0
             self._has_tools, last = False, None
             self._shown, self._withheld = set(), set()
-            while some := list(islice(rows, ROWS_PER_BATCH)):
-                if may_repeat:
-                    self._check_unique(some, source, identity)
-                prompts = self._prompts(some, source, identity, renderer, columns, unused)
-                batch = pa.RecordBatch.from_pylist(list(prompts), SCHEMA)
-                stop, last = stop + len(batch), some[-1]
-                yield batch
+            total = min(estimate_rows(source), source.size or sys.maxsize) if source.part != "held_out" else 0
+            with Task(total, "prompts tokenized") as task:
+                rendered = self._rendered_batches(task.counting(rows), source, identity, renderer, may_repeat)
+                for some, tokens in _with_tokens(rendered, renderer):
+                    prompts = self._prompts(some, tokens, source, identity, renderer, columns, unused)
+                    batch = pa.RecordBatch.from_pylist(list(prompts), SCHEMA)
+                    stop, last = stop + len(batch), some.rows[-1]
+                    yield batch
             if last is not None and source.columns.tools is not None and not self._has_tools:
                 require(last, source.columns.tools, "tools")  # Single rows may lack the column, but not all of them.
             self._parts.append(Part(start, stop, source.share))
@@ -262,28 +296,24 @@ class _Loader:
             self._notes += wrong_answer_notes(source)
             self._notes += other_column_notes(source, [*unused, *columns], is_text=self._section.renders_as_first)
 
-    def _prompts(
-        self,
-        rows: Sequence[Row],
-        source: DataSource,
-        identity: str,
-        renderer: Renderer,
-        columns: Sequence[str],
-        unused: Sequence[str],
-    ) -> Iterator[dict[str, Any]]:
-        """Render and tokenize `rows`, and yield the fields of each prompt that is within the token limit.
+    def _rendered_batches(
+        self, rows: Iterator[Row], source: DataSource, identity: str, renderer: Renderer, may_repeat: bool
+    ) -> Iterator[_Rendered]:
+        while some := list(islice(rows, ROWS_PER_BATCH)):
+            if may_repeat:
+                self._check_unique(some, source, identity)
+            yield self._render(some, source, renderer)
 
-        `identity` is the data set's name for prompt IDs. `columns` names extra data columns to store with the prompts.
-        `unused` names columns, such as `choices`, that cause a warning if their content is not in the prompt.
-        """
+    def _render(self, rows: Sequence[Row], source: DataSource, renderer: Renderer) -> _Rendered:
         settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
         reader = self._extractor and (source.extractor or self._extractor)
         if reader and source.behavior.knows_renamed_plugins:
             reader = built_in_name("extractor", reader)
+        is_text = self._section.renders_as_first
         rendered, hashes, included = [], [], {}
         for row, setting in product(rows, settings):
             _check_text_only(row)
-            question = read_whole_question(row, source, setting, is_text=self._section.renders_as_first)
+            question = read_whole_question(row, source, setting, is_text=is_text)
             asked = self._with_tools(question.asked, row, source)
             included[row.key] = CHOICE_COLUMNS.intersection(question.columns)  # Their labels may have been rewritten.
             included[row.key] |= set(map(fold, question.withheld))  # These columns get a separate note.
@@ -291,16 +321,34 @@ class _Loader:
             self._withheld.update(question.withheld)
             rendered.append(renderer.render(asked, row.where, reader))
             hashes.append(_hash_question(asked))
-        prompts = zip(rendered, renderer.tokenize(rendered), hashes, strict=True)
-        for row in rows:
-            views, ids = list(islice(prompts, len(settings))), row_ids(row, source, identity)
+        return _Rendered(rows, rendered, hashes, included)
+
+    def _prompts(
+        self,
+        batch: _Rendered,
+        tokens: Sequence[Int32Array],
+        source: DataSource,
+        identity: str,
+        renderer: Renderer,
+        columns: Sequence[str],
+        unused: Sequence[str],
+    ) -> Iterator[dict[str, Any]]:
+        """Yield the fields of each prompt that is within the token limit.
+
+        `identity` is the data set's name for prompt IDs. `columns` names extra data columns to store with the prompts.
+        `unused` names columns, such as `choices`, that cause a warning if their content is not in the prompt.
+        """
+        views_per_row = len(batch.texts) // len(batch.rows)
+        prompts = zip(batch.texts, tokens, batch.question_hashes, strict=True)
+        for row in batch.rows:
+            views, ids = list(islice(prompts, views_per_row)), row_ids(row, source, identity)
             if not self._fits(row, [len(token_ids) for _, token_ids, _ in views]):
                 continue
             for place, (text, token_ids, question_hash) in enumerate(views):
                 self._texts.add(hash(text.text))
                 self._remarks.update(text.remarks)
                 self._remarks[Remark.ENDED] += renderer.ends_with_end_token(token_ids)
-                for name in (one for one in unused if fold(one) not in included[row.key]):
+                for name in (one for one in unused if fold(one) not in batch.included[row.key]):
                     self._unseen[source.path, name] += is_missing_from(text.text, name, row.values.get(name))
                 yield {
                     "prompt_id": ids[place],

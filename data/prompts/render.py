@@ -19,6 +19,7 @@ from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError, one_line
 from quorum.types import Int32Array, Message
 from quorum.utils.text_files import read_text
+from quorum.utils.tokenizer import encode_texts
 
 from ..ground_truth.answer_forms import adds_second_format, compatible_suffix
 from ..sources.conversation import KNOWN_USER_TURN, ParsedPrompt, ToolMessage, restore_backslashes, validate_text
@@ -439,13 +440,11 @@ class Renderer:
 
         A chat template inserts special tokens itself. For plain text, the tokenizer adds them (for example, BOS).
         """
-        is_fast = getattr(self._tokenizer, "is_fast", False)  # slow tokenizers do not accept the options below
-        left_out = {"return_attention_mask": False, "return_token_type_ids": False} if is_fast else {}
         tokens: list[Int32Array] = [np.empty(0, np.int32)] * len(texts)
         for is_whole in (True, False):
             if places := [place for place, text in enumerate(texts) if text.is_whole is is_whole]:
                 some = [texts[place].text for place in places]
-                found = self._tokenizer(some, add_special_tokens=not is_whole, **left_out)["input_ids"]
+                found = encode_texts(self._tokenizer, some, add_special_tokens=not is_whole)
                 for place, ids in zip(places, found, strict=True):
                     tokens[place] = np.asarray(ids, dtype=np.int32)
         return tokens

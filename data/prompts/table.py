@@ -17,6 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, overload
 
+import numpy as np
 import pyarrow as pa
 from pydantic import TypeAdapter
 
@@ -101,6 +102,18 @@ class PromptTable(Sequence[Prompt]):
             end_token_ids=self.facts.end_token_ids,
             **{name: value.as_py() for name, value in values.items()},
         )
+
+    @property
+    def longest(self) -> int:
+        """Length of the longest prompt in tokens, or 0 if there is none."""
+        lengths = (np.diff(chunk.offsets.to_numpy()) for chunk in self._table["token_ids"].chunks)
+        return max((int(some.max(initial=0)) for some in lengths), default=0)
+
+    @property
+    def largest_token(self) -> int:
+        """The largest token ID of any prompt, or 0 if there is none."""
+        tokens = (chunk.values.to_numpy() for chunk in self._table["token_ids"].chunks)
+        return max((int(some.max(initial=0)) for some in tokens), default=0)
 
     def column(self, name: str) -> Iterator[Any]:
         """Yield one field of every prompt without creating `Prompt` objects."""

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from importlib import metadata
-from itertools import chain, compress, islice, takewhile, zip_longest
+from itertools import chain, islice, takewhile, zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
@@ -28,6 +28,7 @@ from quorum.configs.schema import ColumnNames, DataSource
 from quorum.configs.sections import changed
 from quorum.configs.trust import check_name, is_hub_name
 from quorum.errors import DataError, nearest, one_line
+from quorum.utils.progress import Task
 from quorum.utils.text_files import find_encoding
 
 from ..prepare.catalog import CATALOG
@@ -45,7 +46,7 @@ from .columns import (
     top_level,
 )
 from .conversation import is_conversation
-from .holdout import rows_in_part
+from .holdout import MIN_STORED_BYTES, Split, find_split, read_split, split_path, write_split
 from .hub_datasets import load_hub_dataset
 from .json_escapes import escape_latex
 from .prompt_template import check_template, template_fields
@@ -429,11 +430,8 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
     Raises:
         DataError: The source is missing, unreadable or empty.
     """
-    read = READERS[source_format(source)]
+    read = READERS[source_format(source)] if source.part == "all" else _rows_of_part
     rows = read(source, wanted)
-    if source.part != "all":
-        named = with_prompt_column(source)
-        rows = compress(rows, rows_in_part(named, read(source, whole_question_columns(named))))
     rows = islice(rows, source.size)
     if (first := next(rows, None)) is None:
         raise DataError(
@@ -441,6 +439,66 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
         )
     yield first
     yield from rows
+
+
+def _rows_of_part(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
+    kind, split = source_format(source), _split_of(source)
+    is_held_out = source.part == "held_out"
+    indices = frozenset(split.evaluated_rows(source) if is_held_out else split.held_out)
+    is_one_file = kind == "jsonl" and not glob.has_magic(source.path)
+    if is_held_out and is_one_file and split.is_by_line and (rows := _rows_on_lines(source, wanted, indices)):
+        return iter(rows)
+    return (row for index, row in enumerate(READERS[kind](source, wanted)) if (index in indices) == is_held_out)
+
+
+def _split_of(source: DataSource) -> Split:
+    """Return a source's held-out rows. A large source is divided only once, because that reads every question."""
+    named = with_prompt_column(source)
+    size, content = content_fingerprint(source)
+    path = split_path(named, content) if size >= MIN_STORED_BYTES else None
+    if path and (stored := read_split(path)):
+        return stored
+    rows = READERS[source_format(source)](source, whole_question_columns(named))
+    with Task(estimate_rows(source), "rows read to hold out prompts") as task:
+        split = find_split(named, task.counting(rows))
+    if path:
+        write_split(path, split)
+    return split
+
+
+def _rows_on_lines(source: DataSource, wanted: frozenset[str] | None, indices: frozenset[int]) -> list[Row]:
+    """Parse only the given rows of a file with one row per line. Return [] unless each is a plain JSON object."""
+    path, rows = Path(source.path), []
+    with text_of(path) as text:
+        lines = {index: line for index, line in enumerate(text) if index in indices}
+    for index, line in lines.items():
+        try:
+            values = json.loads(escape_latex(line))
+        except json.JSONDecodeError:
+            return []
+        if not isinstance(values, dict):
+            return []
+        columns = tuple(values)
+        kept = {new: values[name] for name, new in match_columns(columns, wanted).items()}
+        rows.append(Row(f"{path} line {index + 1}", str(index), kept, columns))
+    return rows
+
+
+def estimate_rows(source: DataSource) -> int:
+    """Return roughly how many rows a whole data set has, for a progress line. A text file counts its lines."""
+    kind = source_format(source)
+    if kind in ("hub", "datasets"):
+        return len((_load_hub if kind == "hub" else _load_saved)(source.path, source.split))
+    if kind == "reasoning_gym":
+        return source.size or 0
+    return sum(map(_estimate_file_rows, _matching_files(source)))
+
+
+def _estimate_file_rows(path: Path) -> int:
+    if (kind := table_format(path)) is not None:
+        return sum(1 for _ in _table_rows(path, kind, frozenset()))
+    with _decompression_errors(path), unpacked(path) as file:
+        return sum(1 for _ in file)
 
 
 def columns_of(source: DataSource) -> tuple[str, ...]:

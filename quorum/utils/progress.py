@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Self, TypeVar
 
@@ -51,6 +51,13 @@ class Task:
         if share != self.share:
             self._advanced = time.monotonic()
         self.done, self.share = done, share
+
+    def counting(self, items: Iterable[T]) -> Iterator[T]:
+        """Yield `items`, and count each as one finished unit. A total that was estimated too low grows."""
+        for item in items:
+            yield item
+            self.total = max(self.total, self.done + 1)
+            self.update(self.done + 1)
 
     def seconds_left(self) -> float | None:
         """Extrapolate the speed so far to the remaining work. Return None if nothing has been measured."""

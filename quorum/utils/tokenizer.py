@@ -41,6 +41,19 @@ def open_tokenizer(path: str, revision: str | None, trust_remote_code: bool, rep
     return tokenizer
 
 
+def encode_texts(tokenizer: Any, texts: list[str], *, add_special_tokens: bool) -> list[list[int]]:
+    """Return the token IDs of texts. Where possible, skip their character offsets, which take a quarter of the time."""
+    from transformers import PreTrainedTokenizerFast
+
+    methods = ("__call__", "_encode_plus")  # A class that replaces one of them may treat some texts specially.
+    is_plain = all(getattr(type(tokenizer), name, None) is getattr(PreTrainedTokenizerFast, name) for name in methods)
+    if not is_plain:
+        return list(tokenizer(texts, add_special_tokens=add_special_tokens)["input_ids"])
+    tokenizer(texts[:1])  # An ordinary call turns off the backend's truncation and padding.
+    encodings = tokenizer.backend_tokenizer.encode_batch_fast(texts, add_special_tokens=add_special_tokens)
+    return [encoding.ids for encoding in encodings]
+
+
 def _had_llama_class(path: str, revision: str | None) -> bool:
     """Return whether transformers 5.19, which earlier releases installed, chose `LlamaTokenizer` for this model."""
     from transformers import PreTrainedConfig
