@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -36,6 +35,7 @@ from ..sources.columns import (
     row_key,
 )
 from ..sources.conversation import ParsedPrompt
+from ..sources.holdout import MAX_QUESTIONS
 from ..sources.identity import resolved, row_ids, source_identities
 from ..sources.questions import read_whole_question, whole_question_columns
 from ..sources.reasoning_gym_source import wrong_answer_notes
@@ -280,7 +280,7 @@ class _Loader:
             start = stop = self._parts[-1].stop if self._parts else 0
             self._has_tools, last = False, None
             self._shown, self._withheld = set(), set()
-            total = min(estimate_rows(source), source.size or sys.maxsize) if source.part != "held_out" else 0
+            total = MAX_QUESTIONS if source.part == "held_out" else source.size or estimate_rows(source)
             with Task(total, "prompts tokenized") as task:
                 rendered = self._rendered_batches(task.counting(rows), source, identity, renderer, may_repeat)
                 for some, tokens in _with_tokens(rendered, renderer):

@@ -495,10 +495,13 @@ def estimate_rows(source: DataSource) -> int:
 
 
 def _estimate_file_rows(path: Path) -> int:
-    if (kind := table_format(path)) is not None:
-        return sum(1 for _ in _table_rows(path, kind, frozenset()))
-    with _decompression_errors(path), unpacked(path) as file:
-        return sum(1 for _ in file)
+    try:
+        if (kind := table_format(path)) is not None:
+            return sum(1 for _ in _table_rows(path, kind, frozenset()))
+        with _decompression_errors(path), unpacked(path) as file:
+            return sum(1 for _ in file)
+    except OSError:  # Reading the rows reports the error.
+        return 0
 
 
 def columns_of(source: DataSource) -> tuple[str, ...]:
