@@ -67,10 +67,12 @@ class ResumedLayout:
         before, now = self._before, self.record
         if not now.num_gpus:
             return False
+        used = num_gpus(self._stored)
+        is_asked = self.config.cluster.num_gpus not in (None, self._stored.cluster.num_gpus)
+        if is_asked and now.num_gpus != used:
+            return True
         if before is None:  # The earlier machine is unknown, so more GPUs count only if the user asks for them.
-            used = num_gpus(self._stored)
-            is_asked = self.config.cluster.num_gpus not in (None, self._stored.cluster.num_gpus)
-            return now.num_gpus < used or (is_asked and now.num_gpus != used) or self._cannot_start()
+            return now.num_gpus < used or self._cannot_start()
         has_other_type = (now.gpu_name, now.gpu_gib) != (before.gpu_name, before.gpu_gib)
         return now.num_gpus != before.num_gpus or (has_other_type and before.gpu_gib > 0)
 

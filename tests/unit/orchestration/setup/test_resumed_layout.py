@@ -131,8 +131,9 @@ def test_older_run_takes_further_gpus_only_on_request(runs):
     runs.start(count=4, preset="srt")
     assert num_gpus(runs.resolved(8).config) == 8
     runs.make_older()
-    assert not runs.resolved(8).choices
-    assert num_gpus(runs.resolved(8, "cluster.num_gpus=8").config) == 8
+    for _ in range(2):  # The first resume records the larger machine.
+        assert num_gpus(runs.resolved(8, "cluster.num_gpus=8").config) == 8
+        assert num_gpus(runs.train(None, [], runs.path)) == 4
 
 
 def test_provisional_limit_is_recognized_with_and_without_its_field(runs):
