@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
@@ -22,7 +22,7 @@ from quorum.stats import mean_interval, paired_difference, question_key
 from quorum.types import Outcome, Role
 from quorum.utils.terminal import counted
 
-from ...records.group_table import read_file
+from ...records.group_table import read_file, row_groups
 from ..source_metrics import source_metrics
 from ..vote_metrics import majority_of
 from .grader import Grader
@@ -31,6 +31,8 @@ _COLUMNS = [
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "pseudo_label"),
     *("outcomes", "ineligible", "rewards", "loss_weight", "prompt_text", "completions.token_ids"),
 ]
+PROMPTS_PER_PART = 64
+"""The prompts that `score_in_parts` grades together. A waiting evaluation is delayed by at most one part."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +132,16 @@ def read_scored(path: Path, references: References, grader: Grader) -> list[Prom
     Raise DataError if the file cannot be read.
     """
     return score_rows(read_file(path, _COLUMNS), references, grader) if len(references) else []
+
+
+def score_in_parts(path: Path, references: References, grader: Grader) -> Iterator[list[PromptScore]]:
+    """Yield the scores of `read_scored` in small parts, so that the caller can do more urgent work between them."""
+    if not len(references):
+        return
+    for rows in row_groups(path, _COLUMNS):
+        for start in range(0, rows.num_rows, PROMPTS_PER_PART):
+            part = rows.slice(start, PROMPTS_PER_PART)
+            yield score_rows(part, references, grader)
 
 
 # ---- Evaluations. The macro average gives each data source the same weight, whatever its size.

@@ -39,7 +39,16 @@ from ...records.jsonl import append_rows, read_rows, stream_rows
 from ...records.run_config import stored_config
 from ...records.run_reader import RunReader
 from .answer_count import few_answers_notes
-from .audit_scores import PromptHistory, add_greedy_scores, label_metrics, read_scored, summarize, threshold_row
+from .audit_scores import (
+    PromptHistory,
+    PromptScore,
+    add_greedy_scores,
+    label_metrics,
+    read_scored,
+    score_in_parts,
+    summarize,
+    threshold_row,
+)
 from .grader import Grader
 from .protocol import ANSWERS_HASH, FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
 from .stale_scores import remove_scores, stale_files
@@ -80,23 +89,35 @@ class Auditor:
         }
         self._history = PromptHistory(stream_rows(self._folder / PROMPTS_FILE))
         self._files, self._reader = ClosedFiles(run_dir), RunReader(run_dir)
-        # A heap of unscored files. The flag is False for evaluations, so that they are scored first.
-        self._waiting: list[tuple[bool, GroupFile]] = []
+        # A heap of unscored files for each role.
+        self._waiting: dict[Role, list[GroupFile]] = {role: [] for role in FILES}
         # The modification time of `groups/` at the last scan, in nanoseconds.
         self._scanned_mtime_ns = 0
 
     def poll(self, should_stop: Callable[[], bool] = lambda: False) -> None:
         """Score every finished file of completions that has no scores yet. Stop early if `should_stop()` is true.
 
-        Files are scored in step order. Evaluations come first, because the driver waits for their results.
+        Files are scored in step order. Evaluations come first and interrupt the scoring of a training step, because
+        the driver waits for their results.
         """
         while not should_stop():
             self._scan_for_new_files()
-            if not self._waiting:
+            if evaluation := self._next_file(Role.EVAL):
+                self._score_evaluation(evaluation)
+            elif step := self._next_file(Role.TRAIN):
+                self._score_step(step)
+            else:
                 return
-            file = heapq.heappop(self._waiting)[-1]
-            if self._files.is_current(file) and (file.role, file.step, file.branch, file.incarnation) not in self._done:
-                self._score(file)
+
+    def _next_file(self, role: Role) -> GroupFile | None:
+        """Remove and return the earliest file of `role` that needs scores, or None if there is none."""
+        waiting = self._waiting[role]
+        while waiting:
+            file = heapq.heappop(waiting)
+            is_scored = (role, file.step, file.branch, file.incarnation) in self._done
+            if self._files.is_current(file) and not is_scored:
+                return file
+        return None
 
     def _scan_for_new_files(self) -> None:
         """Queue the files of completions that have appeared in `groups/` since the last scan."""
@@ -109,36 +130,59 @@ class Auditor:
             self._scanned_mtime_ns = changed
         for file in self._files.find_new():
             if file.role in self._roles:
-                heapq.heappush(self._waiting, (file.role is not Role.EVAL, file))
+                heapq.heappush(self._waiting[file.role], file)
 
-    def _score(self, file: GroupFile) -> None:
-        place: dict[str, Any] = {"step": file.step, "branch": file.branch, "incarnation": file.incarnation}
-        if file.role not in self._references:
-            self._references[file.role] = _load_answers(self._config, file.role)
-        scores = read_scored(file.path, self._references[file.role], self._grader)
-        prompts = self._history.add(place, file.role, scores)
-        result = summarize(scores) if file.role is Role.EVAL else label_metrics(scores)
-        if file.role is Role.EVAL and (greedy := self._reader.greedy_file(file)) is not None:
-            graded = scores if greedy == file else read_scored(greedy.path, self._references[file.role], self._grader)
+    def _answers(self, role: Role) -> References:
+        if role not in self._references:
+            self._references[role] = _load_answers(self._config, role)
+        return self._references[role]
+
+    def _score_step(self, file: GroupFile) -> None:
+        """Score a training step, and any evaluations that finish meanwhile."""
+        scores: list[PromptScore] = []
+        for part in score_in_parts(file.path, self._answers(Role.TRAIN), self._grader):
+            scores += part
+            self._scan_for_new_files()
+            while evaluation := self._next_file(Role.EVAL):
+                self._score_evaluation(evaluation)
+        prompts = self._history.add(_place(file), Role.TRAIN, scores)
+        self._write(file, scores, prompts, label_metrics(scores))
+
+    def _score_evaluation(self, file: GroupFile) -> None:
+        references = self._answers(Role.EVAL)
+        scores = read_scored(file.path, references, self._grader)
+        prompts = self._history.add(_place(file), Role.EVAL, scores)
+        result = summarize(scores)
+        if (greedy := self._reader.greedy_file(file)) is not None:
+            graded = scores if greedy == file else read_scored(greedy.path, references, self._grader)
             add_greedy_scores(result, prompts, graded)
-        unusable = filter(self._references[file.role].accepted, self._grader.unusable_prompts)
-        if file.role is Role.EVAL and (count := len(list(unusable))):
-            result["num_unusable_references"] = count
-        if file.role is Role.EVAL:
-            for note in few_answers_notes(self._config, len(scores), pq.read_metadata(file.path).num_rows):
-                _LOG.warning(note)
+        unusable = list(filter(references.accepted, self._grader.unusable_prompts))
+        if unusable:
+            result["num_unusable_references"] = len(unusable)
+        for note in few_answers_notes(self._config, len(scores), pq.read_metadata(file.path).num_rows):
+            _LOG.warning(note)
+        self._write(file, scores, prompts, result)
+
+    def _write(
+        self, file: GroupFile, scores: list[PromptScore], prompts: list[dict[str, Any]], result: dict[str, Any]
+    ) -> None:
+        """Append a file's rows. Its `result` comes last, because that row marks the file as scored."""
+        place = _place(file)
         if prompts:
             append_rows(self._folder / PROMPTS_FILE, prompts)
             row = place | {"role": file.role.value} | threshold_row(scores)
             append_rows(self._folder / THRESHOLDS_FILE, [row])
-        answers = {ANSWERS_HASH: self._references[file.role].content_hash}
+        answers = {ANSWERS_HASH: self._answers(file.role).content_hash}
         append_rows(self._folder / FILES[file.role], [place | answers | result])
-        step, branch, incarnation = place.values()
-        self._done.add((file.role, step, branch, incarnation))
+        self._done.add((file.role, file.step, file.branch, file.incarnation))
 
     def close(self) -> None:
         """Stop the grader's worker processes."""
         self._grader.close()
+
+
+def _place(file: GroupFile) -> dict[str, Any]:
+    return {"step": file.step, "branch": file.branch, "incarnation": file.incarnation}
 
 
 def _load_answers(config: RunConfig, role: Role) -> References:

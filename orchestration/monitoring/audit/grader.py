@@ -142,7 +142,8 @@ class Grader:
         unusable = [name for (name, refs, _), one in zip(prompts, verdicts, strict=True) if refs and one is None]
         if unusable and not self.unusable_prompts:
             _LOG.warning(
-                f"The accuracy leaves out {len(unusable):,} of the {len(prompts):,} prompts, such as {unusable[0]}. "
+                f"The accuracy leaves out {len(unusable):,} of the {len(prompts):,} prompts just graded, "
+                f"such as {unusable[0]}. "
                 "Their ground truth is not a valid answer for this task. Depending on the task, it must be a "
                 "JSON record, a class name or a SQL query that returns rows. This warning is not repeated."
             )

@@ -15,6 +15,7 @@ import pytest
 
 from quorum.analysis.report.run_view import RunView
 from quorum.data.ground_truth.references import read_label_rows
+from quorum.orchestration.monitoring.audit import audit_scores
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.audit.auditor import run as run_audit
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
@@ -84,6 +85,29 @@ def test_greedy_completions_are_scored_with_the_evaluation_of_the_same_attempt(r
     greedy = [(row.get("greedy_answer"), row.get("greedy_correct")) for row in read_rows(run / "audit/prompts.jsonl")]
     assert greedy == [("7", True), (None, False), (None, None), (None, None)]
     assert needs_reference("eval/greedy_accuracy"), "the collapse guard must not see it"
+
+
+def test_evaluation_interrupts_a_training_step_without_changing_its_scores(tmp_path: Path, monkeypatch) -> None:
+    calm, run = tmp_path / "calm", tmp_path / "run"
+    calm_config, config = make_run(calm), make_run(run)
+    close_step(calm, calm_config, 0, TRAIN, Role.TRAIN)
+    audit(calm, calm_config)
+    close_step(run, config, 0, TRAIN, Role.TRAIN)
+    batch_sizes, score_rows = [], audit_scores.score_rows
+
+    def finish_evaluation_during_first_part(rows, references, grader):
+        if not batch_sizes:
+            close_step(run, config, 1, {0: ["7", "7"], 1: ["8", None]}, Role.EVAL)
+        batch_sizes.append(rows.num_rows)
+        return score_rows(rows, references, grader)
+
+    monkeypatch.setattr(audit_scores, "PROMPTS_PER_PART", 1)
+    monkeypatch.setattr(audit_scores, "score_rows", finish_evaluation_during_first_part)
+    audit(run, config)
+    assert batch_sizes == [1, 2, 1, 1], "the evaluation's two prompts follow the step's first part"
+    assert [row["eval/average_accuracy"] for row in read_rows(run / "audit/eval.jsonl")] == [0.75]
+    assert read_rows(run / "audit/labels.jsonl") == read_rows(calm / "audit/labels.jsonl")
+    assert read_rows(run / "audit/prompts.jsonl")[2:] == read_rows(calm / "audit/prompts.jsonl")
 
 
 @pytest.fixture
