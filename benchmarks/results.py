@@ -136,6 +136,10 @@ _DIRECTIONS = (
 # scaling efficiency `linear_share_N` is excluded because it depends on the machine: it falls once there are more
 # samplers than cores.
 _RATIOS = re.compile(r"^(?!.*(seconds|linear_share)).*(over_|share)")
+# Matches the step times of `quorum bench run`, which grow with the batch.
+_STEP_TIMES = re.compile(r"step_seconds_\d+")
+# Estimated batches count as equal within this factor, because replaced and skipped groups vary between runs.
+_BATCH_NOISE = 1.2
 
 
 def better_direction(name: str) -> str:
@@ -182,17 +186,21 @@ def compare(baseline: Mapping[str, Any], now: Mapping[str, Any], tolerance: floa
     """Compare the benchmark result `now` with the earlier result `baseline`, to find regressions.
 
     A measurement has regressed if it is worse by more than `tolerance`, where 0.1 means 10%. If the results are from
-    different machines, only ratios are judged, and absolute times are not.
+    different machines, only ratios are judged, and absolute times are not. If two results of `quorum bench run` have
+    different batches, their step times are judged per prompt.
 
     Returns:
         A tuple (comparison table as text, names of the measurements that regressed).
     """
     is_elsewhere = baseline["machine"] != now["machine"]
+    batch_ratio = _batch_ratio(baseline["figures"], now["figures"]) if now["bench"] == "run" else 1.0
     rows, worse = [("figure", "baseline", "now", "change", "verdict")], []
     for name, before in baseline["figures"].items():
         after = now["figures"].get(name)
         if not _is_number(before) or not _is_number(after):
             continue
+        if _STEP_TIMES.fullmatch(name):
+            before *= batch_ratio
         change = (after - before) / abs(before) if before else float(after)
         side = better_direction(name) if not is_elsewhere or _RATIOS.search(name) else ""
         verdict = "ok" if side else ""
@@ -203,12 +211,40 @@ def compare(baseline: Mapping[str, Any], now: Mapping[str, Any], tolerance: floa
     text = format_table(rows, of_numbers=True)
     if missing := sorted(set(baseline["figures"]) - set(now["figures"])):
         text += f"\nOnly in the baseline: {', '.join(missing)}"
+    if batch_ratio != 1:
+        text += (
+            "\nThe baseline has another batch, so step times are compared per prompt. "
+            f"The table multiplies the baseline's step times by {batch_ratio:.3g}."
+        )
     if is_elsewhere:
         text += f"\nThe baseline is from another machine ({baseline['machine']}), so only ratios are judged."
     then = baseline.get("versions", {})
     if changed := [f"{name} {then[name]} -> {v}" for name, v in now["versions"].items() if then.get(name, v) != v]:
         text += f"\nVersions differ: {', '.join(changed)}"
     return text, worse
+
+
+def _batch_ratio(before: Mapping[str, Any], after: Mapping[str, Any]) -> float:
+    """Return the batch of the `quorum bench run` figures `after`, as a multiple of the batch of `before`."""
+    if "prompts_per_step" in before and "prompts_per_step" in after:
+        return float(after["prompts_per_step"] / before["prompts_per_step"])
+    completions_before = _completions_per_step(before)
+    completions_after = _completions_per_step(after)
+    if not completions_before or not completions_after:
+        return 1.0
+    ratio = completions_after / completions_before
+    is_noise = 1 / _BATCH_NOISE < ratio < _BATCH_NOISE
+    return 1.0 if is_noise else ratio
+
+
+def _completions_per_step(figures: Mapping[str, Any]) -> float:
+    """Estimate a step's completions, because releases up to 0.7.0 did not store the batch. Return 0 if unknown."""
+    counts = []
+    for point in figures.get("points", ()):
+        if mean_length := point.get("completion_tokens_mean"):
+            step_tokens = point["tokens_per_second"] * point["step_seconds"]
+            counts.append(step_tokens / mean_length)
+    return statistics.fmean(counts) if counts else 0.0
 
 
 def _is_number(value: object) -> TypeGuard[float]:

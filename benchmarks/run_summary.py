@@ -88,6 +88,7 @@ def summarize(config: RunConfig, points: Sequence[Point], *, device: str, is_col
         "advice": list(_advise(config, points, bottleneck, device=device, is_colocated=is_colocated)),
         "tradeoffs": sample.tradeoffs(config, can_overlap=can_overlap) if sample else [],
         "device": device,
+        "prompts_per_step": config.rollout.prompts_per_step,
         "points": [_describe_point(point, points[0]) for point in points],
     }
     for point in points:  # `--against` compares top-level numbers. Phase times are too noisy to fail a comparison.

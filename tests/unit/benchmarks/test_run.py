@@ -209,6 +209,24 @@ def test_comparison_judges_throughput_and_step_time_of_each_count() -> None:
     assert compare(stored(4.0), stored(6.0), 0.1)[1] == ["tokens_per_second_2", "step_seconds_2"]
 
 
+@pytest.mark.parametrize("stores_batch", [True, False])
+def test_baseline_with_another_batch_is_compared_per_prompt(stores_batch: bool) -> None:
+    def stored(prompts: int, seconds: float, length: float = 50.0) -> dict[str, Any]:
+        rate = prompts * 8 * length / seconds
+        measured = replace(point(rollout=seconds), tokens_per_second=rate, completion_tokens_mean=length)
+        return BenchResult("run", summary([measured], f"rollout.prompts_per_step={prompts}"), 0, 2).document()
+
+    baseline = stored(16, 10.0)
+    if not stores_batch:
+        del baseline["figures"]["prompts_per_step"]
+    text, worse = compare(baseline, stored(64, 40.0), 0.1)
+    assert worse == [] and "step times by 4." in text
+    assert compare(baseline, stored(64, 48.0), 0.1)[1] == ["tokens_per_second_1", "step_seconds_1"]
+    assert "step_seconds_1" in compare(baseline, stored(8, 8.0), 0.1)[1], "a smaller batch must not hide a regression"
+    text, worse = compare(baseline, stored(16, 20.0, length=100.0), 0.1)
+    assert worse == ["step_seconds_1"] and "another batch" not in text
+
+
 def test_result_of_a_job_is_read_from_its_log_with_the_clusters_machine() -> None:
     workload = {"config": "my.yaml", "samplers": [1]}
     remote = BenchResult("run", summary([point(rollout=8)]), 3, 2, workload, "the head node", {"ray": "9"})
