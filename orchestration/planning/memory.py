@@ -376,7 +376,7 @@ def _other_models(config: RunConfig, policy: Sharded, shape: ModelShape, on_gpu:
     held = whole * policy.weight_share
     live = min(LIVE_ELEMENTS, whole) if section.stage == 3 else 0
     kl, is_average = needs_reference(section.kl), section.kl.reference == "average"
-    if _keeps_average(config):
+    if keeps_average(config):
         yield Part("moving average", FLOAT * held)
         yield Part("gathered average", FLOAT * live if kl and is_average else 0, phase="passes")
     if kl and not is_average and not (section.lora.rank and section.kl.reference == "base"):
@@ -389,7 +389,7 @@ def _other_models(config: RunConfig, policy: Sharded, shape: ModelShape, on_gpu:
             yield replace(part, name=f"critic: {part.name}")
 
 
-def _keeps_average(config: RunConfig) -> bool:
+def keeps_average(config: RunConfig) -> bool:
     """Return whether the learner keeps a moving average of the policy, as a teacher or as the KL reference."""
     teacher, kl = started_teacher(config), config.learner.kl
     return (teacher is not None and teacher.is_average) or (needs_reference(kl) and kl.reference == "average")
@@ -407,7 +407,7 @@ def checkpoint_bytes(config: RunConfig, num_parameters: int, num_trained: int) -
     weight = 0 if section.stage == 3 else Sharded(section, num_trained).weight  # ZeRO-3 saves only master weights.
     of_each = weight + 2 * FLOAT + (FLOAT if section.stage else 0)
     of_critic = num_parameters * of_each if needs_critic(section) else 0
-    return num_trained * (of_each + FLOAT * _keeps_average(config)) + of_critic
+    return num_trained * (of_each + FLOAT * keeps_average(config)) + of_critic
 
 
 def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:

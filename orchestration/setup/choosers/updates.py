@@ -6,12 +6,14 @@ Every rollout waits for its longest completion and for a weight sync. Several up
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
 from ...planning.estimate import Planner
+from ...planning.memory import keeps_average
 from ...planning.tradeoffs import more_updates
 from .draft import Draft
 
@@ -27,23 +29,26 @@ _STEP_SETTINGS = (
     "learner.kl.reference",
     "learner.average_decay",
     "evaluation.every_steps",
-    "checkpoint.every_steps",
     "guard.detectors",
     "guard.patience_steps",
-    "report.profile_steps",
     "voting.labels",
 )
 """Settings that count steps or depend on a step's updates. Longer steps would change what the user meant by them."""
 
 
 def choose_updates(draft: Draft) -> None:
-    """Merge several steps into one rollout. The run keeps its total numbers of updates and prompts."""
+    """Merge several steps into one rollout. The run keeps its total numbers of updates and prompts.
+
+    The user's checkpoint interval and profiled steps count the merged steps, so the run must stay long enough for them.
+    """
     config = draft.config
     if not draft.with_learner or not draft.are_unset(*_STEP_SETTINGS) or not _can_merge_steps(config):
         return
     for count in UPDATE_COUNTS:
-        values = _merged_steps(config, count)
+        values = draft.unset(_merged_steps(config, count))
         merged = changed(config, values)
+        if _watches_between(merged, merged.run.num_steps, config.run.num_steps):
+            continue
         repeats_prompts = 0 < draft.survey.num_prompts < merged.rollout.prompts_per_step
         if not repeats_prompts and (draft.limit is None or draft.limit.fits(merged)):
             draft.propose(values, f"{count} updates can share one rollout and one weight sync")
@@ -67,18 +72,42 @@ def _merged_steps(config: RunConfig, count: int) -> dict[str, Any]:
     }
 
 
+def _watches_between(config: RunConfig, fewer_steps: int, more_steps: int) -> bool:
+    """Return whether only the longer of two runs reaches the first checkpoint or a profiled step of `config`."""
+    profiled = [index + 1 for index in config.report.profile_steps]
+    watched = [config.checkpoint.every_steps, *profiled]
+    return any(fewer_steps < step <= more_steps for step in watched)
+
+
 def updates_advice(draft: Draft, num_prompts: int) -> str | None:
-    """Say what several updates per rollout would gain, if a resolved run with `run.auto` makes only one."""
+    """Name the faster equivalent of a resolved run with `run.auto` whose settings prevent four updates per rollout."""
     config = draft.config
-    if not config.run.auto or config.learner.updates_per_step > 1 or not _can_merge_steps(config):
+    if not config.run.auto or not _can_merge_steps(config):
         return None
-    if (change := next(more_updates(config, num_prompts), None)) is None:
+    change = next(more_updates(config, num_prompts), None)
+    if change is None:
         return None
-    count = change.num_steps
+    count, num_steps = change.num_steps, change.values["run.num_steps"]
+    if config.learner.updates_per_step > 1 and not _watches_between(config, num_steps, config.run.num_steps):
+        return None  # The user or the memory has decided the number of updates.
+    change = replace(change, values={**change.values, **_converted_settings(config, count)})
     gain = f"save {count - 1} of every {count} weight syncs and waits for the longest completion"
     if draft.machine.device == "cuda" and (limit := draft.limit) and limit.hardware and limit.hardware.device:
         planner = Planner(limit.shape, limit.hardware)
         speedup = count * planner.step(config).seconds / planner.step(changed(config, change.values)).seconds
         gain = f"train {speedup:.1f} times as fast (simulated)"
-    total = count * change.values["run.num_steps"]
+    total = num_steps * change.values[UPDATES]
     return f"{change.title} would {gain}. For {total} updates, set {' '.join(change.overrides)}"
+
+
+def _converted_settings(config: RunConfig, count: int) -> dict[str, Any]:
+    """Convert the settings that count steps, and that `more_updates` leaves out, to steps `count` times as long."""
+    values: dict[str, Any] = {}
+    if config.guard.patience_steps > 1:
+        values["guard.patience_steps"] = max(1, config.guard.patience_steps // count)
+    if keeps_average(config):
+        values["learner.average_decay"] = config.learner.average_decay**count
+    if config.report.profile_steps:
+        merged = {step // count for step in config.report.profile_steps}
+        values["report.profile_steps"] = tuple(sorted(merged))
+    return values

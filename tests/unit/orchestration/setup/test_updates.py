@@ -1,12 +1,15 @@
 """Tests that `auto` shares a rollout among several updates without changing the amount of training."""
 
 import json
+from operator import attrgetter
 
 import pytest
 
 from quorum.cli.plan import plan
 from quorum.cli.train import train
 from quorum.configs.schema import EvaluationSection
+from quorum.orchestration.setup.choosers.draft import Draft
+from quorum.orchestration.setup.choosers.updates import updates_advice
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.kinds import others
 from tests.support.machines import gpus_of, inputs_for, use_cluster, use_machine
@@ -55,6 +58,54 @@ def test_four_updates_keep_the_totals(words, k):
 def test_settings_that_depend_on_the_step_keep_one_update(words, given):
     config = resolve("auto", [*words, given]).config
     assert (config.learner.updates_per_step, config.run.num_steps, config.rollout.prompts_per_step) == (1, 100, 16)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "updates"),
+    [
+        ("checkpoint.every_steps", 10, 4),
+        ("report.profile_steps", (2, 24), 4),
+        ("report.profile_steps", (25,), 2),
+        *others(
+            ("checkpoint.every_steps", 0, 4),
+            ("checkpoint.every_steps", 25, 4),
+            ("checkpoint.every_steps", 26, 2),
+            ("checkpoint.every_steps", 51, 1),
+            ("checkpoint.every_steps", 101, 4),
+        ),
+    ],
+)
+def test_checkpoints_and_profiles_keep_the_most_updates_that_reach_their_steps(words, name, value, updates):
+    config = resolve("auto", [*words, f"{name}={json.dumps(value)}"]).config
+    assert (config.learner.updates_per_step, config.run.num_steps) == (updates, 100 // updates)
+    assert attrgetter(name)(config) == value
+
+
+@pytest.mark.parametrize(
+    ("given", "name", "converted"),
+    [
+        ("evaluation.every_steps=50", "evaluation.every_steps", 12.5),
+        *others(
+            (
+                "learner.kl.reference=average learner.kl.coefficient=0.01 learner.average_decay=0.5",
+                "learner.average_decay",
+                0.0625,
+            ),
+            ("guard.patience_steps=40", "guard.patience_steps", 10),
+            ("report.profile_steps=[2,3,60]", "report.profile_steps", (0, 15)),
+            ("checkpoint.every_steps=40", "checkpoint.every_steps", 20),
+        ),
+    ],
+)
+def test_advice_names_the_equivalent_with_four_updates(words, given, name, converted):
+    words += given.split()
+    slow = resolve("auto", words)
+    advice = updates_advice(Draft(slow.config, slow.machine), 1000)
+    overrides = advice.partition("For 100 updates, set ")[2].split()
+    fast = resolve("auto", [*words, *overrides])
+    assert (fast.config.learner.updates_per_step, fast.config.run.num_steps) == (4, 25)
+    assert attrgetter(name)(fast.config) == converted
+    assert updates_advice(Draft(fast.config, fast.machine), 1000) is None
 
 
 @pytest.mark.all
