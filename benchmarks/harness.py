@@ -97,7 +97,7 @@ class BenchProcess:
     def __exit__(self, *_: object) -> None:
         self._pipe.close()
         watchdog.end_marked(self._mark)
-        self._process.wait(timeout=10)
+        self._process.wait(timeout=60)  # Freeing a large process takes long on a busy machine.
         watchdog.dismiss(self._watchdog)
         self._output.close()
 

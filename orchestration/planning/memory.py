@@ -168,6 +168,9 @@ def activations(section: LearnerSection, shape: ModelShape, load: MicroBatchSize
     passes.
     """
     each = token_bytes(section, shape, load.sequence_tokens, on_gpu=on_gpu)
+    # A buffer of fixed size is needed once per micro-batch, as in one long sequence, and not once per sequence.
+    as_one = token_bytes(section, shape, max(load.num_tokens, load.sequence_tokens), on_gpu=on_gpu)
+    each = each._replace(peak=min(each.peak, as_one.peak), temporary=min(each.temporary, as_one.temporary))
     state = shape.hidden * (HALF if precision_of(section) == "bfloat16" else FLOAT)
     if section.gradient_checkpointing:  # A layer keeps only its input, and runs again in the backward pass.
         saved = float(shape.layers * state)
