@@ -275,6 +275,7 @@ def make_point(layout: Layout, plan: ResourcePlan, first_step: int, rows: Sequen
         first_step=first_step,
         step_seconds=tuple(seconds),
         phase_seconds={phase: fmean(row[f"time/{phase}_seconds"] for row in rows) for phase in PHASES},
+        host_wait_seconds=fmean(row.get("time/host_wait_seconds") or 0.0 for row in rows),
         tokens_per_second=sum(row["rollout/tokens_per_second"] * row[generating] for row in rows) / sum(seconds),
         sampler_tokens_per_second=fmean(busy_rate(dict(row), overlaps=is_async) for row in rows),
         learner_tokens_per_second=mean_of("learn/tokens_per_second"),

@@ -32,6 +32,8 @@ PHASES = ("rollout", "vote", "learn", "sync", "wait")
 """The parts of a step's wall time. `wait` is the driver's time outside the other phases, mostly writing to disk."""
 STARVED_SHARE = 0.1
 """The fraction of a step that an asynchronous learner may wait before the samplers count as the bottleneck."""
+HOST_SHARE = 0.25
+"""The fraction of a step that the learner may wait for the host before the host counts as the bottleneck."""
 FLAT_SHARE = 0.5
 """The threshold for advising the user to add samplers, as a fraction of the ideal gain in generation speed.
 
@@ -65,6 +67,8 @@ class Point:
     completion_tokens_mean: float
     mfu: float | None
     """Model FLOP/s utilization of the update. None on CPUs and on GPUs whose peak is unknown."""
+    host_wait_seconds: float = 0.0
+    """The mean of `time/host_wait_seconds`, which overlaps the phases."""
     batch_fill: float | None = None
     """The fraction of the samplers' batch capacity that was in use."""
     cost: Mapping[str, float] | None = None
@@ -118,6 +122,7 @@ def _describe_point(point: Point, smallest: Point) -> dict[str, object]:
         "step_seconds_min": min(point.step_seconds),
         "step_seconds_max": max(point.step_seconds),
         **{f"{phase}_seconds": point.phase_seconds[phase] for phase in PHASES},
+        "host_seconds": point.host_wait_seconds,
         "tokens_per_second": point.tokens_per_second,
         "tokens_per_second_per_device": point.tokens_per_second / point.devices,
         "scaling_efficiency": speedup / (point.samplers / smallest.samplers),
@@ -136,12 +141,15 @@ def find_bottleneck(point: Point, *, is_async: bool) -> str:
 
     This is normally the longest phase. In asynchronous training, the measured rollout time is only the time that the
     learner waits for completions. A long wait (above `STARVED_SHARE` of the step) means that the samplers were also
-    busy during the update. The update's time is then added to the rollout time.
+    busy during the update. The update's time is then added to the rollout time. The result is "host" if the
+    learner waits long for the driver, whose work is spread over all phases.
     """
     seconds = dict(point.phase_seconds)
     if is_async and seconds["rollout"] > STARVED_SHARE * fmean(point.step_seconds):
         seconds["rollout"] += seconds.pop("learn")
-    return max(seconds, key=seconds.__getitem__)
+    longest = max(seconds, key=seconds.__getitem__)
+    waits_for_host = point.host_wait_seconds > HOST_SHARE * fmean(point.step_seconds)
+    return "host" if waits_for_host and longest not in ("vote", "wait") else longest
 
 
 def _advise(
@@ -164,6 +172,8 @@ def _advise(
         yield "Raise rollout.prompts_per_step, so that each weight sync serves more tokens."
     elif bottleneck == "vote":
         yield "Raise voting.service.num_replicas or voting.service.num_workers to compare more answers in parallel."
+    elif bottleneck == "host":
+        yield "Raise voting.service.num_replicas, put run.dir on a faster disk, or give the driver a faster CPU."
     else:
         yield "Put run.dir on a faster disk, or raise rollout.prompts_per_step to spread the driver's cost per step."
 
@@ -251,6 +261,7 @@ _BOTTLENECKS = {
     "learn": "learning (the policy update)",
     "sync": "weight sync",
     "wait": "the driver's own work between phases",
+    "host": "the host (the driver, the write-ahead log and voting)",
 }
 
 

@@ -39,7 +39,9 @@ class SimulatedLearner:
         self._metas = tuple(metas)
         self._threads = futures.ThreadPoolExecutor(1)
 
-    def update(self, batch: TrainingBatch, while_waiting: Callable[[float], None] | None = None) -> UpdateStats:
+    def update(
+        self, batch: TrainingBatch, while_waiting: Callable[[float], None] | None = None, *_: object
+    ) -> UpdateStats:
         """Simulate an update by waiting for `update_seconds`.
 
         `while_waiting` is called repeatedly during the wait, so that the driver can keep collecting completions.

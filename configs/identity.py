@@ -92,6 +92,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "rollout.tool_calls.max_concurrent": 64,
     "rollout.tool_calls.max_output_characters": 2000,
     "learner.fused_kernels": True,
+    "learner.max_kl_sample_tokens": None,
     "learner.flash_attention_4": False,
     "rollout.top_k": 0,
     "rollout.min_p": 0,

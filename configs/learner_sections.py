@@ -282,6 +282,10 @@ class LearnerSection(Section):
     starts at a quarter of the learning rate. The rate then falls while updates exceed the ceiling, and otherwise rises
     to its scheduled value.
     """
+    max_kl_sample_tokens: PositiveInt | None = None
+    """Upper limit on the tokens on which `learn/update_kl` is measured, which are otherwise 1/16 of the update's. The
+    sample always has at least one completion.
+    """
     dither: bool = False
     """Whether to start each float32 master weight at a random point of its bfloat16 rounding interval, so that small
     updates reach the model. With LoRA, the base weights are dithered when the adapters are merged into bfloat16. The

@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import functools
 import math
-from bisect import bisect_left
+from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, compress, pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,7 +33,7 @@ from .algorithms import ALGORITHMS, LOSSES, Algorithm
 from .micro_batches import (
     MicroBatch,
     Row,
-    RowKey,
+    Segment,
     common_prefixes,
     computed_tokens,
     micro_batch_tokens,
@@ -141,16 +142,20 @@ class StepTable:
         """Return the batch indices of the prompts that have at least one completion to train on."""
         return [int(position) for position in np.flatnonzero(self.is_trained.any(axis=1))]
 
-    def advantages(self, section: LearnerSection, rewards: NDArray[np.float64]) -> NDArray[np.float64]:
+    def advantages(
+        self, section: LearnerSection, rewards: NDArray[np.float64], positions: Iterable[int] | None = None
+    ) -> NDArray[np.float64]:
         """Compute one advantage per completion from `rewards`. Both arrays have the shape [prompts, completions].
 
         `section.algorithm` selects the estimator. It must work on whole completions, like RLOO, and not on tokens, like
-        PPO.
+        PPO. If `positions` is given, the other groups get zeros.
         """
         entry = ALGORITHMS[section.algorithm.name]
         options = entry.options.model_validate(section.algorithm.options)
-        found = [entry.target.estimate(*group, options) for group in zip(rewards, self.is_trained, strict=True)]
-        return np.array(found, dtype=np.float64)
+        found = np.zeros(rewards.shape)
+        for group in range(len(rewards)) if positions is None else positions:
+            found[group] = entry.target.estimate(rewards[group], self.is_trained[group], options)
+        return found
 
     def has_gradient(self, section: LearnerSection) -> NDArray[np.bool_]:
         """Return whether each completion may contribute to the gradient, as an array of shape [prompts, completions].
@@ -170,24 +175,38 @@ class StepTable:
             is_regularized &= has_advantage.any(axis=1, keepdims=True)
         return has_advantage | is_regularized
 
-    def merge_copies(self, rows: Iterable[Row]) -> list[Row]:
-        """Keep one row for each set of identical completions of a prompt, and list the others in its `copies`."""
-        same: dict[RowKey, list[Row]] = {}
-        for row in rows:
-            same.setdefault((row.group, int(self.originals[row.key])), []).append(row)
-        return [first._replace(copies=tuple(row.completion for row in rest)) for first, *rest in same.values()]
+    def rows(
+        self,
+        positions: Iterable[int],
+        where: NDArray[np.bool_] | bool = True,
+        *,
+        merges_copies: bool = False,
+        prefixes: Sequence[tuple[Segment, ...]] = (),
+    ) -> list[Row]:
+        """Return a `Row` for each completion to train on.
 
-    def rows(self, positions: Iterable[int]) -> list[Row]:
-        """Return a `Row` for each completion to train on. `positions` selects the prompts by their batch index."""
-        rows = []
-        for group in positions:
-            prompt = self.prompt_tokens[group]
-            lengths = zip(self.num_tokens[group].tolist(), self.observation_tokens[group].tolist(), strict=True)
-            rows += [
-                Row(group, index, prompt + sampled + observed, prompt, observation_tokens=observed)
-                for index, (sampled, observed) in enumerate(lengths)
-                if self.is_trained[group, index]
-            ]
+        Args:
+            positions: selects the prompts by their batch index.
+            where: [prompts, completions] selects among their completions.
+            merges_copies: whether identical completions of a prompt get one row, which lists the others as `copies`.
+            prefixes: `Row.prefix` for each prompt of the step.
+        """
+        chosen = list(positions)
+        columns = (self.is_trained & where, self.originals, self.num_tokens, self.observation_tokens)
+        rows: list[Row] = []
+        for group, is_used, originals, sampled, observed in zip(
+            chosen, *(one[chosen].tolist() for one in columns), strict=True
+        ):
+            prompt, prefix = self.prompt_tokens[group], prefixes[group] if prefixes else ()
+            distinct: dict[int, Row] = {}
+            for index in compress(range(len(is_used)), is_used):
+                identity = originals[index] if merges_copies else index
+                if first := distinct.get(identity):
+                    distinct[identity] = first._replace(copies=(*first.copies, index))
+                else:
+                    total = prompt + sampled[index] + observed[index]
+                    distinct[identity] = Row(group, index, total, prompt, False, (), observed[index], prefix)
+            rows += distinct.values()
         return rows
 
 
@@ -309,8 +328,8 @@ class RankBatchPlan:
     """This rank's part of each optimizer update in one epoch. Every epoch repeats the same updates."""
     num_epochs: int = 1
     factors: StepFactors = StepFactors()
-    groups: Mapping[int, Any] = field(default_factory=dict)
-    """Ray references to the prompts and completions that this rank trains on, keyed by the prompt's batch index."""
+    groups: Any = field(default_factory=dict)
+    """Ray references to this rank's groups by their batch index, or one reference to a mapping of `GroupTokens`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,17 +402,17 @@ def plan_step(
         if not len(part):
             continue
         positions = tuple(part.tolist())
-        rows = [row._replace(prefix=prefixes[row.group]) for row in table.rows(positions)]
-        num_tokens = sum(row.completion_tokens for row in rows)
+        trained_tokens = table.num_tokens[part] * table.is_trained[part]
+        num_tokens = int(trained_tokens.sum())
         # Metrics are later divided by the plain token count. This scaling turns them into weighted means.
-        table.metric_weights[part] *= num_tokens / sum(table.metric_weights[r.key] * r.completion_tokens for r in rows)
-        measured, learned = ([row for row in rows if has_gradient[row.key] == wanted] for wanted in (False, True))
+        table.metric_weights[part] *= num_tokens / (table.metric_weights[part] * trained_tokens).sum()
+        select_rows = functools.partial(table.rows, positions, merges_copies=section.skip.enabled, prefixes=prefixes)
+        measured, learned = select_rows(~has_gradient), select_rows(has_gradient)
         if section.skip.enabled:
             table.loss_weights[part] *= has_gradient[part]
             rng = np.random.default_rng([config.run.seed, batch.step, index, 1])  # Clip-Cov uses the seed without 1.
-            measured = _sample_for_metrics(table, table.merge_copies(measured), section, rng)
-            learned = table.merge_copies(learned)
-        sample = _sample_for_kl(measured + learned, may_share, [config.run.seed, batch.step, index, 2])
+            measured = _sample_for_metrics(table, measured, section, rng)
+        sample = _sample_for_kl(measured + learned, section, may_share, [config.run.seed, batch.step, index, 2])
         sample_plan = distribute(sample)
         sample_tokens = max(computed_tokens(part) for parts in sample_plan for part in parts)
         is_idle = section.skip.zero_gradient and not learned
@@ -409,28 +428,31 @@ def plan_step(
             row_tokens = [max(row_tokens)] * len(row_tokens)
             sample_tokens = max(sample_tokens, row_tokens[0])
         num_computed = sum(row.completion_tokens for row in measured + learned)
-        counts = num_tokens, len(rows), num_computed, len(without_gradient[0])
+        counts = num_tokens, int(table.is_trained[part].sum()), num_computed, len(without_gradient[0])
         for rank, shares in enumerate(updates):
             own = KLSample(sample, sample_plan[rank // together], sample_tokens)
             shares.append(UpdateShare(plan[rank // together], tuple(row_tokens), positions, *counts, own, is_idle))
     return [RankBatchPlan(batch.step, table, tuple(shares), section.epochs_per_step) for shares in updates]
 
 
-def _sample_for_kl(rows: Sequence[Row], may_share: bool, seed: Sequence[int]) -> MicroBatch:
+def _sample_for_kl(rows: Sequence[Row], section: LearnerSection, may_share: bool, seed: Sequence[int]) -> MicroBatch:
     """Choose at least one of an update's sequences at random, to measure the update's KL divergence on them.
 
     If the completions of a prompt share its computation, they are chosen together, which makes the sample cheaper.
     """
     rng, is_shared = np.random.default_rng(seed), may_share and should_share(rows)
-    shuffled = [rows[index]._replace(is_shared=is_shared) for index in rng.permutation(len(rows))]
+    shuffled = [rows[index] for index in rng.permutation(len(rows)).tolist()]
+    sizes = [row.num_tokens for row in shuffled]
     if is_shared:
-        place = rng.permutation(max(row.group for row in rows) + 1)
+        place = rng.permutation(max(row.group for row in rows) + 1).tolist()
         shuffled.sort(key=lambda row: place[row.group])
-    # Each prompt counts in full. Otherwise, a long prefix of all prompts would use up the sample's whole budget.
-    apart = [row._replace(prefix=()) for row in shuffled]
-    limit = max(MIN_KL_SAMPLE_TOKENS, KL_SAMPLE_SHARE * computed_tokens(apart))
-    count = bisect_left(range(1, len(rows) + 1), True, key=lambda count: computed_tokens(apart[:count]) > limit)
-    return tuple(sorted(row._replace(is_shared=False) for row in shuffled[: max(1, count)]))
+        # Each prompt counts once and in full. Otherwise, a long prefix of all prompts would use up the whole budget.
+        sizes = [shuffled[0].num_tokens]
+        sizes += [row.num_tokens - row.prompt_tokens * (row.group == last.group) for last, row in pairwise(shuffled)]
+    totals = list(accumulate(sizes))
+    limit = max(MIN_KL_SAMPLE_TOKENS, KL_SAMPLE_SHARE * totals[-1])
+    count = bisect_right(totals, min(limit, section.max_kl_sample_tokens or limit))
+    return tuple(sorted(shuffled[: max(1, count)]))
 
 
 def _sample_for_metrics(
@@ -447,7 +469,8 @@ def _sample_for_metrics(
     needs_exact_kl = section.kl.target is not None and not section.skip.waive_regularizers
     if count >= len(skipped) or needs_exact_kl:
         return skipped
-    sizes = [table.metric_weights[row.key] * row.completion_tokens * (1 + len(row.copies)) for row in skipped]
+    weights = table.metric_weights[[row.group for row in skipped], [row.completion for row in skipped]]
+    sizes = weights * [row.completion_tokens for row in skipped] * [1 + len(row.copies) for row in skipped]
     ends = np.cumsum(sizes)
     spacing = ends[-1] / count
     drawn = np.searchsorted(ends[:-1], spacing * (rng.random() + np.arange(count)), side="right")

@@ -9,8 +9,9 @@ from __future__ import annotations
 import heapq
 import itertools
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from quorum.configs.schema import LearnerSection
@@ -35,6 +36,8 @@ REPEATED_WEIGHT = 4
 The model runs only once on a prompt that several completions in the micro-batch share. The first completion is charged
 the full prompt. The others get the discount, because they need only a copy of its keys and values.
 """
+
+_NUM_TOKENS, _PROMPT_TOKENS = attrgetter("num_tokens"), attrgetter("prompt_tokens")
 
 RowKey = tuple[int, int]
 """Identifies a completion as (index of its prompt in the step's batch, index among that prompt's completions)."""
@@ -70,8 +73,13 @@ class Row(NamedTuple):
     @property
     def shared_segments(self) -> tuple[Segment, ...]:
         """The whole prompt as segments if it is shared, or else an empty tuple."""
+        return self.prompt_segments if self.is_shared else ()
+
+    @property
+    def prompt_segments(self) -> tuple[Segment, ...]:
+        """The whole prompt as segments. They are the same for all rows of a group."""
         start = self.prefix[-1].end if self.prefix else 0
-        return (*self.prefix, Segment(self.group, start, self.prompt_tokens)) if self.is_shared else ()
+        return *self.prefix, Segment(self.group, start, self.prompt_tokens)
 
     @property
     def key(self) -> RowKey:
@@ -129,8 +137,14 @@ def reuse_charge(num_tokens: int, device: str) -> int:
 def computed_tokens(micro_batch: Iterable[Row]) -> int:
     """Count the tokens of a micro-batch after packing. A shared segment counts only once."""
     rows = list(micro_batch)
-    shared = {segment: segment.end - segment.start for row in rows for segment in row.shared_segments}
-    return sum(row.num_tokens - row.is_shared * row.prompt_tokens for row in rows) + sum(shared.values())
+    return sum(map(_NUM_TOKENS, rows)) - _repeated_tokens([row for row in rows if row.is_shared])
+
+
+def _repeated_tokens(rows: Sequence[Row]) -> int:
+    """Count the tokens that `rows` save if they share their prompts."""
+    one_per_group = {row.group: row for row in rows}.values()
+    segments = {segment for row in one_per_group for segment in row.prompt_segments}
+    return sum(map(_PROMPT_TOKENS, rows)) - sum(segment.end - segment.start for segment in segments)
 
 
 def plan_rows(
@@ -154,10 +168,9 @@ def plan_rows(
         may_share: whether completions may share the computation of their prompt.
         device: "cpu" or "cuda".
     """
-    longest_first = sorted(rows, key=lambda row: (-row.num_tokens, row.key))
+    longest_first = sorted(sorted(rows), key=_NUM_TOKENS, reverse=True)
     if may_share and should_share(rows):
-        shared = sorted((row._replace(is_shared=True) for row in longest_first), key=lambda row: row.shared_segments)
-        shares = _assign_contiguous(shared, num_ranks)
+        shares = _assign_contiguous(_shared_by_prompt(longest_first), num_ranks)
     else:
         shares = _balance(longest_first, num_ranks)
     charged = [_with_charges(share, device) for share in shares]
@@ -167,8 +180,18 @@ def plan_rows(
 
 def should_share(rows: Sequence[Row]) -> bool:
     """Return whether sharing the prompts of `rows` saves more than MIN_REPEATED_SHARE of their tokens."""
-    total = sum(row.num_tokens for row in rows)
-    return total - computed_tokens(row._replace(is_shared=True) for row in rows) > MIN_REPEATED_SHARE * total
+    return _repeated_tokens(rows) > MIN_REPEATED_SHARE * sum(map(_NUM_TOKENS, rows))
+
+
+def _shared_by_prompt(rows: Sequence[Row]) -> list[Row]:
+    """Mark the rows as shared, and order them so that prompts that start alike are adjacent. The sort is stable."""
+    by_group: dict[int, list[Row]] = defaultdict(list)
+    for group, completion, num_tokens, prompt_tokens, _, copies, observation_tokens, prefix in rows:
+        # `_replace` would take three times as long, and a large step has tens of thousands of rows.
+        shared = Row(group, completion, num_tokens, prompt_tokens, True, copies, observation_tokens, prefix)
+        by_group[group].append(shared)
+    groups = sorted(by_group.values(), key=lambda members: members[0].prompt_segments)
+    return list(itertools.chain.from_iterable(groups))
 
 
 def _balance(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
@@ -200,26 +223,37 @@ def _assign_contiguous(rows: Sequence[Row], num_ranks: int) -> list[list[Row]]:
 
 def _reused_tokens(row: Row, previous: Row | None) -> int:
     """Count the prompt tokens that `row` shares with the sequence before it."""
-    pairs = zip(row.shared_segments, previous.shared_segments if previous else (), strict=False)
+    if previous is None or not row.is_shared:
+        return 0
+    if previous.group == row.group:
+        return row.prompt_tokens
+    pairs = zip(row.shared_segments, previous.shared_segments, strict=False)
     return max((own.end for own, other in pairs if own == other), default=0)
 
 
-class _Charged(NamedTuple):
-    """A sequence, with the number of tokens that it counts toward a micro-batch's limit."""
-
-    row: Row
-    as_first: int
-    after_previous: int
+_Charged = tuple[Row, int, int]
+"""A sequence, with the tokens that it counts toward a micro-batch's limit as the first sequence and as a later one."""
 
 
 def _with_charges(rows: Sequence[Row], device: str) -> list[_Charged]:
-    def charge(row: Row, reused: int) -> int:
+    def surcharge(row: Row, reused: int) -> int:
         # The completion and each new segment of the prompt need their own copy of the keys before them.
         copied = reused + sum(segment.start for segment in row.shared_segments if segment.start >= reused)
-        return row.num_tokens - reused + reuse_charge(copied, device)
+        return reuse_charge(copied, device) - reused
 
-    pairs = zip(rows, [None, *rows], strict=False)
-    return [_Charged(row, charge(row, 0), charge(row, _reused_tokens(row, previous))) for row, previous in pairs]
+    if not rows or not rows[0].is_shared:
+        return [(row, row.num_tokens, row.num_tokens) for row in rows]
+    charged: list[_Charged] = []
+    previous = None
+    for _, members in itertools.groupby(rows, key=attrgetter("group")):
+        first, *others = members
+        as_first = surcharge(first, 0)
+        after_other_prompt = surcharge(first, _reused_tokens(first, previous))
+        after_same_prompt = surcharge(first, first.prompt_tokens)
+        charged.append((first, first.num_tokens + as_first, first.num_tokens + after_other_prompt))
+        charged += [(row, row.num_tokens + as_first, row.num_tokens + after_same_prompt) for row in others]
+        previous = first
+    return charged
 
 
 def _split_by_limit(rows: Sequence[_Charged], max_tokens: int) -> list[MicroBatch]:
@@ -245,6 +279,8 @@ def _split_into(rows: Sequence[_Charged], count: int, max_tokens: int) -> list[M
     there are too few micro-batches, the one with the most sequences is split in half. If none can be split, empty
     micro-batches are added.
     """
+    if count == 1:
+        return [tuple(row for row, _, _ in rows)]
     limit = 1 + bisect_left(range(1, max_tokens), True, key=lambda limit: len(_split_by_limit(rows, limit)) <= count)
     micro_batches = _split_by_limit(rows, limit)
     while 0 < len(micro_batches) < count:

@@ -39,6 +39,7 @@ from .checkpoint import (
     weight_write_errors,
 )
 from .devices import DEVICES, allocator, free_bytes, make_deterministic, trim_heap_if_short
+from .handoff import CommonPlan, OwnPlan, fetch_groups
 from .micro_batches import micro_batch_tokens
 from .sync.transfer import Connection, PolicyWeights, TransferRequest, TransferResult
 
@@ -82,6 +83,17 @@ class Progress(NamedTuple):
     phase: str
     num_micro_batches: int = 0
     """The number of micro-batches that the rank has processed since it fetched the latest step's groups."""
+
+
+class UpdateReply(NamedTuple):
+    """Everything that the driver needs from a rank after a training step."""
+
+    sums: StepSums | None
+    """The step's statistics, which only rank 0 returns."""
+    messages: list[Message]
+    peak: PeakMemory
+    """The peak GPU memory of the rank's tensors so far."""
+    seconds: float
 
 
 class Rank:
@@ -246,17 +258,17 @@ class Rank:
         self._updater = Updater(self._models, config, self._report)
         trim_heap()  # Otherwise glibc would keep the loading buffers, which are as large as the model.
 
+    def train(self, own: OwnPlan, common: CommonPlan) -> UpdateReply:
+        """Run this rank's part of a training step. All ranks must call this together."""
+        began = time.monotonic()
+        sums = self.update(own.joined_with(common))
+        seconds = time.monotonic() - began
+        return UpdateReply(None if self.settings.rank else sums, self.take_messages(), self._peak, seconds)
+
     def update(self, orders: RankBatchPlan) -> StepSums:
-        """Fetch the completions that the plan `orders` refers to, train on them, and return the step's statistics.
-
-        All ranks must call this together.
-        """
-        import ray
-
+        """Fetch the completions that the plan `orders` refers to, train on them, and return the step's statistics."""
         self._report("fetching")
-        positions, refs = list(orders.groups), list(orders.groups.values())
-        groups = ray.get(refs, timeout=self.settings.config.deadlines.learn_seconds)
-        return self.step(orders, dict(zip(positions, groups, strict=True)))
+        return self.step(orders, fetch_groups(orders, self.settings.config.deadlines.learn_seconds))
 
     def step(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
         """Run the optimizer updates of one training step, and return statistics that cover all ranks.
@@ -307,10 +319,6 @@ class Rank:
             profile, self._profile = self._profile, None
             if profile is not None:
                 profile.finish()
-
-    def peak_memory(self) -> PeakMemory:
-        """Return the peak GPU memory of this rank's tensors, up to its latest update."""
-        return self._peak
 
     def release_gpu_memory(self, offload: bool) -> int | None:
         """Free GPU memory for a sampler that shares this rank's GPU, and return the GPU's free bytes (None on a CPU).
@@ -392,6 +400,11 @@ class Rank:
             )
         self._published[of] = version
         return self._weights[of].manifest(version, incarnation)
+
+    def label_version(self, version: int, incarnation: int, of: WeightsOf) -> WeightManifest | None:
+        """Call `describe_version`. Only rank 0 returns the result, which is the same on all ranks."""
+        manifest = self.describe_version(version, incarnation, of)
+        return None if self.settings.rank else manifest
 
     def checksums(self, version: int) -> dict[str, str]:
         """Return the checksum of each policy tensor, by name. `version` must be the current weight version."""

@@ -9,8 +9,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,12 +19,13 @@ from quorum.errors import FailureKind, QuorumError, RankFailure, ResourceError, 
 from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.types import GroupScores, TrainingBatch, UpdateStats
 from quorum.utils.progress import Task
-from quorum.utils.worker_log import relay
+from quorum.utils.worker_log import Message, relay
 
 from .algorithms import ALGORITHMS
 from .batching import RankBatchPlan, StepFactors, StepSums, plan_step
 from .checkpoint import clear_staging, publish_checkpoint, temporary_path
-from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, WeightsOf
+from .handoff import SelectTokens, split_plans
+from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, UpdateReply, WeightsOf
 from .rank_failures import explain_failure
 from .sync.transfer import TransferRequest, TransferResult
 
@@ -176,21 +176,22 @@ class LearnerRanks:
         began = time.monotonic() - imported
         [address] = self._collect([self.actors[0].open_rendezvous.remote()], "the rendezvous", left())
         started: list[tuple[dict[str, float], bool]] = self._call_all("start", *address, limit=left())
-        self._relay_messages()
+        _relay_messages(self._call_all("take_messages", limit=self._sync_timeout()))
         self._may_share = started[0][1]
         slowest = max((took for took, _ in started), key=lambda took: sum(took.values()))
         self.start_seconds = {"process": placed, **slowest}
         self.start_seconds["importing"] = slowest.get("importing", 0.0) + imported - placed
 
-    def _relay_messages(self) -> None:
-        for rank, messages in enumerate(self._call_all("take_messages", limit=self._sync_timeout())):
-            relay(f"learner rank {rank}", messages)
-
     def describe(self) -> list[tuple[str, int]]:
         """Return the name and process ID of every rank."""
         return [(f"rank {i}", pid) for i, pid in enumerate(self.pids)]
 
-    def update(self, batch: TrainingBatch, while_waiting: Callable[[float], None] | None = None) -> UpdateStats:
+    def update(
+        self,
+        batch: TrainingBatch,
+        while_waiting: Callable[[float], None] | None = None,
+        select_tokens: SelectTokens | None = None,
+    ) -> UpdateStats:
         """Train on one step's batch and block until the ranks finish.
 
         A batch without any trainable tokens causes no update, and the result's `num_updates` is 0.
@@ -198,27 +199,31 @@ class LearnerRanks:
         Args:
             batch: the step's groups, as RolloutGroups or Ray references. Only the ranks fetch the references.
             while_waiting: a callback that is called repeatedly during the update, with its time budget in seconds.
+            select_tokens: cuts each rank's tokens out of the groups. Without it, the ranks fetch whole groups.
 
         Raises:
             NonFiniteLoss: the optimizer step was skipped. Restart the learner from a checkpoint to continue.
             LearnerError: a rank died or failed, or made no progress for `deadlines.learn_seconds`.
         """
+        import ray
+
         start = time.monotonic()
         planned = plan_step(batch, self.config, self.device, may_share=self._may_share)
         if not planned:
             return UpdateStats(step=batch.step, version=self._version)
-        refs = [
-            actor.update.remote(replace(orders, groups=_references(batch, orders), factors=self.factors))
-            for actor, orders in zip(self.actors, planned, strict=True)
-        ]
+        common, own_plans = split_plans(planned, batch, self.factors, select_tokens)
+        common_ref = ray.put(common)
+        refs = [actor.train.remote(own, common_ref) for actor, own in zip(self.actors, own_plans, strict=True)]
         phase = f"the update of step {batch.step + 1}"
         costs = _micro_batch_costs(planned[0], self.config)
         with Task(len(costs), "micro-batches") as task:
             limit = self._update_timeout()._replace(progress=partial(self._count_micro_batches, task, costs))
-            sums: StepSums = self._collect(refs, phase, limit, while_waiting)[0]
+            replies: list[UpdateReply] = self._collect(refs, phase, limit, while_waiting)
+        sums = replies[0].sums
+        assert sums is not None
         self._version += bool(sums.num_updates)
         seconds = time.monotonic() - start
-        self._relay_messages()
+        _relay_messages(reply.messages for reply in replies)
         num_computed = sum(share.num_computed_tokens for share in planned[0].updates)
         num_planned = sum(share.num_tokens for share in planned[0].updates)
         return UpdateStats(
@@ -233,6 +238,7 @@ class LearnerRanks:
             clip_share=sums.mean("clipped"),
             num_tokens=sums.num_tokens,
             seconds=seconds,
+            host_seconds=max(0.0, seconds - min(reply.seconds for reply in replies)),
             left_out=sums.left_out,
             extra={
                 "learn/learning_rate": sums.learning_rate,
@@ -242,7 +248,7 @@ class LearnerRanks:
                 "learn/num_skipped_updates": float(sums.num_skipped),
                 "learn/skipped_token_share": 1 - num_computed / num_planned,
                 **self._optional_metrics(sums),
-                **self._memory_metrics(),
+                **self._memory_metrics(replies),
             },
         )
 
@@ -253,11 +259,11 @@ class LearnerRanks:
         task.update(done, sum(costs[:done]) / max(1, sum(costs)))
         return answers
 
-    def _memory_metrics(self) -> dict[str, float]:
+    def _memory_metrics(self, replies: Sequence[UpdateReply]) -> dict[str, float]:
         """Return the peak memory of the rank with the fullest GPU, or nothing on CPUs."""
         if self.device != "cuda":
             return {}
-        share, num_bytes = max(self._call_all("peak_memory", limit=self._sync_timeout()))
+        share, num_bytes = max(reply.peak for reply in replies)
         return {"learn/peak_memory_share": share, "learn/peak_memory_bytes": float(num_bytes)}
 
     def _optional_metrics(self, sums: StepSums) -> dict[str, float]:
@@ -312,7 +318,7 @@ class LearnerRanks:
         `send` can then transfer the weights until the next optimizer update changes them. `incarnation` is the run's
         attempt number, which is copied into the result. `of` selects the policy or its moving average.
         """
-        manifest = self._call_all("describe_version", version, incarnation, of, limit=self._sync_timeout())[0]
+        manifest = self._call_all("label_version", version, incarnation, of, limit=self._sync_timeout())[0]
         if of == "policy":
             self._version = version
         return manifest
@@ -329,16 +335,18 @@ class LearnerRanks:
                 transfer's result, or None if the transfer is still running. It raises LearnerError if a rank has died,
                 failed or stopped making progress.
         """
-        refs = [actor.send.remote(sending) for actor in self.actors]
+        import ray
+
+        for_others = ray.put(sending.for_other_ranks())
+        refs = [actor.send.remote(for_others if rank else sending) for rank, actor in enumerate(self.actors)]
+        pending = refs
         limit = RankTimeout(sending.stall_seconds, "deadlines.sync_seconds")
         seen: list[Progress | None] = []
         asked = advanced = time.monotonic()
 
         def wait(seconds: float) -> TransferResult | None:
-            import ray
-
-            nonlocal seen, asked, advanced
-            done, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
+            nonlocal seen, asked, advanced, pending
+            done, pending = ray.wait(pending, num_returns=len(pending), timeout=seconds)
             if pending and not any(map(_error_of, done)):
                 if time.monotonic() - asked >= POLL_SECONDS:
                     if (latest := self.progress()) != seen:
@@ -465,6 +473,7 @@ class LearnerRanks:
         import ray
 
         asked, seen, pending = time.monotonic(), None, list(refs)
+        results: dict[Any, Any] = {}
         deadline = (asked if since is None else since) + limit.seconds
         while pending:
             wait = min(POLL_SECONDS, max(0.0, deadline - time.monotonic()))
@@ -477,8 +486,10 @@ class LearnerRanks:
             paused = time.monotonic() - began - wait
             if paused > PAUSE_SECONDS:  # The whole container was paused, including the ranks.
                 deadline += paused
-            if any(map(_error_of, done)):
-                raise self._failure(refs, phase)
+            try:
+                results.update(zip(done, ray.get(done, timeout=PROBE_SECONDS), strict=True))
+            except (ray.exceptions.RayError, QuorumError):
+                raise self._failure(refs, phase) from None
             if pending and limit.progress is not None and time.monotonic() - asked >= POLL_SECONDS:
                 asked = time.monotonic()
                 if (now := limit.progress()) != seen:
@@ -497,7 +508,7 @@ class LearnerRanks:
                 # Ranks that respond but make no progress on GPUs are usually stuck in a kernel or a collective.
                 is_stuck = self.device == "cuda" and all(answers) and limit.error is RankFailure
                 raise error.of_kind(FailureKind.DEVICE if is_stuck else FailureKind.OTHER)
-        return [ray.get(ref, timeout=PROBE_SECONDS) for ref in refs]
+        return [results[ref] for ref in refs]
 
     def _failure(self, refs: Sequence[Any], phase: str) -> QuorumError:
         """Kill all ranks after a failed call, and return the error that best explains the failure."""
@@ -531,6 +542,11 @@ class LearnerRanks:
         return RankTimeout(seconds, "deadlines.save_seconds", StorageError, progress)
 
 
+def _relay_messages(messages_by_rank: Iterable[Sequence[Message]]) -> None:
+    for rank, messages in enumerate(messages_by_rank):
+        relay(f"learner rank {rank}", messages)
+
+
 def _micro_batch_costs(plan: RankBatchPlan, config: RunConfig) -> list[int]:
     """Return the relative duration of each micro-batch of a step, in the order in which a rank processes them."""
     section = config.learner
@@ -553,16 +569,6 @@ def _error_of(ref: Any) -> Exception | None:
     except (ray.exceptions.RayError, QuorumError) as error:
         return error
     return None
-
-
-def _references(batch: TrainingBatch, orders: RankBatchPlan) -> dict[int, Any]:
-    """Return Ray references to the completions that one rank's plan, `orders`, needs. Keys are indices in `batch`."""
-    import ray
-
-    parts = [part for share in orders.updates for part in (*share.micro_batches, *share.kl_sample.micro_batches)]
-    needed = sorted({row.group for part in parts for row in part})
-    groups = {position: batch.groups[position] for position in needed}
-    return {i: group if isinstance(group, ray.ObjectRef) else ray.put(group) for i, group in groups.items()}
 
 
 def checkpoint_read_timeout(checkpoint: Path) -> float:

@@ -88,7 +88,7 @@ def step_advantages(
         if "reference" in passes:
             sums = _sum_across_ranks(sums, device)
         rewards = table.rewards - kl_weight * sums[0] * table.has_kl[:, None]
-        per_completion = table.advantages(section, rewards)
+        per_completion = table.advantages(section, rewards, {group for group, _ in passes["policy"]})
         tokens = {key: np.full(len(logprobs), per_completion[key]) for key, logprobs in passes["policy"].items()}
         kl_sum = float(sums[1].sum())
     else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -13,7 +14,6 @@ from quorum.types import GroupRequest, RolloutMetadata
 
 from .cost import RequestTiming
 from .engine import NO_VERSION, EngineProbe, SamplerInfo, SamplerSettings
-from .packed_request import packed_request
 
 
 class SamplerState(StrEnum):
@@ -211,14 +211,18 @@ class SamplerHandle:
         if self.state is SamplerState.SUSPECT:
             self.enter(SamplerState.READY)
 
-    def generate(self, request: GroupRequest) -> tuple[Any, Any]:
-        """Send a generation request to the sampler without waiting.
+    def start_groups(self, requests: Mapping[int, GroupRequest | bytes]) -> None:
+        """Have the sampler start several packed requests. Call `generate` for each one afterwards, with its call ID."""
+        self.actor.start_groups.remote(requests)
+
+    def generate(self, request: GroupRequest | bytes, call_id: int | None) -> tuple[Any, Any]:
+        """Send a packed generation request to the sampler without waiting.
 
         Return two Ray object references: one to the pickled `RolloutMetadata`, and one to the completions.
         """
         if self._generate is None:  # Building the options takes as long as sending a call.
             self._generate = self.actor.generate.options(num_returns=2, enable_task_events=False)
-        receipt_ref, group_ref = self._generate.remote(packed_request(request))
+        receipt_ref, group_ref = self._generate.remote(request, call_id)
         return receipt_ref, group_ref
 
     def add(self, number: int, work: Work) -> None:

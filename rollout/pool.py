@@ -18,8 +18,9 @@ import math
 import pickle
 import time
 from bisect import insort
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count, pairwise
 from typing import Any, Literal
 
@@ -35,12 +36,13 @@ from quorum.errors import (
     translate,
 )
 from quorum.types import GroupRequest, RolloutMetadata
+from quorum.utils.inbox import Inbox
 
 from .cache_monitor import CacheMonitor
 from .cost import spread_parts
 from .engine import NO_VERSION
 from .handle import ALIVE, MEAN_WEIGHT, SamplerHandle, SamplerState, Work, mean_length
-from .inbox import Inbox
+from .packed_request import packed_request
 from .supervisor import POLL_SECONDS, Placements, SamplerSupervisor
 
 _LOG = logging.getLogger(__name__)
@@ -455,6 +457,7 @@ class SamplerPool:
         with_room = [one for one in self.samplers if one.num_completions < self._most]
         free = sorted((one.load, one.slot, one) for one in with_room if one.state is SamplerState.READY)
         passed_over = []
+        assigned: dict[SamplerHandle, list[int]] = {}
         while self._backlog:
             work = self._backlog.first()
             if (whole := work.whole) is not None and whole.is_given_up:
@@ -464,7 +467,9 @@ class SamplerPool:
                 for part in parts_of(self._backlog.pop(), num_parts):
                     self._backlog.put(part)
             elif (sampler := self._take_free_sampler(work, free)) is not None:
-                self._start(self._backlog.pop(), sampler)
+                call_id = next(self._num_calls)
+                sampler.add(call_id, self._backlog.pop())
+                assigned.setdefault(sampler, []).append(call_id)
                 insort(free, (sampler.load, sampler.slot, sampler))
             elif work.refused_by:  # The sampler that rejected this group may have capacity for later ones.
                 passed_over.append(self._backlog.pop())
@@ -472,6 +477,7 @@ class SamplerPool:
                 break
         for work in passed_over:
             self._backlog.put(work)
+        self._send(assigned)
 
     def _take_free_sampler(self, work: Work, free: list[tuple[float, int, SamplerHandle]]) -> SamplerHandle | None:
         """Choose the least loaded sampler with capacity for the request `work`, or return None if there is none.
@@ -515,11 +521,21 @@ class SamplerPool:
         )
         return min(num_idle // len(self._backlog), work.num_completions)
 
-    def _start(self, work: Work, sampler: SamplerHandle) -> None:
-        number = next(self._num_calls)
-        sampler.add(number, work)
-        receipt_ref, work.group_ref = sampler.generate(work.request)
-        self._inbox.expect(receipt_ref, lambda receipt, error: self._returned(number, sampler, receipt, error))
+    def _send(self, assigned: Mapping[SamplerHandle, Sequence[int]]) -> None:
+        """Send each sampler its new requests, which `assigned` lists by call ID.
+
+        One call starts all of a sampler's requests. The calls for their results follow once every sampler is busy.
+        """
+        packed: dict[SamplerHandle, dict[int, GroupRequest | bytes]] = {}
+        for sampler, call_ids in assigned.items():
+            packed[sampler] = {call_id: packed_request(sampler.calls[call_id].request) for call_id in call_ids}
+            if len(call_ids) > 1:
+                sampler.start_groups(packed[sampler])
+        for sampler, requests in packed.items():
+            for call_id, request in requests.items():
+                started_as = call_id if len(requests) > 1 else None
+                receipt_ref, sampler.calls[call_id].group_ref = sampler.generate(request, started_as)
+                self._inbox.expect(receipt_ref, partial(self._returned, call_id, sampler))
 
     def _returned(self, number: int, sampler: SamplerHandle, packed: bytes | None, error: BaseException | None) -> None:
         if number not in sampler.calls:

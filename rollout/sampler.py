@@ -13,7 +13,7 @@ import pickle
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -76,6 +76,7 @@ class Sampler:
         self._settings, self._name = settings, f"sampler {settings.sampler_id}"
         self._version = settings.initial_version
         self._num_groups = 0
+        self._started: dict[int, Awaitable[tuple[bytes, RolloutGroup]]] = {}
         self._reported_use = CacheUse()
         self._updated = asyncio.Event()
         self._updated.set()
@@ -141,7 +142,19 @@ class Sampler:
         self._has_messages.clear()
         return [] if self._log is None else self._log.take()
 
-    async def generate(self, request: GroupRequest | bytes) -> tuple[bytes, RolloutGroup]:
+    async def start_groups(self, requests: Mapping[int, GroupRequest | bytes]) -> None:
+        """Start several requests at once. Each one's result is fetched with `generate`, under the same call ID."""
+        for call_id, request in requests.items():
+            self._start_once(request, call_id)
+
+    def _start_once(self, request: GroupRequest | bytes, call_id: int) -> Awaitable[tuple[bytes, RolloutGroup]]:
+        """Return the task of a request that arrives twice. Ray may deliver either of its two calls first."""
+        if call_id in self._started:
+            return self._started.pop(call_id)
+        self._started[call_id] = asyncio.ensure_future(self.generate(request))
+        return self._started[call_id]
+
+    async def generate(self, request: GroupRequest | bytes, call_id: int | None = None) -> tuple[bytes, RolloutGroup]:
         """Generate a group (the completions of one prompt), or only those completions that the request selects.
 
         Call this through Ray with `num_returns=2`, so that the driver can fetch the metadata without the tokens.
@@ -151,6 +164,7 @@ class Sampler:
 
         Args:
             request: the request, either as an object or serialized by `packed_request`.
+            call_id: the request's ID in `start_groups`, if it was sent there too.
 
         Returns:
             The pickled `RolloutMetadata` and the group. Pickling here saves the driver time when there are many
@@ -161,6 +175,8 @@ class Sampler:
             EngineDied: the engine process has exited.
             RolloutError: the engine rejected the request, or the group was abandoned.
         """
+        if call_id is not None:
+            return await self._start_once(request, call_id)
         whole = unpacked_request(request)
         abandonments, required = self._num_abandonments, whole.required_version
         self._num_groups += 1

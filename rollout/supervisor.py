@@ -34,12 +34,12 @@ from quorum.errors import (
     translate,
     was_killed,
 )
+from quorum.utils.inbox import Inbox
 from quorum.utils.worker_log import LOG_ONLY, Message, relay
 
 from . import watchdog
 from .engine import NO_VERSION, SamplerInfo, SamplerSettings
 from .handle import ALIVE, SamplerHandle, SamplerState
-from .inbox import Inbox
 from .sampler import Sampler
 
 _LOG = logging.getLogger(__name__)

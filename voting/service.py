@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -28,6 +29,7 @@ from quorum.errors import (
     was_killed,
 )
 from quorum.types import GroupScores, PromptData, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
+from quorum.utils.inbox import Inbox
 
 from .phases import Phases
 from .rewards.reward_output import TallyWithOutput, attach_output, log_output
@@ -230,6 +232,7 @@ class VotingService:
         self._options, self._namespace = dict(actor_options or {}), namespace
         self._replicas: list[Replica] = []
         self._waiting: deque[VoteFuture] = deque()
+        self._inbox = Inbox()
         self._numbers = count()
         self._failed_starts = 0
         self._waiting_since: float | None = None
@@ -300,17 +303,9 @@ class VotingService:
                 while no actor is ready.
             ConfigError: The group's prompt names an unknown extractor.
         """
-        import ray
-
         asked_at = time.monotonic()
         while not ticket.answer.done():
-            refs = [ticket.ref]
-            if ticket.ref is None:
-                refs = [ref for replica in self._replicas for ref in replica.tickets]
-            refs += [replica.ping for replica in self._replicas if not replica.pids]
-            if refs:
-                ray.wait(refs, num_returns=1, timeout=_POLL_SECONDS)
-            self.poll()
+            self.poll(_POLL_SECONDS)
             # If no replica is ready, a replacement is starting, so the startup timeout applies.
             name = "vote_seconds" if self.num_replicas else "start_seconds"
             limit = getattr(self._deadlines, name)
@@ -327,12 +322,15 @@ class VotingService:
                 )
         return ticket.answer.result(timeout=0)
 
-    def poll(self) -> None:
-        """Collect results, replace dead replicas, dispatch queued requests and autoscale, all without blocking."""
-        if not self._replicas:
-            raise VotingError("The voting service has been stopped. Start a new one before voting.")
-        for replica in list(self._replicas):
-            self._collect_results(replica)
+    def poll(self, seconds: float = 0.0) -> None:
+        """Collect results, replace dead replicas, dispatch queued requests and autoscale.
+
+        The call waits up to `seconds` for the first result.
+        """
+        self._require_running()
+        self._inbox.process_replies(seconds)
+        for replica in [one for one in self._replicas if not one.pids]:
+            self._check_startup(replica)
         self._dispatch()
         self._scale()
 
@@ -370,9 +368,14 @@ class VotingService:
 
     # ---- Requests
 
+    def _require_running(self) -> None:
+        if not self._replicas:
+            raise VotingError("The voting service has been stopped. Start a new one before voting.")
+
     def _enqueue(self, ticket: VoteFuture) -> VoteFuture:
+        self._require_running()
         self._waiting.append(ticket)
-        self.poll()
+        self._dispatch()
         return ticket
 
     def _least_busy(self) -> Replica | None:
@@ -389,27 +392,23 @@ class VotingService:
             ticket.sent_at = time.monotonic()
             ticket.replicas.append(replica.name)
             replica.tickets[ticket.ref] = ticket
+            self._inbox.expect(ticket.ref, partial(self._on_result, replica, ticket.ref))
 
-    def _collect_results(self, replica: Replica) -> None:
+    def _on_result(self, replica: Replica, ref: Any, result: Any, error: BaseException | None) -> None:
         import ray
 
-        if not replica.pids and not self._check_startup(replica):
+        if replica not in self._replicas:  # It has died, and its requests were resubmitted.
             return
-        if not replica.tickets:
+        if isinstance(error, (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError)):
+            self._handle_death(replica, error)
             return
-        ready, _ = ray.wait(list(replica.tickets), num_returns=len(replica.tickets), timeout=0)
-        for ref in ready:
-            ticket = replica.tickets[ref]
-            try:
-                ticket.answer.set_result(log_output(ray.get(ref, timeout=self._deadlines.vote_seconds)))
-            except (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError) as error:
-                self._handle_death(replica, error)
-                return
-            except ray.exceptions.RayError as error:
-                what = f"Voting replica {replica.name} failed while computing {ticket.what}"
-                ticket.answer.set_exception(_translate_ray_error(error, what))
-            del replica.tickets[ref]
-            self._last_answer = replica.idle_since = time.monotonic()
+        ticket = replica.tickets.pop(ref)
+        if error is None:
+            ticket.answer.set_result(log_output(result))
+        else:
+            what = f"Voting replica {replica.name} failed while computing {ticket.what}"
+            ticket.answer.set_exception(_translate_ray_error(error, what))
+        self._last_answer = replica.idle_since = time.monotonic()
 
     # ---- Replicas
 
@@ -417,16 +416,16 @@ class VotingService:
         import ray
 
         name, most = f"voter-{next(self._numbers)}", self.section.service.max_open_groups
-        options = {"num_cpus": 1, "max_restarts": 0, "max_concurrency": 2 * most, **self._options}
-        made = ray.remote(Voter).options(name=name, namespace=self._namespace, **options)
+        options = {"num_cpus": 1, "max_restarts": 0, "max_concurrency": 2 * most, "enable_task_events": False}
+        made = ray.remote(Voter).options(name=name, namespace=self._namespace, **options | self._options)
         actor: Any = made.remote(self.section, self._plugins)
         self._replicas.append(Replica(name, actor, actor.ping.remote()))
 
-    def _check_startup(self, replica: Replica) -> bool:
+    def _check_startup(self, replica: Replica) -> None:
         import ray
 
         if not ray.wait([replica.ping], timeout=0)[0]:
-            return False
+            return
         is_first = not self.num_replicas
         try:
             replica.wait_until_ready(self._deadlines.start_seconds)
@@ -435,11 +434,10 @@ class VotingService:
             if self._failed_starts >= MAX_DEATHS:
                 raise _translate_ray_error(error, f"Voting replica {replica.name} failed to start") from error
             self._handle_death(replica, error)
-            return False
+            return
         self._failed_starts = 0
         if is_first:  # The startup wait is over, so the timeout for results starts now.
             self._last_answer = replica.idle_since
-        return True
 
     def _handle_death(self, replica: Replica, error: Exception) -> None:
         """Replace a dead replica and move its pending requests to the front of the queue."""
@@ -499,6 +497,6 @@ class VotingService:
             ).of_kind(kind)
 
 
-def _translate_ray_error(error: Exception, what: str) -> Exception:
+def _translate_ray_error(error: BaseException, what: str) -> Exception:
     cause = getattr(error, "cause", None)
     return cause if isinstance(cause, QuorumError) else VotingError(f"{what}: {last_line(cause or error)}")

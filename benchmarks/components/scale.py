@@ -63,7 +63,7 @@ class SamplerHost:
 
         `call` is a pickle of the simulated sampler's index and the request.
         """
-        number, packed = pickle.loads(call)
+        number, packed, _ = pickle.loads(call)
         request = unpacked_request(packed)
         began = time.perf_counter()
         group, num_prefilled = await self._engines[number].generate(request, request.required_version)
@@ -71,6 +71,9 @@ class SamplerHost:
         name = self._settings[number].sampler_id
         receipt = RolloutMetadata.of(group, sampler_id=name, num_prefilled_tokens=num_prefilled, seconds=seconds)
         return pickle.dumps(receipt, pickle.HIGHEST_PROTOCOL), group
+
+    async def start_groups(self, call: bytes) -> None:
+        """Do nothing, because each request arrives again in `generate`."""
 
     async def probe(self, call: bytes) -> EngineProbe:
         """Return the progress counters of one simulated sampler. `call` is a pickle that holds the sampler's index."""
@@ -99,6 +102,7 @@ class HostedSampler:
 
     def __init__(self, host: Any, number: int) -> None:
         self.generate = _Method(host.generate, number)
+        self.start_groups = _Method(host.start_groups, number)
         self.probe = _Method(host.probe, number)
         self.check = _Method(host.check, number)
 

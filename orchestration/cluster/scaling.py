@@ -17,9 +17,9 @@ from typing import Any
 from quorum.configs.schema import RolloutSection, RunConfig
 from quorum.errors import ConfigError, ResourceError, first_line
 from quorum.rollout.cost import DecodeCost
-from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import SamplerPool
 from quorum.utils.deadline import run_within
+from quorum.utils.inbox import Inbox
 from quorum.utils.terminal import counted, shell_quote
 
 from ..records.group_log import on_this_node

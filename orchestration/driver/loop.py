@@ -17,6 +17,7 @@ from dataclasses import replace
 from quorum.configs.identity import config_identity_hash
 from quorum.errors import StageError, StoppedByGuard
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
+from quorum.utils.machine import gc_reduced
 from quorum.utils.profiling import profile_folder
 from quorum.utils.terminal import counted
 
@@ -41,6 +42,8 @@ from .run import Run
 from .weight_sync import Weights
 
 _LOG = logging.getLogger(__name__)
+GC_OBJECTS = 100_000
+"""The new objects between two garbage collections. With Python's default, a step of 2,048 groups collects for 1 s."""
 
 
 class TrainingLoop:
@@ -103,7 +106,7 @@ class TrainingLoop:
 
         The first error of any stage propagates to the caller.
         """
-        with self.run.signals.deferred():
+        with self.run.signals.deferred(), gc_reduced(GC_OBJECTS):
             self.run.signals.check()
             self.publish_start()
             self._run_pilot_if_due()
@@ -194,7 +197,8 @@ class TrainingLoop:
         if learner is None:
             return UpdateStats(step=batch.step, version=self.weights.version)
         with self.weights.overwritten():
-            return learner.update(batch, None if self.actors.plan.colocate else self.scheduler.poll_during_update)
+            while_waiting = None if self.actors.plan.colocate else self.scheduler.poll_during_update
+            return learner.update(batch, while_waiting, self.log.select_tokens)
 
     def _sync_weights(self, stats: UpdateStats) -> dict[str, float]:
         """Make the samplers ready to generate with the weights after this step. Return the sync metrics."""

@@ -31,6 +31,7 @@ from quorum.utils.terminal import counted
 from ..cluster.actors import RunActors
 from ..cluster.resources import Teacher
 from ..cluster.scaling import Scaling
+from .reporting.step_metrics import HOST_WAIT
 
 MAX_FAILED_TRANSFERS = 3
 """Number of consecutive failed transfers after which a sampler is replaced."""
@@ -55,8 +56,9 @@ def check_receipt(receipt: WeightReceipt, manifest: WeightManifest, sent: Mappin
             f"sampler {receipt.sampler_id} reports policy version {receipt.version} after the transfer of "
             f"version {manifest.version}, so it did not load the new weights. Resume the run to send them again."
         )
-    names = [meta.name for meta in manifest.tensors] if sent else []
-    different = [name for name in names if receipt.checksums.get(name) != sent[name]]
+    if not sent or receipt.checksums == sent:
+        return
+    different = [meta.name for meta in manifest.tensors if receipt.checksums.get(meta.name) != sent[meta.name]]
     if different:
         raise WeightSyncError(
             f"sampler {receipt.sampler_id} received corrupted weights: the checksums of {len(different)} of "
@@ -111,7 +113,9 @@ class WeightSync:
         """
         started = time.monotonic()
         self.finish_joining()
+        described_at = time.monotonic()
         self._manifest = manifest = self._learner.describe_version(version, self._incarnation, self._of)
+        host_seconds = time.monotonic() - described_at
         self.version = version
         self._num_published += 1
         self._pool.retire_leaving()
@@ -123,6 +127,7 @@ class WeightSync:
         self._pool.supervisor.reset_health_timers()
         values = {
             "sync/seconds": time.monotonic() - started,
+            HOST_WAIT: host_seconds,
             "sync/bytes": float(manifest.num_bytes),
             "sync/num_checked_tensors": float(len(receipts) * len(manifest.tensors) if self._is_verified else 0),
         }

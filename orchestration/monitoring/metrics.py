@@ -144,6 +144,7 @@ time/vote_seconds | seconds | Time spent selecting pseudo-labels and computing r
 time/learn_seconds | seconds | Time spent on advantages and updates, and on scoring completions if the vote needs it
 time/sync_seconds | seconds | Time spent sending the learner's weights to the samplers
 time/wait_seconds | seconds | Remaining time of the step, spent on bookkeeping between phases
+time/host_wait_seconds | seconds | Part of the step in which the learner waited for the driver, the log or voting
 time/evaluation_seconds | seconds | Time spent evaluating since the previous step; not part of the step time
 time/save_seconds | seconds | Time spent waiting for checkpoints since the previous step; not part of the step time
 time/bubble_share | share | Fraction of time that samplers and learner ranks were idle; not logged if they share GPUs

@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.errors import DataError
-from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
+from quorum.types import GroupKey, GroupTokens, Role, RolloutGroup, RolloutMetadata, Tally, TokenSelection
 from quorum.utils.storage import append, cleaning_up, fsync_dir, replacing, storage_errors
 
 from .group_table import (
@@ -38,7 +38,7 @@ from .group_table import (
     with_columns,
 )
 
-MAX_GROUPS_PER_RECORD = 16
+MAX_GROUPS_PER_RECORD = 128
 """The maximum number of rollout groups (one prompt's completions each) that are written to the log together.
 
 Writing several together saves fsync calls and Arrow conversions. A higher limit would gain little.
@@ -188,6 +188,15 @@ class GroupLogWriter:
             seconds=max(receipt.seconds for receipt in receipts),
         )
         return receipt, group
+
+    def select_tokens(
+        self, selections: Sequence[TokenSelection], *groups: RolloutGroup
+    ) -> list[dict[int, GroupTokens]]:
+        """Return the tokens of each learner rank's selection from a step's `groups`, without writing anything."""
+        return [
+            {position: GroupTokens.of(groups[position], indices) for position, indices in selection.items()}
+            for selection in selections
+        ]
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
         """Write the vote counts of several prompts to the log, so that a resumed run need not count the votes again.

@@ -10,7 +10,7 @@ import mmap
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -211,7 +211,9 @@ class Ledger:
 
     def append(self, rows: Sequence[LedgerRow]) -> None:
         """Append a step's rows and fsync. Raises StorageError if the write fails."""
-        append_rows(self._path, ({**asdict(row), "incarnation": self._incarnation} for row in rows))
+        names = LedgerRow.__dataclass_fields__  # `asdict` would copy every value, which is slow.
+        values = ({name: getattr(row, name) for name in names} for row in rows)
+        append_rows(self._path, ({**one, "incarnation": self._incarnation} for one in values))
 
 
 def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> list[GroupKey]:

@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from quorum.errors import StorageError, storage_error
-from quorum.rollout.inbox import Inbox
-from quorum.types import GroupKey, Role, RolloutMetadata, Tally
+from quorum.types import GroupKey, Role, RolloutMetadata, Tally, TokenSelection
+from quorum.utils.inbox import Inbox
 
 from .group_log import MAX_GROUPS_PER_RECORD, GroupLogWriter, on_this_node
 from .group_table import StepRecord
+
+MAX_INLINE_BYTES = 100 * 1024
+"""Ray sends a smaller result to the caller. This is the default of its `max_direct_call_object_size`."""
 
 
 class LoggedGroup(Protocol):
@@ -70,6 +73,13 @@ class WriteAheadLog:
         receipts, groups = zip(*parts, strict=True)
         receipt_ref, group_ref = self.writer.join.options(num_returns=2).remote(receipts, *groups)
         return receipt_ref, group_ref
+
+    def select_tokens(self, selections: Sequence[TokenSelection], refs: Sequence[Any]) -> Sequence[Any]:
+        """Start selecting tokens from the groups `refs`, and return a Ray reference for each of several selections."""
+        selected: Sequence[Any] = self.writer.select_tokens.options(num_returns=len(selections)).remote(
+            selections, *refs
+        )
+        return selected
 
     def close_step(
         self, step: int, branch: int, role: Role, groups: Sequence[LoggedGroup], dropped: Sequence[GroupKey] = ()
@@ -189,7 +199,7 @@ class GroupWriteQueue:
             return
         self._in_flight, self._sent_at = groups, time.monotonic()
         step, refs = groups[0].log_step, [group.ref for group in groups]
-        if self._keeps:
+        if self._keeps and _may_be_lost(refs):
             answer, *refs = self._log.keep_all.options(num_returns=1 + len(refs)).remote(step, *refs)
         else:
             answer = self._log.append_all.remote(step, *refs)
@@ -220,6 +230,14 @@ class GroupWriteQueue:
                 break
             groups.append(self._waiting.popleft())
         return groups
+
+
+def _may_be_lost(refs: Sequence[Any]) -> bool:
+    """Return whether any of the objects could be lost with a node. Ray keeps small results in the driver instead."""
+    from ray.experimental.locations import get_local_object_locations
+
+    sizes = [location["object_size"] for location in get_local_object_locations(list(refs)).values()]
+    return sum(size is not None and 0 < size < MAX_INLINE_BYTES for size in sizes) < len(refs)
 
 
 def is_lost(error: BaseException) -> bool:

@@ -47,17 +47,14 @@ def gc_paused() -> Iterator[None]:
         gc.enable()
 
 
-_RARE_GC_OBJECTS = 500_000
-
-
 @contextmanager
-def gc_reduced() -> Iterator[None]:
-    """Collect garbage rarely within the context, which speeds up large imports.
+def gc_reduced(num_objects: int = 500_000) -> Iterator[None]:
+    """Collect garbage only after every `num_objects` new objects within the context, which speeds up large imports.
 
     Unlike `gc_paused`, this has no lasting effect, so it suits the user's own process.
     """
     usual = gc.get_threshold()
-    gc.set_threshold(_RARE_GC_OBJECTS)
+    gc.set_threshold(num_objects)
     try:
         yield
     finally:

@@ -12,6 +12,7 @@ import random
 import signal
 import threading
 import time
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -20,6 +21,7 @@ import torch
 from quorum.errors import DataError, LearnerError, ResourceError
 from quorum.learner.rank_group import LearnerRanks
 from quorum.learner.sync.transfer import TransferRequest
+from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.sync.messages import WeightUpdate
 from quorum.sync.wire import checksum, raw_bytes
 from tests.support.integration.learner_batches import batches
@@ -82,6 +84,20 @@ def test_ranks_train_send_save_and_export(ray, learner, samplers, tmp_path):
     learner.finish_save(learner.save(str(tmp_path), {"step": 1}))
     learner.export(str(tmp_path / "model"))
     check_export(tmp_path / "model", checksums)
+
+
+def test_selected_tokens_give_the_same_update_as_whole_groups(ray, config, tmp_path, monkeypatch):
+    monkeypatch.setattr("quorum.learner.handoff.MAX_RANKS_PER_GROUP", 0)
+    log = WriteAheadLog.start(tmp_path, 0, 60)
+    selecting, checksums = Mock(wraps=log.select_tokens), []
+    for select_tokens in (None, selecting):
+        learner = LearnerRanks.start(config, device="cpu", actor_options=[{"num_cpus": 0}] * 2)
+        assert learner.update(batches(1)[0], None, select_tokens).grad_norm > 0
+        learner.describe_version(1, 0)
+        checksums.append(learner.checksums(1))
+        learner.stop()
+    log.close()
+    assert selecting.call_count == 1 and checksums[0] == checksums[1]
 
 
 def check_export(directory, checksums):

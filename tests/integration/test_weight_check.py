@@ -2,16 +2,18 @@
 
 import os
 import re
+import time
 
 import pytest
 
+from quorum import read_metrics
 from quorum.benchmarks.gpu.random_start import sync_to_random_sampler
 from quorum.benchmarks.gpu.stages import STAGES, is_met
 from quorum.benchmarks.models import save_tokenizer, write_prompts
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.jsonl import read_ledger
 from tests.support.families import save_family
-from tests.support.integration.run_helpers import ROOT, quorum
+from tests.support.integration.run_helpers import ROOT, finish, quorum, start, wait_for_ledger
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1500)]
 
@@ -68,6 +70,23 @@ def test_a_healthy_run_stays_far_below_the_limit(name, tmp_path):
     checks = checks_of(run)
     assert list(checks) == [0, 5, 6]
     assert all(difference < limit / 3 for difference, limit, _ in checks.values()), checks
+
+
+def test_a_sampler_that_joins_passes_the_check(tmp_path):
+    run, began = tmp_path / "run", time.monotonic()
+    process = start("train", "guessing", *SMALL, f"run.dir={run}", "run.num_steps=1000", "rollout.prompts_per_step=8")
+    try:
+        wait_for_ledger(run, 8, 600)
+        assert quorum("scale", str(run), "--samplers", "2").code == 0
+        while read_metrics(run).to_pylist()[-1]["rollout/num_samplers"] < 2:
+            assert process.poll() is None
+            time.sleep(1)
+        wait_for_ledger(run, len(read_ledger(run)) + 6 * 8, 600)
+    finally:
+        process.terminate()
+        done = finish(process, began)
+    assert "stopped by SIGTERM" in done.output and "could not score" not in (run / "run.log").read_text()
+    assert all(difference < limit / 3 for difference, limit, _ in checks_of(run).values())
 
 
 def test_a_mixture_of_experts_in_bfloat16_stays_far_below_the_limit(tmp_path):

@@ -165,6 +165,7 @@ def in_process_ray(substitutes: dict[type, type]) -> Iterator[list[Actor]]:
     with ExitStack() as stack:
         stack.enter_context(mock.patch.multiple(ray, **replaced))
         stack.enter_context(mock.patch.object(ray.util, "list_named_actors", list))
+        stack.enter_context(mock.patch("ray.experimental.locations.get_local_object_locations", lambda refs: {}))
         try:
             yield actors
         finally:

@@ -64,6 +64,7 @@ class Batches:
         most `voting.batch.max_rounds` rounds.
         """
         pool, vote = self._run.actors.pool, StepVote()
+        self.rollout.host_seconds = 0.0
         if pool is not None:
             pool.take_idle_share()  # Reset the counter, so that time between steps is not included.
             pool.cache.take_metrics()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
@@ -69,7 +70,9 @@ class PromptScheduler:
         """
         if self._failure is not None:
             raise self._failure
+        began = time.monotonic()
         self.admit(step)
+        self.rollout.host_seconds += time.monotonic() - began
         self.rollout.wait(lambda: self.buffer.pending_groups(count, step))
         groups = self.buffer.take(count, step, self.weights.version)
         for group in groups:

@@ -15,9 +15,9 @@ from typing import Any
 from quorum.configs.schema import RunConfig
 from quorum.data.ground_truth.references import Dispenser
 from quorum.errors import QuorumError, StageError, join_names, storage_error
-from quorum.rollout.inbox import Inbox
 from quorum.rollout.pool import FinishedGroup
 from quorum.types import EndState, GroupKey, GroupRequest, Prompt, Role, SamplingSettings, Tally, group_seed
+from quorum.utils.inbox import Inbox
 
 from ...cluster.actors import RunActors
 from ...monitoring.trace import Tracer
@@ -87,6 +87,8 @@ class RolloutManager:
         )
         self._last_stall_log = time.monotonic()
         self._scoring_seconds = 0.0
+        self.host_seconds = 0.0
+        """The time that a step has spent on dispatch, and on saving groups after their generation had ended."""
         # Whether to generate a group again if its node fails before the group is written to the log.
         self._retries_lost_groups = True
 
@@ -183,9 +185,11 @@ class RolloutManager:
         requests = [request for key in missing if (request := self.groups[key].request) is not None]
         with GenerationTask(requests, self._actors.pools) as task:
             while missing:
+                began, is_generating = time.monotonic(), any(pool.num_unfinished for pool in self._actors.pools)
                 self.poll(POLL_SECONDS)
                 self._check_signals()
                 missing, now = list_pending(), time.monotonic()
+                self.host_seconds += 0.0 if is_generating else now - began
                 if now - task.refreshed_at >= COUNT_SECONDS:
                     task.refresh(set(missing))
                 if missing and now - max(task.last_token_at, self._last_stall_log) > STALL_SECONDS:

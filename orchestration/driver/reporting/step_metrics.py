@@ -12,6 +12,8 @@ from quorum.types import RolloutMetadata, UpdateStats
 from ...monitoring.trace import Span
 from ...records.group_log import RECOVERED
 
+HOST_WAIT = "time/host_wait_seconds"
+
 
 class StepClock:
     """Measures the wall time of each phase of a step, and of the work between steps."""

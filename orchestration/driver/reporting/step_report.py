@@ -28,7 +28,7 @@ from ..groups.votes import StepVote
 from ..guard_actions import GuardActions
 from ..run import Run
 from . import utilization
-from .step_metrics import StepClock, count_completions, learn_metrics, rollout_metrics, tokens_per_second
+from .step_metrics import HOST_WAIT, StepClock, count_completions, learn_metrics, rollout_metrics, tokens_per_second
 
 _LOG = logging.getLogger(__name__)
 
@@ -120,6 +120,9 @@ class StepReporter:
         needed = peak and peak * utilization.trained_tokens(self._config, vote.receipts)
         values |= utilization.utilization_metrics(self._run.actors.plan, values, needed) | synced
         values |= utilization.device_throughput(self._run.actors.plan, values, generating)
+        between_phases = times["time/vote_seconds"] + times["time/wait_seconds"]
+        in_phases = self._rollout.host_seconds + stats.host_seconds + synced.get(HOST_WAIT, 0.0)
+        values[HOST_WAIT] = between_phases + in_phases
         self.alarms.move_limit(GAP, self.gaps.update(values.get(GAP)))
         sentences = self.alarms.check(values, failure_examples(drawn))
         values["vote/num_alarms"] = float(len(sentences))

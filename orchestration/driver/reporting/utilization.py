@@ -155,8 +155,10 @@ def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float
     so each of its tokens counts as one third of a token, or one half with LoRA.
     """
     table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
-    rows, has_gradient = table.rows(table.trained_groups()), table.has_gradient(config.learner)
+    has_gradient = table.has_gradient(config.learner)
     if config.learner.skip.enabled:
-        rows = table.merge_copies(row for row in rows if has_gradient[row.key])
+        rows = table.rows(table.trained_groups(), has_gradient, merges_copies=True)
+        return float(sum(row.num_tokens for row in rows))
+    tokens = np.array(table.prompt_tokens)[:, None] + table.num_tokens + table.observation_tokens
     shares = np.where(has_gradient, 1.0, FORWARD_FLOPS / training_flops(config))
-    return float(sum(shares[row.key] * row.num_tokens for row in rows))
+    return float((shares * tokens)[table.is_trained].sum())

@@ -157,7 +157,8 @@ class Actor:
         self.calls: list[tuple[str, Future[Any]]] = []
 
     def __getattr__(self, method: str) -> Any:
-        return SimpleNamespace(remote=lambda *arguments: self._submit(method, arguments))
+        handle = SimpleNamespace(remote=lambda *arguments: self._submit(method, arguments), options=lambda **_: handle)
+        return handle
 
     def kill(self) -> None:
         self.state = "dead"
@@ -206,8 +207,9 @@ class Ranks:
 
     def send(self, sending: TransferRequest) -> Callable[[float], TransferResult | None]:
         began = time.monotonic()
-        parts = zip(self.threads, self.connections, self.weights, strict=True)
-        calls = [thread.submit(connection.send, sending, weights) for thread, connection, weights in parts]
+        requests = [sending.for_other_ranks() if rank else sending for rank in range(NUM_RANKS)]
+        parts = zip(self.threads, self.connections, requests, self.weights, strict=True)
+        calls = [thread.submit(connection.send, request, weights) for thread, connection, request, weights in parts]
 
         def wait(seconds: float) -> TransferResult | None:
             done, pending = futures.wait(calls, seconds, futures.FIRST_EXCEPTION)
@@ -269,6 +271,7 @@ class Rig:
         self._loop_thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._loop_thread.start()
         monkeypatch.setattr(ray, "wait", _wait_for_one)
+        monkeypatch.setattr(ray, "put", lambda value: value)
         monkeypatch.setattr(ray, "get", lambda future, timeout: future.result(timeout))
         for name in ("barrier", "all_gather_object", "broadcast_object_list"):
             monkeypatch.setattr(torch.distributed, name, getattr(self.ranks, name))

@@ -161,6 +161,13 @@ def test_asynchronous_learner_that_waits_is_limited_by_rollout(
     assert find_bottleneck(point(**phases), is_async=is_async) == wanted
 
 
+def test_the_host_is_the_bottleneck_if_it_takes_a_quarter_of_the_step() -> None:
+    usual = point(rollout=8.0, learn=12.0)
+    assert summary([replace(usual, host_wait_seconds=2.0)])["bottleneck"] == "learn"
+    figures = summary([replace(usual, host_wait_seconds=7.0)])
+    assert figures["bottleneck"] == "host" and "waits 7" in format_summary(figures)
+
+
 @pytest.mark.parametrize("phase", PHASES)
 @pytest.mark.parametrize(("device", "is_colocated"), [("cpu", False), ("cuda", False), ("cuda", True)])
 def test_advice_for_every_bottleneck_names_existing_settings(phase: str, device: str, is_colocated: bool) -> None:

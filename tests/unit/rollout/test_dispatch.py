@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -47,6 +48,7 @@ class Player:
     def __init__(self) -> None:
         self.generate, self.abandon = self, self
         self.answers: list[Future[Any]] = []
+        self.start_groups = Mock()
 
     def options(self, **_: Any) -> Player:
         return self
@@ -112,6 +114,14 @@ def test_longest_first_uses_previous_lengths_within_a_step() -> None:
     for group_id, version, prompt in ((1, 3, "short"), (2, 3, "unknown"), (3, 3, "long"), (4, 4, "long")):
         backlog.add(make_request(group_id, version=version, prompt=prompt))
     assert order_of(backlog) == [3, 2, 1, 4]
+
+
+def test_one_call_starts_all_of_a_sampler_s_groups() -> None:
+    pool = make_pool(2)
+    pool.submit(*map(make_request, range(6)))
+    for sampler in pool.samplers:
+        [call] = sampler.actor.start_groups.remote.call_args_list
+        assert list(call.args[0]) == list(sampler.calls) and len(sampler.calls) == 3
 
 
 def test_the_least_loaded_sampler_with_room_gets_the_next_group() -> None:

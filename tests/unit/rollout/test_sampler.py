@@ -51,6 +51,17 @@ def on_sampler(**settings: Any) -> Callable[[Callable[[Sampler], Coroutine[Any, 
     return made
 
 
+@on_sampler()
+async def test_a_request_runs_once_whichever_of_its_two_calls_arrives_first(sampler: Sampler) -> None:
+    requests = {7: make_request(1), 8: make_request(2)}
+    groups = [(await sampler.generate(requests[7], 7))[1]]
+    await sampler.start_groups(requests)
+    groups.append((await sampler.generate(requests[8], 8))[1])
+    assert [group.group_id for group in groups] == [1, 2] and not sampler._started
+    tokens = sum(len(one.token_ids) for group in groups for one in group.completions)
+    assert (await sampler.probe()).tokens_generated == tokens
+
+
 def test_metadata_matches_the_group() -> None:
     async def run() -> None:
         sampler = Sampler(fake_sampler())

@@ -15,7 +15,6 @@ from quorum.configs.schema import DeadlineSection, RolloutSection
 from quorum.errors import KILLED_FOR_MEMORY, EngineDied, RolloutError, reason, translate
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.handle import SamplerHandle, SamplerState, Work
-from quorum.rollout.inbox import Inbox
 from quorum.rollout.supervisor import (
     HOUR_SECONDS,
     MAX_FAILED_STARTS,
@@ -24,6 +23,7 @@ from quorum.rollout.supervisor import (
     SamplerSupervisor,
     choose_to_remove,
 )
+from quorum.utils.inbox import Inbox
 from tests.support.rollouts import ListedPlacements, fake_sampler, make_request
 
 

@@ -13,8 +13,8 @@ import pytest
 from quorum.orchestration.driver.groups.group_state import Group
 from quorum.orchestration.records.group_log import MAX_GROUPS_PER_RECORD
 from quorum.orchestration.records.log_client import GroupWriteQueue, RecoveredGroups
-from quorum.rollout.inbox import Inbox
 from quorum.types import GroupKey, Role
+from quorum.utils.inbox import Inbox
 
 exceptions = pytest.importorskip("ray.exceptions")
 
@@ -95,8 +95,8 @@ def test_record_is_limited_to_one_step_one_role_and_a_maximum_size() -> None:
     desk = RecordingWriteQueue()
     desk.add(0)
     desk.add(*range(1, MAX_GROUPS_PER_RECORD + 3))
-    desk.add(90, step=1)
-    desk.add(91, step=1, role=Role.TEACHER)
+    desk.add(900, step=1)
+    desk.add(901, step=1, role=Role.TEACHER)
     for _ in range(5):
         desk.answer()
     sizes = [(step, len(groups)) for step, groups in desk.writer.records]
@@ -104,13 +104,17 @@ def test_record_is_limited_to_one_step_one_role_and_a_maximum_size() -> None:
     assert not len(desk.lane) and len(desk.told) == MAX_GROUPS_PER_RECORD + 5
 
 
-def test_groups_refer_to_the_writer_copies_when_keeps_is_set() -> None:
+def test_only_groups_in_the_object_store_refer_to_the_writer_copies(monkeypatch) -> None:
+    def locations(refs):
+        return {ref: {"object_size": 1000 if ref == 1 else 1_000_000} for ref in refs}
+
+    monkeypatch.setattr("ray.experimental.locations.get_local_object_locations", locations)
     desk = RecordingWriteQueue(keeps=True)
     desk.add(1, 2, 3)
     desk.answer()
     assert desk.writer.num_returns == 3
     desk.answer()
-    assert desk.told == {1: "kept 1", 2: "kept 2", 3: "kept 3"}
+    assert desk.told == {1: 1, 2: "kept 2", 3: "kept 3"}
 
 
 def test_lost_group_does_not_fail_the_rest_of_its_batch() -> None:

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorum.rollout import inbox as module
-from quorum.rollout.inbox import Inbox
+from quorum.utils import inbox as module
+from quorum.utils.inbox import Inbox
 
 
 @pytest.mark.parametrize(("number", "at_once"), [(300, ["first", "second"]), (3, ["first"])])
