@@ -56,7 +56,8 @@ class Run:
         """Predict the figures that were published for this run."""
         step = replace(self.planner, fitted=fitted).step(self.config)
         peak = learner_memory(self.config, self.planner.shape, on_gpu=True).peak("device") / GIB
-        values = step.seconds, step.rollout_seconds, step.learn_seconds, step.sync_seconds, peak
+        gpu_seconds = step.seconds - step.host_seconds  # The wait for the host was measured for Quorum alone.
+        values = gpu_seconds, step.rollout_seconds, step.learn_seconds, step.sync_seconds, peak
         return {name: value for name, value in zip(FIGURES, values, strict=True) if self.row[name]}
 
 

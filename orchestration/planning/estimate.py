@@ -66,6 +66,12 @@ FP8_SPEEDUP = 2.0
 """The assumed best-case speedup of weight reads and matrix products in FP8. It does not apply to the KV cache."""
 HOST_TOKEN_SECONDS = 16e-6
 """The measured time that a sampler's Python thread spends on each generated token. More GPUs do not divide it."""
+SCHEDULER_TOKEN_SECONDS = 24e-6
+"""The measured time that vLLM's scheduler spends on each token. It overlaps with a pass, but caps the rate."""
+HOST_GROUP_SECONDS = 1.7e-3
+"""The time per prompt for which the GPUs wait for the host, from `scripts.benchmarks.host_wait`."""
+HOST_CALL_SECONDS = 0.3e-3
+"""The time of one call from rank 0 to a colocated sampler, in the same benchmark. Each bucket of weights needs one."""
 ALL_REDUCE_SECONDS = 15e-6
 """The assumed latency of one all-reduce. A tensor-parallel decode pass needs two for each layer."""
 TENSOR_SECONDS = 0.7e-3
@@ -175,9 +181,11 @@ def estimate_rates(
     sending = all_reduces * 2 * (1 - 1 / workers) * width * shape.hidden / device.link
     gathering = (1 - 1 / workers) * FLOAT * shape.vocabulary / device.link  # Each worker receives all logits.
     latency = shape.layers * fitted.layer_seconds + all_reduces * ALL_REDUCE_SECONDS
+    pass_seconds = width * shape.num_parameters / workers / speedup / bandwidth + latency
+    scheduling = SCHEDULER_TOKEN_SECONDS - pass_seconds / running
     cost = DecodeCost(
-        pass_seconds=width * shape.num_parameters / workers / speedup / bandwidth + latency,
-        token_seconds=max(reading + computing + sending + gathering, HOST_TOKEN_SECONDS),
+        pass_seconds=pass_seconds,
+        token_seconds=max(reading + computing + sending + gathering, HOST_TOKEN_SECONDS, scheduling),
         prefill_seconds=prompt * (computing + sending),
         max_running=max(1, sampler.concurrent_mean),
     )
@@ -222,6 +230,15 @@ def sync_seconds(config: RunConfig, shape: ModelShape, hardware: Hardware, fitte
     moving = sent / hardware.link_between(num_gpus(config)) + whole / fitted.load_bandwidth
     offloading = 2 * offloaded_bytes(config, shape, hardware.gpu_bytes) / device.host_link
     return moving + PUBLISH_SECONDS + TENSOR_SECONDS * shape.num_published + offloading
+
+
+def host_seconds(config: RunConfig, shape: ModelShape) -> float:
+    """Estimate how long the GPUs wait in each step for the driver, the log, voting and the calls of the weight sync."""
+    width = FLOAT if config.rollout.dtype == "float32" else HALF
+    sends_buckets = config.cluster.colocate and config.sync.lora == "merged"
+    num_buckets = math.ceil(width * shape.num_parameters / (config.sync.bucket_mib << 20)) if sends_buckets else 0
+    num_calls = num_buckets * config.rollout.num_started
+    return HOST_GROUP_SECONDS * config.rollout.prompts_per_step + HOST_CALL_SECONDS * num_calls
 
 
 # ---- Measured rates
@@ -319,13 +336,15 @@ class Step:
     overlaps: bool
     """Whether training is asynchronous, so that the samplers generate while the learner trains."""
     seconds: float
-    """The time of one step, including the weight sync."""
+    """The time of one step, including the weight sync and the wait for the host."""
+    host_seconds: float = 0.0
 
     @property
     def limited_by(self) -> str:
         """The slower side of a step: "samplers" (generation) or "learner" (training)."""
         if self.overlaps:
-            return "samplers" if self.seconds - self.sync_seconds > (1 + MIN_GAIN) * self.learn_seconds else "learner"
+            working = self.seconds - self.sync_seconds - self.host_seconds
+            return "samplers" if working > (1 + MIN_GAIN) * self.learn_seconds else "learner"
         return "samplers" if self.rollout_seconds >= self.learn_seconds else "learner"
 
 
@@ -386,7 +405,11 @@ class Planner:
 
     def step(self, config: RunConfig) -> Step:
         """Estimate the duration of one training step, with the numbers of samplers and ranks that `config` sets."""
-        return expected_step(config, self.rates(config), sync_seconds(config, self.shape, self.hardware, self.fitted))
+        step = expected_step(config, self.rates(config), sync_seconds(config, self.shape, self.hardware, self.fitted))
+        if self.given is not None:  # Measured rates include most of the host's time.
+            return step
+        waiting = host_seconds(config, self.shape)
+        return replace(step, seconds=step.seconds + waiting, host_seconds=waiting)
 
     def best_split(self, config: RunConfig) -> Step | None:
         """Find the numbers of samplers and learner ranks that give the shortest step and fit in memory.

@@ -109,6 +109,8 @@ def _steps(plan: Estimate) -> Iterator[str]:
     parts = "".join(part.rjust(10) for part in ("rollout", "learn", "sync", "step"))
     yield f"  {'':<11}{'samplers':>11}{'ranks':>7}{'GPUs':>6}{parts}  GPU-h"
     yield _step_line(plan, "configured", plan.configured)
+    if plan.configured.host_seconds >= 0.1:
+        yield f"  the step includes {_number(plan.configured.host_seconds)} s in which the GPUs wait for the host"
     yield f"  {plan.prompts_per_hour(plan.configured):,.0f} prompts per hour (simulated)"
     if likely := plan.seconds_range(plan.configured):
         yield f"  expect {_number(likely[0])} to {_number(likely[1])} s per step, judging by other trainers' runs"

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from statistics import linear_regression
 from typing import NamedTuple
@@ -118,6 +119,8 @@ def _row(name: str, gpus: int, cost: DriverCost) -> str:
     step = Planner(shape, hardware, mean_tokens=MEAN_COMPLETION).best_split(study_config(MODELS[name], gpus))
     if step is None:
         return f"| {name} | {gpus:,} | does not fit | | | | | | |"
+    # The study compares each resource with the GPUs' own time.
+    step = replace(step, seconds=step.seconds - step.host_seconds)
     groups = GROUPS_PER_GPU * gpus
     shares = [
         (seconds / step.seconds, what) for what, seconds in _resources(shape, cost, groups, step.num_samplers, gpus)

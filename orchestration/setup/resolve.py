@@ -20,6 +20,7 @@ from ..records.layout_record import LayoutRecord
 from .choosers.draft import Draft
 from .choosers.evaluation_schedule import choose_evaluation
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
+from .choosers.host import choose_kl_sample_limit, choose_sync_buckets, choose_voting_workers
 from .choosers.memory import (
     choose_checkpointing,
     choose_cpu_cache,
@@ -66,6 +67,9 @@ CHOOSERS = (
     (choose_thinking_limit, AUTO),
     (choose_fastest_layout, AUTO),
     (choose_upper_limit, AUTO),
+    (choose_voting_workers, AUTO),
+    (choose_sync_buckets, AUTO),
+    (choose_kl_sample_limit, AUTO),
 )
 """The choosers of a new run, each with the values of `run.auto` to which it applies. Each sees the earlier choices."""
 RESUME_CHOOSERS = ((choose_checkpointing, NOT_AUTO),)
@@ -76,6 +80,8 @@ RESIZE_CHOOSERS = (
     (choose_checkpointing, NOT_AUTO),
     (choose_memory_settings, AUTO),
     (choose_fastest_layout, AUTO),
+    (choose_voting_workers, AUTO),
+    (choose_sync_buckets, AUTO),
 )
 """The choosers of a resume on other GPUs."""
 

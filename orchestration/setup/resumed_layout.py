@@ -22,11 +22,13 @@ from ..records.layout_record import LayoutRecord, read_layout
 from ..records.run_config import setting_changes, stored_config
 from ..records.run_dir import read_info
 from .choosers.draft import Draft
+from .choosers.host import BUCKET, VOTING_WORKERS
 from .machine import Machine
 
 MICRO_BATCH = "learner.max_tokens_per_micro_batch"
 _PLACEMENT = frozenset({*LAYOUT_SETTINGS, *COUNT_SETTINGS})
-_RESIZABLE = _PLACEMENT | {"learner.zero_stage", "learner.gradient_checkpointing", "learner.offload", MICRO_BATCH}
+_MEMORY = {"learner.zero_stage", "learner.gradient_checkpointing", "learner.offload", MICRO_BATCH}
+_RESIZABLE = _PLACEMENT | _MEMORY | {VOTING_WORKERS, BUCKET}
 """The settings that follow from the GPUs, and that change the training only by rounding."""
 
 

@@ -1,0 +1,35 @@
+"""Tests that `auto` sizes the voting service from the batch and the free CPUs."""
+
+import pytest
+
+from quorum.orchestration.setup.resolve import resolve
+from tests.support.machines import gpus_of, inputs_for, use_cluster, use_machine
+
+MODEL = "Qwen/Qwen2.5-Math-1.5B"
+H100 = ("NVIDIA H100", 81559)
+
+
+def resolved(folder, *overrides):
+    run = resolve("auto", [*inputs_for(folder, MODEL), "rollout.max_completion_tokens=512", *overrides])
+    run.require_complete()
+    return run.config
+
+
+@pytest.mark.ci
+def test_a_large_job_gets_voting_workers_and_a_limited_kl_sample(tmp_path, monkeypatch):
+    use_machine(monkeypatch)
+    use_cluster(monkeypatch, gpus_of(*H100, 64))
+    config = resolved(tmp_path, "cluster.address=auto", "cluster.num_gpus=64")
+    assert config.rollout.prompts_per_step == 512 and config.voting.service.num_replicas == 2
+    assert config.learner.max_kl_sample_tokens == 262_144
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("cores", "override", "expected"),
+    [(96, "run.seed=0", 3), (2, "run.seed=0", 1), (96, "voting.service.max_replicas=2", 1)],
+)
+def test_voting_workers_need_free_cores_and_respect_the_user(tmp_path, monkeypatch, cores, override, expected):
+    use_machine(monkeypatch, gpus_of(*H100, 2), cores=cores, host_bytes=2e12)
+    config = resolved(tmp_path, "rollout.prompts_per_step=800", override)
+    assert config.voting.service.num_replicas == expected and config.learner.max_kl_sample_tokens is None
