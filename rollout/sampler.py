@@ -143,7 +143,7 @@ class Sampler:
         return [] if self._log is None else self._log.take()
 
     async def start_groups(self, requests: Mapping[int, GroupRequest | bytes]) -> None:
-        """Start several requests at once. Each one's result is fetched with `generate`, under the same call ID."""
+        """Start several requests. Each one's result is fetched with `generate`, under the same call ID."""
         for call_id, request in requests.items():
             self._start_once(request, call_id)
 

@@ -59,7 +59,7 @@ def sync_to_random_sampler(
 
 
 def _randomized_copy(model: Path, copy: Path) -> Path:
-    """Copy a model, with all weights drawn from -1 to 1. vLLM's own dummy weights are too small to expose a layer."""
+    """Copy a model, with random weights from -1 to 1. vLLM's own dummy weights are too small to expose a layer."""
     from safetensors.torch import load_file, save_file
 
     shutil.copytree(model, copy, ignore=shutil.ignore_patterns("*.safetensors"))
