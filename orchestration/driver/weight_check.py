@@ -18,7 +18,7 @@ import numpy as np
 
 from quorum.configs.schema import RunConfig
 from quorum.data.prompts.loading import PromptSet
-from quorum.errors import FailureKind, WeightSyncError, reason
+from quorum.errors import FailureKind, LearnerError, WeightSyncError, reason
 from quorum.rollout.engines import ENGINES
 from quorum.rollout.engines.fake import FakeEngine
 from quorum.rollout.handle import SamplerHandle, SamplerState
@@ -132,11 +132,16 @@ class WeightCheck:
 
     def score_learner(self) -> None:
         """Score the text with the learner's current weights."""
-        if self.is_on and self._actors.learner is not None:
-            began = time.monotonic()
-            prompt = self._prompts.prompts[0].token_ids.tolist()
+        if not self.is_on or self._actors.learner is None:
+            return
+        began = time.monotonic()
+        prompt = self._prompts.prompts[0].token_ids.tolist()
+        try:
             self._expected = self._actors.learner.score_text(prompt, self._config.max_model_len)
-            self._learner_seconds = time.monotonic() - began
+        except LearnerError as error:
+            error.add_note("The learner was scoring the text of the weight check. To skip it, set sync.verify_every=0.")
+            raise
+        self._learner_seconds = time.monotonic() - began
 
     def verify(self, step: int, *, is_first_sync: bool = False) -> None:
         """Compare every ready sampler with the latest `score_learner`. Do nothing if that result was already used.
