@@ -49,7 +49,9 @@ USED = {
         "vllm.v1.core.sched.scheduler.Scheduler": """
             __init__(vllm_config, ...) schedule(...) _free_request(request, ...) make_stats(...) running waiting
             max_num_active_reqs current_step hash_block_size reset_preempted_req_ids kv_cache_config kv_cache_manager
+            add_request(request)
         """,
+        "vllm.v1.core.sched.request_queue.RequestQueue": "prepend_request(request) remove_request(request)",
         "vllm.v1.core.sched.output.SchedulerOutput": "preempted_req_ids",
         "vllm.v1.core.kv_cache_manager.KVCacheManager": "usage",
         "vllm.v1.core.single_type_kv_cache_manager": """

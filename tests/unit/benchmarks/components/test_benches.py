@@ -205,10 +205,13 @@ def test_hosted_samplers_run_concurrently_with_one_group_each() -> None:
 
     async def draw() -> list[str]:
         host = SamplerHost(sampler_settings(["a", "b"], ENGINE | {"seconds_per_group": 0.05}))
-        remote = type("Host", (), {name: Remote(getattr(host, name)) for name in ("generate", "probe", "check")})
+        methods = ("generate", "start_groups", "probe", "check")
+        remote = type("Host", (), {name: Remote(getattr(host, name)) for name in methods})
         samplers = [HostedSampler(remote, number) for number in (0, 1)]
         calls = [
-            samplers[i].generate.remote(packed_request(make_request(2 * n + i, 4, 0))) for i in (0, 1) for n in (0, 1)
+            samplers[i].generate.remote(packed_request(make_request(2 * n + i, 4, 0)), None)
+            for i in (0, 1)
+            for n in (0, 1)
         ]
         drawn = [(pickle.loads(receipt), group) for receipt, group in await asyncio.gather(*calls)]
         assert all(receipt.content_hash == group.content_hash() for receipt, group in drawn)

@@ -19,7 +19,9 @@ def test_ranks_fail_one_bucket_timeout_after_their_last_progress(monkeypatch):
         clock.now += timeout
         return [], refs
 
-    monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(wait=wait, put=lambda value: value))
+    monkeypatch.setitem(
+        sys.modules, "ray", SimpleNamespace(wait=wait, put=lambda value: value, get=lambda refs, timeout: refs)
+    )
     monkeypatch.setattr(rank_group, "time", SimpleNamespace(monotonic=lambda: clock.now))
     config = SimpleNamespace(deadlines=SimpleNamespace(sync_seconds=300))
     learner = rank_group.LearnerRanks(config, [SimpleNamespace(send=SimpleNamespace(remote=lambda _: "call"))], "cpu")

@@ -126,6 +126,7 @@ class Rollout:
         self.given_up: set[GroupKey] = set()
         self.groups = Groups()
         self.versions: dict[int, int] = {}
+        self.host_seconds = 0.0
 
     def request(self, key: GroupKey, prompt: Any, sampling: Any, version: int) -> GroupRequest:
         return GroupRequest(key=key, prompt=prompt, sampling=sampling, seed=0, required_version=version)
