@@ -124,7 +124,8 @@ def attention_shapes(policy: Policy) -> list[AttentionShape] | None:
     is_packed = config._attn_implementation in (attention.PACKED, attention.ULYSSES)
     if not is_packed or policy.compute_dtype != torch.bfloat16:
         return []
-    shapes = layer_memory_of(config).attention_shapes()
+    with devices.only_kernels(()):  # No kernel may run before its check.
+        shapes = layer_memory_of(config).attention_shapes()
     if shapes is None:
         return None
     parallel = attention.groups()

@@ -89,7 +89,6 @@ class LayerMemory:
     def attention_shapes(self) -> frozenset[AttentionShape] | None:
         """Return the shapes with which layers call the variable-length kernel, or None if they cannot be traced."""
         try:
-            # A trace for the CPU calls none of the GPU kernels that an earlier model may have selected.
             return self._trace("bfloat16", "cpu", TRACED_LENGTHS[0]).attention_shapes
         except Exception:  # noqa: BLE001 - a model's code can fail in any way on tensors without data
             return None
