@@ -43,15 +43,20 @@ def open_tokenizer(path: str, revision: str | None, trust_remote_code: bool, rep
 
 def encode_texts(tokenizer: Any, texts: list[str], *, add_special_tokens: bool) -> list[list[int]]:
     """Return the token IDs of texts. Where possible, skip their character offsets, which take a quarter of the time."""
-    from transformers import PreTrainedTokenizerFast
-
-    methods = ("__call__", "_encode_plus")  # A class that replaces one of them may treat some texts specially.
-    is_plain = all(getattr(type(tokenizer), name, None) is getattr(PreTrainedTokenizerFast, name) for name in methods)
-    if not is_plain:
+    if not _is_plain_and_fast(tokenizer):
         return list(tokenizer(texts, add_special_tokens=add_special_tokens)["input_ids"])
     tokenizer(texts[:1])  # An ordinary call turns off the backend's truncation and padding.
     encodings = tokenizer.backend_tokenizer.encode_batch_fast(texts, add_special_tokens=add_special_tokens)
     return [encoding.ids for encoding in encodings]
+
+
+def _is_plain_and_fast(tokenizer: Any) -> bool:
+    if not hasattr(tokenizer, "backend_tokenizer"):
+        return False
+    from transformers import PreTrainedTokenizerFast
+
+    methods = ("__call__", "_encode_plus")  # A class that replaces one of them may treat some texts specially.
+    return all(getattr(type(tokenizer), name, None) is getattr(PreTrainedTokenizerFast, name) for name in methods)
 
 
 def _had_llama_class(path: str, revision: str | None) -> bool:
