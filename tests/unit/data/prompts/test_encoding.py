@@ -11,6 +11,7 @@ from quorum.utils.tokenizer import encode_texts
 
 @pytest.mark.parametrize("add_special_tokens", [False, True])
 def test_truncation_and_padding_in_the_tokenizer_file_are_ignored(add_special_tokens):
+    pytest.importorskip("transformers")
     tokenizer = load_tokenizer(load_config("demo").model)
     texts = ["1 + 2 + 3 + 4 + 5 + 6", f"7{tokenizer.eos_token}"]
     expected = tokenizer(texts, add_special_tokens=add_special_tokens)["input_ids"]
