@@ -37,8 +37,7 @@ RUN = Path("runs/a")
 
 @pytest.fixture(params=VERSIONS)
 def config(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunConfig:
-    pytest.importorskip("transformers")
-    pytest.importorskip("reasoning_gym")
+    pytest.importorskip("transformers")  # The base package lacks it, and Reasoning Gym too.
     extract(ROOT / f"tests/data/releases/{request.param}.tar.gz", tmp_path)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
