@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, Literal, NamedTuple
@@ -382,37 +382,6 @@ class RolloutGroup:
             if completion.observations:
                 digest.update(completion.observation_bytes())
         return digest.hexdigest()
-
-
-TokenSelection = Mapping[int, Collection[int]]
-"""The indices of some completions, by the position of their group in a step's batch."""
-
-
-class CompletionTokens(NamedTuple):
-    """The fields of a `Completion` that the learner reads."""
-
-    token_ids: Int32Array
-    rollout_logprobs: Float32Array
-    observations: tuple[Observation, ...]
-
-
-class GroupTokens(NamedTuple):
-    """The tokens of some of a group's completions, without any text."""
-
-    prompt_token_ids: Int32Array
-    completions: Mapping[int, CompletionTokens]
-
-    @classmethod
-    def of(cls, group: RolloutGroup, indices: Collection[int]) -> GroupTokens:
-        """Return the tokens of the completions at `indices` in `group.completions`."""
-        completions = {}
-        for index in indices:
-            whole = group.completions[index]
-            observations = tuple(
-                Observation(position=one.position, token_ids=one.token_ids) for one in whole.observations
-            )
-            completions[index] = CompletionTokens(whole.token_ids, whole.rollout_logprobs, observations)
-        return cls(group.prompt_token_ids, completions)
 
 
 class PromptData(NamedTuple):

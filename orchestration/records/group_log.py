@@ -19,7 +19,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.errors import DataError
-from quorum.types import GroupKey, GroupTokens, Role, RolloutGroup, RolloutMetadata, Tally, TokenSelection
+from quorum.group_tokens import GroupTokens, TokenSelection
+from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
 from quorum.utils.storage import append, cleaning_up, fsync_dir, replacing, storage_errors
 
 from .group_table import (

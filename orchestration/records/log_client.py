@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from quorum.errors import StorageError, storage_error
-from quorum.types import GroupKey, Role, RolloutMetadata, Tally, TokenSelection
+from quorum.group_tokens import TokenSelection
+from quorum.types import GroupKey, Role, RolloutMetadata, Tally
 from quorum.utils.inbox import Inbox
 
 from .group_log import MAX_GROUPS_PER_RECORD, GroupLogWriter, on_this_node
