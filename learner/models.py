@@ -25,9 +25,10 @@ from .checkpoint_writer import CheckpointWriter
 from .model.base_weights import BaseModelCheck
 from .model.kernels import select_kernels
 from .model.layer_memory import LayerMemory, precision_of
+from .model.loading import load_policy_model
 from .model.lora import WithoutAdapters, add_adapters, dither_merges
 from .model.packed import run_body
-from .model.policy import Forward, Policy, load_policy_model
+from .model.policy import Forward, Policy
 from .model.sampler_parity import forces_transformers_backend
 from .zero import (
     MOMENTS,

@@ -17,8 +17,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from quorum.configs.schema import ModelSection
-from quorum.errors import DataError
 from quorum.types import GroupScores, RolloutGroup, prefix_hashes
 
 from .. import devices
@@ -28,7 +26,6 @@ from .attention import PACKED, Slice, enable_sequence_parallel, groups
 from .head import FusedHead
 from .logit_transform import IDENTITY, LogitTransform, find_logit_transform
 from .packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
-from .sampler_parity import match_sampler
 
 # ---- Float32 logits from a half-precision output layer, matching what the samplers compute on GPUs.
 #
@@ -338,56 +335,6 @@ class Policy(nn.Module):
         return score(
             logits, targets, *options, temperature=self.temperature, transform=self.logit_transform or IDENTITY
         )
-
-
-def load_policy_model(
-    section: ModelSection,
-    dtype: torch.dtype,
-    *,
-    context_length: int | None = None,
-    transformers_backend: bool = False,
-    gradient_checkpointing: bool = False,
-    use_reentrant: bool = False,
-) -> nn.Module:
-    """Load a causal language model for training.
-
-    Dropout and router noise are disabled, so that the importance ratio of an on-policy update is exactly 1.
-    `match_sampler` describes `context_length` and `transformers_backend`.
-
-    Raises:
-        DataError: no usable model was found in the directory or under the hub name.
-    """
-    from transformers import AutoModelForCausalLM
-
-    try:
-        model = AutoModelForCausalLM.from_pretrained(
-            section.path,
-            revision=section.revision,
-            trust_remote_code=section.trust_remote_code,
-            dtype=dtype,
-            use_kernels=False,  # By default, transformers downloads kernels from the Hub, even in safe mode.
-        )
-    except (OSError, ValueError, KeyError) as error:
-        raise DataError(
-            f"Cannot load a causal language model from {section.path!r}. Check model.path. The loader reported: {error}"
-        ) from error
-    if model.base_model is model and hasattr(model, "model"):  # Llama 4 gives a wrong name for its decoder.
-        model.base_model_prefix = "model"
-    match_sampler(model, context_length, transformers_backend=transformers_backend)
-    _turn_dropout_off(model)
-    if gradient_checkpointing:
-        model.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": use_reentrant})
-    model.train()
-    return model
-
-
-def _turn_dropout_off(model: nn.Module) -> None:
-    for module in model.modules():
-        if isinstance(module, nn.Dropout):
-            module.p = 0.0
-        for name, value in vars(module).items():
-            if ("dropout" in name or name == "layerdrop") and isinstance(value, float):
-                setattr(module, name, 0.0)
 
 
 # ---- Forward passes over micro-batches

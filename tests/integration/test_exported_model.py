@@ -21,8 +21,8 @@ from quorum.data.exported_format import write_prompt_format
 from quorum.data.model_files import load_tokenizer
 from quorum.data.prompts.render import Renderer
 from quorum.data.sources.conversation import ParsedPrompt
+from quorum.learner.model.loading import load_policy_model
 from quorum.learner.model.lora import add_adapters, collect_adapter
-from quorum.learner.model.policy import load_policy_model
 from quorum.learner.sync.export import collect_state, write_model
 from quorum.orchestration.setup.checks.model_checks import check_weights
 from quorum.rollout.engines.vllm_completions import completion_text

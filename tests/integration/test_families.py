@@ -14,8 +14,9 @@ import torch
 
 from quorum.configs.schema import ModelSection
 from quorum.learner.fixed_text import NUM_TOKENS, score_text
+from quorum.learner.model.loading import load_policy_model
 from quorum.learner.model.packed import choose_attention, run_model
-from quorum.learner.model.policy import Forward, Policy, load_policy_model
+from quorum.learner.model.policy import Forward, Policy
 from quorum.learner.model.sampler_parity import PHIMOE_NAME
 from quorum.learner.sync.export import published_parts
 from quorum.orchestration.driver.weight_check import MIN_NOISE_NATS, mean_difference

@@ -11,7 +11,7 @@ from safetensors.torch import load_file  # noqa: E402
 
 from quorum.benchmarks.models import write_prompts  # noqa: E402
 from quorum.configs.schema import ModelSection  # noqa: E402
-from quorum.learner.model.policy import load_policy_model  # noqa: E402
+from quorum.learner.model.loading import load_policy_model  # noqa: E402
 from quorum.orchestration.monitoring.metrics import read_metrics  # noqa: E402
 from quorum.sync.wire import checksum, raw_bytes  # noqa: E402
 from tests.support.families import environment_with_torchvision, save_qwen3_5  # noqa: E402

@@ -126,7 +126,7 @@ def _save_trained_copy(directory: Path) -> Path:
 
 def _sent_weights(directory: Path) -> list[tuple[str, torch.Tensor]]:
     """Return the named tensors that a learner with the model in `directory` would send."""
-    from quorum.learner.model.policy import load_policy_model
+    from quorum.learner.model.loading import load_policy_model
     from quorum.learner.sync.export import published_parts
 
     policy = load_policy_model(ModelSection(path=str(directory)), torch.bfloat16)

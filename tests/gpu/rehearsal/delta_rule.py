@@ -15,7 +15,8 @@ from triton.runtime.autotuner import Autotuner
 from quorum.configs.schema import ModelSection
 from quorum.learner import devices
 from quorum.learner.model import kernel_checks
-from quorum.learner.model.policy import Policy, load_policy_model
+from quorum.learner.model.loading import load_policy_model
+from quorum.learner.model.policy import Policy
 from tests.support.families import save_qwen3_5
 
 LENGTHS = ((40, 70, 5, 9),)

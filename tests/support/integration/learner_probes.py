@@ -88,7 +88,8 @@ class FrozenBaseRank(Rank):
     """Measures the KL against a frozen copy of the base model, even if it could disable the adapters instead."""
 
     def _build(self, report: Any) -> None:
-        from quorum.learner.model.policy import Forward, Policy, load_policy_model
+        from quorum.learner.model.loading import load_policy_model
+        from quorum.learner.model.policy import Forward, Policy
         from quorum.learner.zero import FrozenModule, weights_dtype
 
         super()._build(report)

@@ -14,8 +14,9 @@ from quorum.configs.schema import ModelSection  # noqa: E402
 from quorum.errors import DataError  # noqa: E402
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.model import attention, kernels, linear_attention  # noqa: E402
+from quorum.learner.model.loading import load_policy_model  # noqa: E402
 from quorum.learner.model.packed import run_body  # noqa: E402
-from quorum.learner.model.policy import Policy, load_policy_model  # noqa: E402
+from quorum.learner.model.policy import Policy  # noqa: E402
 from tests.support.families import save_qwen3_5  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 from tests.support.learner import fast_kernels  # noqa: E402

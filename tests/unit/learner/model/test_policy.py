@@ -10,8 +10,9 @@ from quorum.configs.schema import ModelSection
 from quorum.learner.devices import DEVICES
 from quorum.learner.micro_batches import Row, computed_tokens
 from quorum.learner.model.attention import PACKED
+from quorum.learner.model.loading import load_policy_model
 from quorum.learner.model.packed import collate
-from quorum.learner.model.policy import Forward, Policy, load_policy_model, score
+from quorum.learner.model.policy import Forward, Policy, score
 from quorum.learner.models import ValueModel
 from tests.support.builders import make_group, make_prompt
 from tests.support.families import save_qwen3_5

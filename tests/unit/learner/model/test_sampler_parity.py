@@ -15,8 +15,8 @@ from quorum.configs.schema import ModelSection  # noqa: E402
 from quorum.configs.sections import changed  # noqa: E402
 from quorum.learner import models  # noqa: E402
 from quorum.learner.model.attention import PACKED  # noqa: E402
+from quorum.learner.model.loading import load_policy_model  # noqa: E402
 from quorum.learner.model.packed import choose_attention, run_model  # noqa: E402
-from quorum.learner.model.policy import load_policy_model  # noqa: E402
 from quorum.learner.model.sampler_parity import match_sampler  # noqa: E402
 from quorum.learner.sync.export import write_model  # noqa: E402
 from tests.support.builders import run_config  # noqa: E402

@@ -15,7 +15,7 @@ from quorum.configs.load import load_config
 from quorum.data.exported_format import write_prompt_format
 from quorum.data.model_files import load_tokenizer
 from quorum.errors import DataError
-from quorum.learner.model.policy import load_policy_model
+from quorum.learner.model.loading import load_policy_model
 from quorum.learner.sync.export import write_model
 from quorum.orchestration.setup.checks import weight_checks
 from quorum.orchestration.setup.checks.model_checks import check_round_trip, check_weights
