@@ -63,10 +63,42 @@ def _activate(x: Tensor, name: str) -> Tensor:
     return functional.gelu(gate, approximate={"gelu": "none", "gelu_tanh": "tanh"}[name]) * up
 
 
+class PackedExperts:
+    """Holds the packed copies of a layer's experts from their first use until the next weight update."""
+
+    def __init__(self) -> None:
+        self._pairs: list[tuple[PackedLinear, PackedLinear]] = []
+
+    def clear(self) -> None:
+        """Free the copies, so that the next use packs the current weights."""
+        self._pairs = []
+
+    def get(self, w13: Tensor, w2: Tensor) -> list[tuple[PackedLinear, PackedLinear]]:
+        """Return both linear layers of each expert. Packing them releases the memory of `w13` and `w2`."""
+        if not self._pairs:
+            self._pairs = [(PackedLinear(first), PackedLinear(second)) for first, second in zip(w13, w2, strict=True)]
+            for weight in (w13, w2):  # Release only the memory, because the next update writes into these tensors.
+                release_pages(weight.data_ptr(), weight.nbytes)
+        return self._pairs
+
+
+def reset_experts(
+    unquantized_backend: Any, moe_config: Any, w13_weight: Any, w2_weight: Tensor, layer: Any = None
+) -> tuple[Tensor, Tensor]:
+    """Discard a layer's packed experts. vLLM calls this function after loading the model and after each update.
+
+    The experts are not packed here, because vLLM may still pad the weights or copy them to other tensors.
+    """
+    if not hasattr(layer, "cpu_experts"):  # `run_experts` receives the first load's parameter, but not the layer.
+        layer.cpu_experts = w13_weight.cpu_experts = PackedExperts()
+    layer.cpu_experts.clear()
+    return w13_weight, w2_weight
+
+
 def run_experts(
     out: Tensor,
     input: Tensor,
-    w13: Tensor,
+    w13: Any,
     w2: Tensor,
     w13_bias: Tensor | None,
     w2_bias: Tensor | None,
@@ -77,12 +109,14 @@ def run_experts(
     skip_weighted: bool = False,
 ) -> None:
     """Write the weighted sum of each token's experts to `out`. With `skip_weighted`, the input is weighted already."""
+    packed = w13.cpu_experts.get(w13, w2)
     total = torch.zeros(out.shape, dtype=torch.float32)
     for expert in topk_ids.unique().tolist():
         tokens, choices = torch.where(topk_ids == expert)
-        hidden = PackedLinear(w13[expert])(input[tokens], bias=None if w13_bias is None else w13_bias[expert])
+        first, second = packed[expert]
+        hidden = first(input[tokens], bias=None if w13_bias is None else w13_bias[expert])
         hidden = _activate(hidden.float(), act).to(input.dtype)
-        result = PackedLinear(w2[expert])(hidden, bias=None if w2_bias is None else w2_bias[expert]).float()
+        result = second(hidden, bias=None if w2_bias is None else w2_bias[expert]).float()
         total[tokens] += result if skip_weighted else result * topk_weights[tokens, choices, None]
     out.copy_(total)
 
@@ -109,6 +143,7 @@ def decode_latent(
 
 REPLACEMENTS: dict[str, Callable[..., Any]] = {
     "vllm.model_executor.layers.utils.dispatch_cpu_unquantized_gemm": pack_linear,
+    "vllm.model_executor.layers.fused_moe.oracle.unquantized.convert_to_unquantized_kernel_format": reset_experts,
     "vllm._cpu_ops.cpu_fused_moe": run_experts,
     "vllm._cpu_ops.cpu_prepack_moe_weight": keep_expert_layout,
     "vllm._cpu_ops.mla_decode_kvcache_cpu": decode_latent,

@@ -159,6 +159,9 @@ USED = {
     },
     "rollout/cpu_platform/layers.py": {
         "vllm.model_executor.layers.utils": "dispatch_cpu_unquantized_gemm(layer, remove_weight)",
+        "vllm.model_executor.layers.fused_moe.oracle.unquantized": """
+            convert_to_unquantized_kernel_format(unquantized_backend, moe_config, w13_weight, w2_weight, layer)
+        """,
         "vllm._cpu_ops": "cpu_fused_moe cpu_prepack_moe_weight mla_decode_kvcache_cpu",
     },
     "rollout/cpu_platform/recurrent.py": {

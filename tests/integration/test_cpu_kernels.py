@@ -35,6 +35,7 @@ KERNELS = (
     "mla_decode_kvcache_cpu",
     "cpu_fused_moe",
     "cpu_prepack_moe_weight",
+    "convert_to_unquantized_kernel_format",
     "dispatch_cpu_unquantized_gemm",
     "causal_conv1d_update_cpu_vec",
     "selective_state_update_cpu",

@@ -303,9 +303,30 @@ def check_experts(name):
 
     gate, up = multiply(x, w13, b13, is_last=False).flatten(0, 1).chunk(2, -1)
     expected, found = multiply(torch.nn.functional.silu(gate) * up, w2, b2, is_last=True).sum(1), torch.empty(3, 32)
-    packed = [layers.keep_expert_layout(one, "vec") for one in (w13, w2)]
+    loaded = layers.reset_experts(None, None, w13, w2, SimpleNamespace())
+    packed = [layers.keep_expert_layout(one, "vec") for one in loaded]
     layers.run_experts(found, x, *packed, b13, b2, weights, experts, "silu", "vec")
     assert_close(found, expected)
+
+
+@checks("convert_to_unquantized_kernel_format")
+def check_update_of_experts(name):
+    """The experts are packed once per update, whether it writes into the parameters or into temporary tensors."""
+    x, layer = torch.randn(2, 64), SimpleNamespace()
+    w13, w2 = torch.empty(2, 128, 64), torch.empty(2, 64, 64)
+    for is_in_place in (True, True, False):
+        new_w13, new_w2 = torch.randn_like(w13) / 8, torch.randn_like(w2) / 8
+        w13.copy_(new_w13)
+        w2.copy_(new_w2)
+        both(name)[1](None, None, *((w13, w2) if is_in_place else (new_w13, new_w2)), layer=layer)
+        gate, up = (x @ new_w13[1].T).chunk(2, -1)
+        expected, found = (torch.nn.functional.silu(gate) * up) @ new_w2[1].T, torch.empty(2, 64)
+        with mock.patch.object(layers, "PackedLinear", wraps=layers.PackedLinear) as pack:
+            for _ in range(3):
+                layers.run_experts(found, x, w13, w2, None, None, torch.ones(2, 1), ints([1], [1]), "silu", "vec")
+                assert_close(found, expected)
+        assert pack.call_count == 4
+        assert w13.count_nonzero() < w13.numel() / 4
 
 
 @checks("dispatch_cpu_unquantized_gemm")
