@@ -6,13 +6,12 @@ import hashlib
 import json
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice, product, takewhile
+from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -20,43 +19,37 @@ import pyarrow as pa
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError
 from quorum.registry import built_in_name
-from quorum.types import Int32Array, Prompt
+from quorum.types import Prompt
+from quorum.utils.forked_map import count_usable_processes, forked_map
 from quorum.utils.progress import Task
 
-from ..sources.choices import CHOICE_COLUMNS
 from ..sources.columns import (
-    MISSING,
-    PICTURE_COLUMNS,
     Row,
-    data_source_name,
-    fold,
-    lookup,
     require,
     row_key,
 )
-from ..sources.conversation import ParsedPrompt
 from ..sources.holdout import MAX_QUESTIONS
 from ..sources.identity import resolved, row_ids, source_identities
-from ..sources.questions import read_whole_question, whole_question_columns
+from ..sources.questions import whole_question_columns
 from ..sources.reasoning_gym_source import wrong_answer_notes
 from ..sources.rows import columns_of, estimate_rows, read_rows, with_prompt_column
-from ..sources.tools import Tools, read_tools
+from ..sources.tools import Tools
 from ..sources.unused_columns import (
-    is_missing_from,
     other_column_notes,
     question_columns,
     unused_column_note,
     withheld_column_note,
 )
-from ..sources.voting_columns import columns_to_read, encode_columns
+from ..sources.voting_columns import columns_to_read
+from .batches import BatchRenderer, Findings
 from .order import Part, PromptOrder
-from .render import Remark, RenderedText, Renderer
-from .table import SCHEMA, PromptFacts, PromptTable, cache_path, read_cache, write_cache
+from .render import Renderer
+from .table import PromptFacts, PromptTable, cache_path, read_cache, write_cache
 
 ROWS_PER_BATCH = 1024
-"""Number of rows tokenized in one batch, which the tokenizer spreads over all cores."""
-TOKENIZE_SECONDS = 3600.0
-"""The timeout for one such batch."""
+"""Number of rows that one process renders and tokenizes at a time."""
+MIN_PARALLEL_ROWS = 20_000
+"""A data set with at least this many rows is rendered on all cores."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,41 +192,8 @@ def load_prompts(
     return PromptSet(table, table.facts.num_dropped_too_long)
 
 
-def _hash_question(asked: ParsedPrompt) -> str:
-    """Hash a prompt's chat turns and tools, without any configured suffix or system prompt.
-
-    Plain text has the same hash as a chat of one user turn.
-    """
-    turns = [(turn.role, turn.content.strip()) for turn in asked.turns()]
-    return hashlib.blake2b(ascii((turns, asked.tools)).encode(), digest_size=8).hexdigest()
-
-
-class _Rendered(NamedTuple):
-    """A batch of rows with their prompts. A row's paraphrase follows its prompt."""
-
-    rows: Sequence[Row]
-    texts: Sequence[RenderedText]
-    question_hashes: Sequence[str]
-    included: Mapping[str, frozenset[str]]
-    """The columns that need no warning about missing content, by row key."""
-
-
-def _with_tokens(batches: Iterator[_Rendered], renderer: Renderer) -> Iterator[tuple[_Rendered, list[Int32Array]]]:
-    """Yield each batch with its tokens. The tokenizer uses the other cores while this thread renders the next batch."""
-    executor = ThreadPoolExecutor(max_workers=1)
-    try:
-        batch = next(batches, None)
-        while batch is not None:
-            tokens = executor.submit(renderer.tokenize, batch.texts)
-            following = next(batches, None)
-            yield batch, tokens.result(timeout=TOKENIZE_SECONDS)
-            batch = following
-    finally:
-        executor.shutdown(wait=False)
-
-
 class _Loader:
-    """Renders the rows of each source in order, drops overlong prompts and collects statistics."""
+    """Renders the rows of each source in order, and collects statistics."""
 
     def __init__(
         self,
@@ -250,21 +210,12 @@ class _Loader:
         self._limit, self._extractor, self._tools = limit, extractor, tools
         # Maps each prompt ID to its row location, for sources that could contain duplicate IDs.
         self._seen: dict[str, str] = {}
-        # Hashes of the prompt texts that were kept.
-        self._texts: set[int] = set()
-        # Token counts of the prompts that were dropped as too long.
-        self._dropped: list[int] = []
         self._parts: list[Part] = []
-        # Whether any row of the current source has had the column that `columns.tools` names.
-        self._has_tools = False
-        self._remarks: Counter[Remark] = Counter()
+        self._findings = Findings()
         # Counts, for each (data path, column), the prompts in which the column's content does not appear.
-        self._unseen: Counter[tuple[str, str]] = Counter()
+        self._num_missing: Counter[tuple[str, str]] = Counter()
         self._notes: list[str] = []
         self._withheld_notes: list[str] = []
-        # The further columns that the current source's prompts include, and those that `voting.columns` keeps out.
-        self._shown: set[str] = set()
-        self._withheld: set[str] = set()
 
     def batches(self, identities: Sequence[str], columns: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Read, render and tokenize the prompts of all data sets, and yield them as Arrow batches.
@@ -275,100 +226,54 @@ class _Loader:
         for given, identity, renderer in zip(self._sources, identities, self._renderers, strict=True):
             source = with_prompt_column(given)
             unused = question_columns(source, columns_of(source))
+            extractor = self._extractor_of(source)
+            render = BatchRenderer(
+                source, identity, self._section, renderer, self._limit, extractor, self._tools, columns, unused
+            )
             may_repeat = source.columns.id is not None or identities.count(identity) > 1
-            rows = read_rows(source, whole_question_columns(source, [*columns_to_read(source, columns), *unused]))
+            wanted = whole_question_columns(source, [*columns_to_read(source, columns), *unused])
+            num_rows = MAX_QUESTIONS if source.part == "held_out" else source.size or estimate_rows(source)
+            num_processes = count_usable_processes() if num_rows >= MIN_PARALLEL_ROWS else 1
             start = stop = self._parts[-1].stop if self._parts else 0
-            self._has_tools, last = False, None
-            self._shown, self._withheld = set(), set()
-            total = MAX_QUESTIONS if source.part == "held_out" else source.size or estimate_rows(source)
-            with Task(total, "prompts tokenized") as task:
-                rendered = self._rendered_batches(task.counting(rows), source, identity, renderer, may_repeat)
-                for some, tokens in _with_tokens(rendered, renderer):
-                    prompts = self._prompts(some, tokens, source, identity, renderer, columns, unused)
-                    batch = pa.RecordBatch.from_pylist(list(prompts), SCHEMA)
-                    stop, last = stop + len(batch), some.rows[-1]
+            findings = Findings()
+            with Task(num_rows, "prompts tokenized") as task:
+                rows = task.counting(read_rows(source, wanted))
+                row_batches = self._in_batches(rows, source, identity, may_repeat)
+                for batch, found in forked_map(render, row_batches, num_processes):
+                    findings.add(found)
+                    stop += len(batch)
                     yield batch
-            if last is not None and source.columns.tools is not None and not self._has_tools:
-                require(last, source.columns.tools, "tools")  # Single rows may lack the column, but not all of them.
             self._parts.append(Part(start, stop, source.share))
-            if last is not None and self._withheld:
-                self._withheld_notes.append(withheld_column_note(last, source, self._withheld, self._shown))
-            self._notes += wrong_answer_notes(source)
-            self._notes += other_column_notes(source, [*unused, *columns], is_text=self._section.renders_as_first)
+            self._record(source, findings, [*unused, *columns])
 
-    def _rendered_batches(
-        self, rows: Iterator[Row], source: DataSource, identity: str, renderer: Renderer, may_repeat: bool
-    ) -> Iterator[_Rendered]:
-        while some := list(islice(rows, ROWS_PER_BATCH)):
+    def _extractor_of(self, source: DataSource) -> str | None:
+        """Return the name of the answer extractor to which the source's prompt suffix is adapted, if any."""
+        if not self._extractor:
+            return self._extractor
+        name = source.extractor or self._extractor
+        return built_in_name("extractor", name) if source.behavior.knows_renamed_plugins else name
+
+    def _in_batches(
+        self, rows: Iterator[Row], source: DataSource, identity: str, may_repeat: bool
+    ) -> Iterator[list[Row]]:
+        while batch := list(islice(rows, ROWS_PER_BATCH)):
             if may_repeat:
-                self._check_unique(some, source, identity)
-            yield self._render(some, source, renderer)
+                self._check_unique(batch, source, identity)
+            yield batch
 
-    def _render(self, rows: Sequence[Row], source: DataSource, renderer: Renderer) -> _Rendered:
-        settings = ("prompt", "paraphrase") if source.columns.paraphrase else ("prompt",)
-        reader = self._extractor and (source.extractor or self._extractor)
-        if reader and source.behavior.knows_renamed_plugins:
-            reader = built_in_name("extractor", reader)
-        is_text = self._section.renders_as_first
-        rendered, hashes, included = [], [], {}
-        for row, setting in product(rows, settings):
-            _check_text_only(row)
-            question = read_whole_question(row, source, setting, is_text=is_text)
-            asked = self._with_tools(question.asked, row, source)
-            included[row.key] = CHOICE_COLUMNS.intersection(question.columns)  # Their labels may have been rewritten.
-            included[row.key] |= set(map(fold, question.withheld))  # These columns get a separate note.
-            self._shown.update(question.columns)
-            self._withheld.update(question.withheld)
-            rendered.append(renderer.render(asked, row.where, reader))
-            hashes.append(_hash_question(asked))
-        return _Rendered(rows, rendered, hashes, included)
-
-    def _prompts(
-        self,
-        batch: _Rendered,
-        tokens: Sequence[Int32Array],
-        source: DataSource,
-        identity: str,
-        renderer: Renderer,
-        columns: Sequence[str],
-        unused: Sequence[str],
-    ) -> Iterator[dict[str, Any]]:
-        """Yield the fields of each prompt that is within the token limit.
-
-        `identity` is the data set's name for prompt IDs. `columns` names extra data columns to store with the prompts.
-        `unused` names columns, such as `choices`, that cause a warning if their content is not in the prompt.
-        """
-        views_per_row = len(batch.texts) // len(batch.rows)
-        prompts = zip(batch.texts, tokens, batch.question_hashes, strict=True)
-        for row in batch.rows:
-            views, ids = list(islice(prompts, views_per_row)), row_ids(row, source, identity)
-            if not self._fits(row, [len(token_ids) for _, token_ids, _ in views]):
-                continue
-            for place, (text, token_ids, question_hash) in enumerate(views):
-                self._texts.add(hash(text.text))
-                self._remarks.update(text.remarks)
-                self._remarks[Remark.ENDED] += renderer.ends_with_end_token(token_ids)
-                for name in (one for one in unused if fold(one) not in batch.included[row.key]):
-                    self._unseen[source.path, name] += is_missing_from(text.text, name, row.values.get(name))
-                yield {
-                    "prompt_id": ids[place],
-                    "data_source": data_source_name(row, source),
-                    "text": text.text,
-                    "extractor": source.extractor,
-                    "other_view": ids[1 - place] if len(ids) > 1 else None,
-                    "messages": json.dumps([[m.role, m.content] for m in text.messages]) if text.messages else None,
-                    "columns": encode_columns(row, columns),
-                    "question_hash": question_hash,
-                    "token_ids": token_ids,
-                }
-
-    def _with_tools(self, asked: ParsedPrompt, row: Row, source: DataSource) -> ParsedPrompt:
-        """Add the row's tool definitions, or else the run's, to a prompt."""
-        if source.columns.tools is None:
-            return asked._replace(tools=self._tools) if self._tools else asked
-        tools = lookup(row.values, source.columns.tools)
-        self._has_tools |= tools is not MISSING
-        return asked if tools is MISSING else asked._replace(tools=read_tools(tools, row.where))
+    def _record(self, source: DataSource, findings: Findings, known_columns: Sequence[str]) -> None:
+        """Add a finished source's findings to the statistics and notes."""
+        last = findings.last_row
+        if last is not None and source.columns.tools is not None and not findings.has_tools:
+            require(last, source.columns.tools, "tools")  # Single rows may lack the column, but not all of them.
+        if last is not None and findings.withheld_columns:
+            note = withheld_column_note(last, source, findings.withheld_columns, findings.shown_columns)
+            self._withheld_notes.append(note)
+        for name, count in findings.num_missing.items():
+            self._num_missing[source.path, name] += count
+        self._findings.add(findings)
+        self._notes += wrong_answer_notes(source)
+        self._notes += other_column_notes(source, known_columns, is_text=self._section.renders_as_first)
 
     def _check_unique(self, rows: Sequence[Row], source: DataSource, identity: str) -> None:
         for row in rows:
@@ -385,52 +290,24 @@ class _Loader:
                 "id, or set columns.id=COLUMN to use another column."
             )
 
-    def _fits(self, row: Row, lengths: Sequence[int]) -> bool:
-        """Return whether a row's prompt and its paraphrase, if any, fit the limit. `lengths` are their token counts.
-
-        Raises DataError if a prompt has no tokens, or is too long and `data.on_long_prompt` is `error`.
-        """
-        if not min(lengths):
-            raise DataError(
-                f"{row.where}: the prompt has no tokens after rendering. Check this row and data.chat_template."
-            )
-        if (longest := max(lengths)) <= self._limit:
-            return True
-        if self._section.on_long_prompt == "error":
-            raise DataError(
-                f"{row.where}: the prompt has {longest:,} tokens, the limit is {self._limit:,}; raise "
-                "data.max_prompt_tokens or set data.on_long_prompt to drop"
-            )
-        self._dropped.append(longest)
-        return False
-
     def facts(self) -> PromptFacts:
         """Return the collected statistics after the last row is read. Raises DataError if no prompt is left."""
-        if not self._texts:
+        findings = self._findings
+        dropped = findings.dropped_lengths
+        if not findings.text_hashes:
             files = ", ".join(source.path for source in self._sources)
             raise DataError(
-                f"{files}: no prompt is left: all {len(self._dropped):,} are longer than {self._limit:,} tokens. Raise "
-                f"data.max_prompt_tokens; the shortest has {min(self._dropped):,} tokens."
+                f"{files}: no prompt is left: all {len(dropped):,} are longer than {self._limit:,} tokens. Raise "
+                f"data.max_prompt_tokens; the shortest has {min(dropped):,} tokens."
             )
         notes = [note for one in self._renderers if one.template for note in one.template.notes(self._stop)]
-        notes += [unused_column_note(path, name, count) for (path, name), count in self._unseen.items() if count]
+        notes += [unused_column_note(path, name, count) for (path, name), count in self._num_missing.items() if count]
         return PromptFacts(
-            num_distinct=len(self._texts),
-            num_dropped_too_long=len(self._dropped),
-            remarks={remark.value: count for remark, count in self._remarks.items() if count},
+            num_distinct=len(findings.text_hashes),
+            num_dropped_too_long=len(dropped),
+            remarks={remark.value: count for remark, count in findings.remarks.items() if count},
             end_token_ids=self._renderers[0].end_token_ids,
             notes=tuple(dict.fromkeys([*notes, *self._withheld_notes, *self._notes])),
             withheld_notes=tuple(dict.fromkeys(self._withheld_notes)),
             parts=tuple(self._parts),
         )
-
-
-def _check_text_only(row: Row) -> None:
-    for name in PICTURE_COLUMNS & row.values.keys():
-        value = row.values[name]
-        if value not in (None, "", []) and value == value:  # NaN also counts as empty
-            raise DataError(
-                f"{row.where}: column {name!r} is not empty, so the prompt seems to include an image or other media, "
-                "but only text is supported. Remove such rows. If the text alone is sufficient, remove the column "
-                "instead."
-            )

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from quorum.configs.schema import GuardSection, Plugin
-from quorum.data.sources.rows import csv_rows, text_of
+from quorum.data.sources.file_formats import csv_rows, text_of
 from quorum.errors import ConfigError, DataError, join_names
 from quorum.registry import built_in_name
 from quorum.utils.text_files import read_text

@@ -12,8 +12,9 @@ from quorum.configs.behavior import behavior_of, following
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.data.ground_truth.answer_forms import accepted_answers
 from quorum.data.ground_truth.references import load_label_table, load_references
+from quorum.data.sources.file_formats import json_rows
 from quorum.data.sources.identity import row_ids
-from quorum.data.sources.rows import json_rows, read_rows
+from quorum.data.sources.rows import read_rows
 from quorum.errors import DataError
 from tests.support.sample_data import write_jsonl, write_parquet
 

@@ -170,3 +170,17 @@ def test_shares_that_do_not_add_up_are_refused():
     for shares in itertools.permutations((0.7, 0.5)):
         with pytest.raises(ValueError, match="add up to 1.2"):
             DataSection(train=[{"path": "x", "share": share} for share in shares])
+
+
+def test_prompts_rendered_on_several_cores_equal_those_of_one(tmp_path, tokenizer, small_pieces, monkeypatch):
+    data = [row | {"context": "Unused."} for row in rows(95)]
+    data[40]["prompt"] = "1 + " * 200
+    sources = [source(write_jsonl(tmp_path / "a.jsonl", data), id="uid")]
+    alone = load(sources, tokenizer, on_long_prompt="drop")
+    monkeypatch.setattr(prompts, "MIN_PARALLEL_ROWS", 50)
+    monkeypatch.setattr(prompts, "count_usable_processes", lambda: 3)
+    shared = load(sources, tokenizer, on_long_prompt="drop")
+    assert [fingerprint(one) for one in shared.prompts] == [fingerprint(one) for one in alone.prompts]
+    assert shared.facts == alone.facts and shared.num_dropped_too_long == 1
+    with pytest.raises(DataError, match="line 41: the prompt has"):
+        load(sources, tokenizer, on_long_prompt="error")

@@ -1,0 +1,189 @@
+"""Renders and tokenizes one batch of rows. Batches are independent, so several processes can share a data set."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from quorum.configs.schema import DataSection, DataSource
+from quorum.errors import DataError
+from quorum.types import Int32Array
+
+from ..sources.choices import CHOICE_COLUMNS
+from ..sources.columns import MISSING, PICTURE_COLUMNS, Row, data_source_name, fold, lookup
+from ..sources.conversation import ParsedPrompt
+from ..sources.identity import row_ids
+from ..sources.questions import read_whole_question
+from ..sources.tools import Tools, read_tools
+from ..sources.unused_columns import is_missing_from
+from ..sources.voting_columns import encode_columns
+from .render import Remark, RenderedText, Renderer
+from .table import SCHEMA
+
+
+@dataclass
+class Findings:
+    """What rendering has found out about some rows of one data set."""
+
+    text_hashes: set[int] = field(default_factory=set)
+    """Hashes of the prompt texts that were kept. Forked processes hash a text as their parent does."""
+    dropped_lengths: list[int] = field(default_factory=list)
+    """Token counts of the prompts that were dropped as too long."""
+    remarks: Counter[Remark] = field(default_factory=Counter)
+    num_missing: Counter[str] = field(default_factory=Counter)
+    """For each unused column, the number of prompts in which its content does not appear."""
+    shown_columns: set[str] = field(default_factory=set)
+    """The further columns that the prompts include."""
+    withheld_columns: set[str] = field(default_factory=set)
+    """The further columns that `voting.columns` keeps out of the prompts."""
+    has_tools: bool = False
+    """Whether any row has the column that `columns.tools` names."""
+    last_row: Row | None = None
+
+    def add(self, later: Findings) -> None:
+        """Add the findings of the rows that follow."""
+        self.text_hashes |= later.text_hashes
+        self.dropped_lengths += later.dropped_lengths
+        self.remarks.update(later.remarks)
+        self.num_missing.update(later.num_missing)
+        self.shown_columns |= later.shown_columns
+        self.withheld_columns |= later.withheld_columns
+        self.has_tools |= later.has_tools
+        self.last_row = later.last_row
+
+
+class _View(NamedTuple):
+    """A row's rendered prompt, or its rendered paraphrase."""
+
+    text: RenderedText
+    question_hash: str
+    included: frozenset[str]
+    """The columns that need no warning about missing content."""
+
+
+@dataclass(frozen=True)
+class BatchRenderer:
+    """Turns rows of one data set into prompts, and drops those that are too long."""
+
+    source: DataSource
+    identity: str
+    """The data set's name in prompt IDs."""
+    section: DataSection
+    renderer: Renderer
+    max_tokens: int
+    extractor: str | None
+    tools: Tools
+    stored_columns: Sequence[str]
+    """The data columns to store with the prompts."""
+    unused_columns: Sequence[str]
+    """Columns, such as `choices`, that cause a warning if their content is not in the prompt."""
+
+    def __call__(self, rows: Sequence[Row]) -> tuple[pa.RecordBatch, Findings]:
+        """Render and tokenize `rows`. Raises DataError if a row is invalid."""
+        findings = Findings(last_row=rows[-1])
+        settings = ("prompt", "paraphrase") if self.source.columns.paraphrase else ("prompt",)
+        views = [self._render(row, setting, findings) for row in rows for setting in settings]
+        tokens = self.renderer.tokenize([view.text for view in views])
+        prompts = []
+        for index, row in enumerate(rows):
+            own = slice(index * len(settings), (index + 1) * len(settings))
+            if self._fits(row, tokens[own], findings):
+                prompts += self._prompts(row, views[own], tokens[own], findings)
+        return pa.RecordBatch.from_pylist(prompts, SCHEMA), findings
+
+    def _render(self, row: Row, setting: str, findings: Findings) -> _View:
+        _check_text_only(row)
+        question = read_whole_question(row, self.source, setting, is_text=self.section.renders_as_first)
+        findings.shown_columns.update(question.columns)
+        findings.withheld_columns.update(question.withheld)
+        asked = self._with_tools(question.asked, row, findings)
+        text = self.renderer.render(asked, row.where, self.extractor)
+        included = CHOICE_COLUMNS.intersection(question.columns)  # Their labels may have been rewritten.
+        included |= set(map(fold, question.withheld))  # These columns get a separate note.
+        return _View(text, _hash_question(asked), included)
+
+    def _with_tools(self, asked: ParsedPrompt, row: Row, findings: Findings) -> ParsedPrompt:
+        """Add the row's tool definitions, or else the run's, to a prompt."""
+        if self.source.columns.tools is None:
+            return asked._replace(tools=self.tools) if self.tools else asked
+        tools = lookup(row.values, self.source.columns.tools)
+        if tools is MISSING:
+            return asked
+        findings.has_tools = True
+        return asked._replace(tools=read_tools(tools, row.where))
+
+    def _fits(self, row: Row, tokens: Sequence[Int32Array], findings: Findings) -> bool:
+        """Return whether a row's prompt and its paraphrase, if any, are within the token limit.
+
+        Raises DataError if a prompt has no tokens, or is too long and `data.on_long_prompt` is `error`.
+        """
+        lengths = [len(token_ids) for token_ids in tokens]
+        if not min(lengths):
+            raise DataError(
+                f"{row.where}: the prompt has no tokens after rendering. Check this row and data.chat_template."
+            )
+        longest = max(lengths)
+        if longest <= self.max_tokens:
+            return True
+        if self.section.on_long_prompt == "error":
+            raise DataError(
+                f"{row.where}: the prompt has {longest:,} tokens, the limit is {self.max_tokens:,}; raise "
+                "data.max_prompt_tokens or set data.on_long_prompt to drop"
+            )
+        findings.dropped_lengths.append(longest)
+        return False
+
+    def _prompts(
+        self, row: Row, views: Sequence[_View], tokens: Sequence[Int32Array], findings: Findings
+    ) -> list[dict[str, Any]]:
+        """Return the table's fields for a row's prompt and its paraphrase, if any."""
+        ids = row_ids(row, self.source, self.identity)
+        unused = [name for name in self.unused_columns if fold(name) not in views[-1].included]
+        prompts = []
+        for place, (view, token_ids) in enumerate(zip(views, tokens, strict=True)):
+            text = view.text.text
+            findings.text_hashes.add(hash(text))
+            findings.remarks.update(view.text.remarks)
+            findings.remarks[Remark.ENDED] += self.renderer.ends_with_end_token(token_ids)
+            for name in unused:
+                findings.num_missing[name] += is_missing_from(text, name, row.values.get(name))
+            turns = [[message.role, message.content] for message in view.text.messages]
+            fields = {
+                "prompt_id": ids[place],
+                "data_source": data_source_name(row, self.source),
+                "text": text,
+                "extractor": self.source.extractor,
+                "other_view": ids[1 - place] if len(ids) > 1 else None,
+                "messages": json.dumps(turns) if turns else None,
+                "columns": encode_columns(row, self.stored_columns),
+                "question_hash": view.question_hash,
+                "token_ids": token_ids,
+            }
+            prompts.append(fields)
+        return prompts
+
+
+def _hash_question(asked: ParsedPrompt) -> str:
+    """Hash a prompt's chat turns and tools, without any configured suffix or system prompt.
+
+    Plain text has the same hash as a chat of one user turn.
+    """
+    turns = [(turn.role, turn.content.strip()) for turn in asked.turns()]
+    return hashlib.blake2b(ascii((turns, asked.tools)).encode(), digest_size=8).hexdigest()
+
+
+def _check_text_only(row: Row) -> None:
+    for name in PICTURE_COLUMNS & row.values.keys():
+        value = row.values[name]
+        if value not in (None, "", []) and value == value:  # NaN also counts as empty
+            raise DataError(
+                f"{row.where}: column {name!r} is not empty, so the prompt seems to include an image or other media, "
+                "but only text is supported. Remove such rows. If the text alone is sufficient, remove the column "
+                "instead."
+            )
