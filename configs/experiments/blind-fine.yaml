@@ -1,6 +1,6 @@
-# Third blind test of the collapse guard. Hypothesis: an alarm is late only if accuracy falls by more than a tenth
-# between two evaluations. With twice as many evaluations as `blind-slow` at the same learning rate, at least 9 in 10
-# collapses should therefore raise a timely alarm. The protocol was fixed in advance:
+# Blind test of the collapse guard with twice as many evaluations as `blind-slow`, at the same learning rate. It tests
+# whether an alarm is late only if accuracy falls by more than a tenth between two evaluations. The protocol was fixed in
+# advance:
 # - Use the tasks of `blind` and `blind-slow` with new seeds. `twice` uses the higher learning rate of `blind`, because
 # it collapses only there. `sums` is excluded because it collapsed in only one of nine runs.
 # - Run seven seeds. If fewer than 12 runs lose a tenth of their accuracy, add two seeds per task.

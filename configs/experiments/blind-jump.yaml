@@ -1,7 +1,6 @@
-# Fourth blind test of the collapse guard, for `evaluation.on_warning`. Evaluations run only every 8 steps, and
-# immediately after a step whose KL jumped. On the linearly interpolated curves of `ablations`, this raises the timely
-# alarms from 4 of 12 to 11 of 12. Hypothesis: 9 in 10 collapses raise a timely alarm, with fewer evaluations than
-# `blind-fine`. The protocol was fixed in advance:
+# Blind test of the collapse guard with `evaluation.on_warning`. Evaluations run only every 8 steps, and immediately after
+# a step whose KL jumped. It tests whether alarms stay timely with fewer evaluations than in `blind-fine`. The protocol
+# was fixed in advance:
 # - Use the tasks and learning rates of `blind-fine` with new seeds.
 # - Run seven seeds. If fewer than 12 runs lose a tenth of their accuracy, add two seeds per task.
 # - Leave the detectors and thresholds unchanged, and report every run that starts.

@@ -1,6 +1,6 @@
 # Trains on sums of two, three and then four digits, each level from the model of the level below. The task was selected
 # from three, because its majority answer was more accurate than greedy decoding in a small sample.
-# The goal on four digits is a gain of 15 points of greedy accuracy, and a lead over both controls and the arm `hint`.
+# The published results (docs/results/accuracy.md) omit direct-4, ground-truth-4 and the second seed of vote-4.
 # Each run keeps about 7 GB. You can delete the folder checkpoints/ of a finished run, because no other run reads it.
 title: Climbing from easy to hard sums without labels
 source: arXiv 2505.21444

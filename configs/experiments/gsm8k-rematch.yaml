@@ -1,6 +1,6 @@
-# Trains the answer format first, and then compares the vote with more training of the format.
-# Run `--arm start` first, and continue only if its last four steps average under 125 tokens per completion.
-# The goal is a lead in sampled accuracy whose 95% interval excludes zero, with no loss in greedy accuracy.
+# Trains the answer format first, and then compares the vote with more training of the format. The experiment is meant for
+# a GPU, and has no published result.
+# Run `--arm start` first. It has learned the format if its last four steps average under 125 tokens per completion.
 title: The vote against the format-only control on GSM8K, from a common start
 source: "arXiv 2505.21444, figure 2"
 base:

@@ -1,5 +1,5 @@
-# Like gsm8k, with twice the group size, more steps and a decaying learning rate. It evaluates on the 1,069 test problems
-# that gsm8k does not use.
+# Like gsm8k, with twice the group size, more steps, a decaying learning rate and the other 1,069 test problems. It is
+# meant for a GPU, and has no published result.
 extends: gsm8k
 run: {dir: runs/gsm8k-rematch, num_steps: 56}
 rollout: {completions_per_prompt: 16}
