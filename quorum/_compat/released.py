@@ -1,8 +1,8 @@
 """The public Python names of Quorum's earlier releases, listed under the module paths that they had then.
 
-The releases are the commits 5283677, c0142db, d9da07a and 38ddf2f. Of the last, only names that moved are listed.
+The lists cover the releases 0.1 to 0.4. Of the last, only names that moved are listed.
 
-Release 5283677 installed the pipeline stages as top-level packages, such as `voting`. The later releases install them
+Release 0.1 installed the pipeline stages as top-level packages, such as `voting`. The later releases install them
 inside `quorum`.
 """
 

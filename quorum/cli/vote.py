@@ -73,7 +73,8 @@ def vote(
     """Rerun voting on stored rollouts and compare vote rules. Generates nothing and needs no Ray, torch or vLLM.
 
     Each --rule is a rule name, optionally followed by settings to override. The built-in rules are majority, soft,
-    balanced, resampled, restrain, scrl, novelty, random, format_only, inverted, srt_compat and ttrl_compat.
+    balanced, resampled, restrain, scrl, novelty, fields, consensus, random, format_only, inverted, srt_compat and
+    ttrl_compat.
 
     You can override the rule's own options and any field of voting.elect, voting.batch or voting.train. You can also
     override the settings `extractor`, `equivalence`, `truncated` and `ineligible`. Use a dot for nested settings, as in

@@ -42,19 +42,15 @@ def test_table_of_chained_sums_shows_the_published_results(arm: str) -> None:
     assert f"| {greedy} | {sampled} |" in read_page("results/accuracy.md")
 
 
-def test_table_of_the_climb_shows_every_published_run() -> None:
+@pytest.mark.parametrize("arm", ["untrained", "hint", "vote-4", "worked-4"])
+def test_table_of_the_climb_shows_the_published_results(arm: str) -> None:
     runs = json.loads(pq.read_schema(ROOT / "docs/results/climb.parquet").metadata[NOTE])
-    accuracies = defaultdict(lambda: defaultdict(list))
-    for run in sorted(runs, key=lambda run: run["seed"]):
-        scores = defaultdict(list)
-        for prompt, score in run["last_scores"].items():
-            scores[run["prompt_sources"][prompt]].append(score)
-        for level, values in scores.items():
-            accuracies[run["arm"]][level].append(f"{fmean(values):.1%}")
-    assert accuracies
-    for arm, levels in accuracies.items():
-        cells = " | ".join(", ".join(levels[level]) for level in sorted(levels))
-        assert f"| `{arm}` | {cells} |" in read_page("results/accuracy.md")
+    [run] = [run for run in runs if run["arm"] == arm]
+    scores = defaultdict(list)
+    for prompt, score in run["last_scores"].items():
+        scores[run["prompt_sources"][prompt]].append(score)
+    cells = " | ".join(f"{fmean(scores[level]):.1%}" for level in sorted(scores))
+    assert f"| `{arm}` | {cells} |" in read_page("results/accuracy.md")
 
 
 def test_readme_is_short() -> None:

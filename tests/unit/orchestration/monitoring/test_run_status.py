@@ -121,7 +121,7 @@ def test_jobs_automatic_export_can_be_turned_off(tmp_path, monkeypatch, sinks):
 
 def test_rules_use_exported_gauges_and_both_are_documented():
     assert set(re.findall(r"ray_quorum_(\w+)", RULES.read_text())) <= GAUGES.keys()
-    page = (ROOT / "docs/how-to/monitor-a-run.md").read_text()
+    page = (ROOT / "docs/reference/prometheus.md").read_text()
     for name in [*(f"ray_quorum_{name}" for name in GAUGES), *re.findall(r"alert: (\w+)", RULES.read_text())]:
         assert f"`{name}`" in page
 

@@ -13,6 +13,7 @@ from quorum.orchestration.setup.choosers.updates import updates_advice
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.kinds import others
 from tests.support.machines import gpus_of, inputs_for, use_cluster, use_machine
+from tests.unit.docs.pages import ROOT, blocks
 
 SMALL, SEVEN_B = "Qwen/Qwen2.5-Math-1.5B", "Qwen/Qwen2.5-Math-7B"
 ONE_UPDATE = "learner.updates_per_step=1"
@@ -120,6 +121,13 @@ def test_dry_run_gives_the_gain_and_settings_that_work(words, capsys):
     [line] = [line for line in capsys.readouterr().out.splitlines() if "4 updates per rollout would train" in line]
     config = resolve("auto", [*words, *line.partition("For 40 updates, set ")[2].split()]).config
     assert (config.run.num_steps, config.learner.updates_per_step, config.rollout.prompts_per_step) == (10, 4, 64)
+
+
+def test_configuration_in_the_readme_makes_four_updates(words, tmp_path):
+    [text] = blocks((ROOT / "README.md").read_text("utf-8"), "yaml")
+    (tmp_path / "my.yaml").write_text(text)
+    local = [f"run.dir={tmp_path / 'run'}", "evaluation.data=[]"]
+    assert resolve(str(tmp_path / "my.yaml"), [*words, *local]).config.learner.updates_per_step == 4
 
 
 def test_interval_can_have_a_fraction():
