@@ -146,3 +146,10 @@ def test_the_kl_sample_stays_within_its_limit():
         [plan] = plan_step(batch, config_of(1, 1024, max_kl_sample_tokens=limit), "cuda")
         sizes.append(sum(row.completion_tokens for row in plan.updates[0].kl_sample.rows))
     assert 3000 < sizes[1] <= 5000 < sizes[0]
+
+
+def test_a_sampler_gets_only_the_ipc_handles_of_its_own_gpus():
+    member = Member("sampler-1", 0, 2, None, shared_ranks=(2, 3))
+    by_rank = {rank: {f"GPU-{rank}": (rank,)} for rank in range(1024)}
+    assert member.select_handles(by_rank) == {"GPU-2": (2,), "GPU-3": (3,)}
+    assert len(member._replace(shared_ranks=()).select_handles(by_rank)) == 1024

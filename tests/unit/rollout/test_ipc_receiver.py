@@ -24,7 +24,7 @@ class Model(torch.nn.Linear):
 
 
 def test_each_worker_opens_the_handle_of_the_rank_on_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every worker gets the same message, which holds the handles of all ranks."""
+    """All workers of a sampler get the same message, which holds the handles of several ranks."""
     from vllm.distributed.weight_transfer import packed_tensor
     from vllm.distributed.weight_transfer.ipc_engine import IPCTrainerWeightTransferEngine
 
