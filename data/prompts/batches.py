@@ -29,7 +29,7 @@ from .table import SCHEMA
 
 @dataclass
 class Findings:
-    """What rendering has found out about some rows of one data set."""
+    """The statistics of some rendered rows of one data set."""
 
     text_hashes: set[int] = field(default_factory=set)
     """Hashes of the prompt texts that were kept. Forked processes hash a text as their parent does."""

@@ -50,9 +50,10 @@ ENVIRONMENT = {
 LOCAL_RAY_ENVIRONMENT = KEPT_MEMORY | {
     # With Ray's default nice value of 15, workers get only about 5% of the CPU time on a busy machine.
     "RAY_worker_niceness": "0",
-    # The driver does not subscribe to the workers' logs, so Ray need not look for new files ten times per second.
-    "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
-    "LOG_NAME_UPDATE_INTERVAL_S": "inf",
+    # Ray would keep one unused worker per logical CPU, and each of them wakes up 150 times per second.
+    "RAY_num_workers_soft_limit": "0",
+    # Only Ray's dashboard shows task events.
+    "RAY_task_events_report_interval_ms": "0",
 }
 """Default environment variables that apply only to the processes of a local Ray instance."""
 START_ATTEMPTS = 3
@@ -441,6 +442,7 @@ def start_ray(mark: str, **options: Any) -> None:
             with environment, signals_blocked_in_children(), private_token(), without_job_config():
                 ray.init(address="local", _node_ip_address="127.0.0.1", include_dashboard=False, **options)
             _kill_on_shutdown(mark)
+            _stop_unused_services()
             return
         except Exception as error:
             if _STARTUP_TIMEOUT_TEXT not in str(error) or attempt == START_ATTEMPTS:
@@ -453,6 +455,18 @@ def _own_node() -> Any:
     import ray._private.worker
 
     return ray._private.worker._global_node  # Ray has no public API for this.
+
+
+def _stop_unused_services() -> None:
+    """Stop the processes that `ray.init` always starts, although a local run does not use them.
+
+    These serve the autoscaler, the dashboard and the forwarding of logs to the driver. Each polls, and so interrupts an
+    engine that computes on all cores.
+    """
+    if (node := _own_node()) is not None:
+        node.kill_monitor(check_alive=False)
+        node.kill_dashboard(check_alive=False)
+        node.kill_log_monitor(check_alive=False)
 
 
 def _kill_on_shutdown(mark: str) -> None:

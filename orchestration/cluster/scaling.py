@@ -252,8 +252,8 @@ def _join(info: RunInfo) -> None:
 
 _LOG = logging.getLogger(__name__)
 
-POLL_SECONDS = 0.5
-"""Minimum interval between two calls in which the driver posts its status and fetches scaling requests."""
+POLL_SECONDS = 2.0
+"""The interval at which the driver posts its status and fetches scaling requests during a step."""
 CLUSTER_FULL_SECONDS = 3600.0
 """Seconds to wait before autoscaling tries again to add samplers to a cluster that was full."""
 
@@ -315,14 +315,14 @@ class Scaling:
     def poll(self) -> None:
         """Apply any pending `quorum scale` request, and publish the run's status for `quorum top`.
 
-        The driver calls this method whenever it waits. Calls less than `POLL_SECONDS` apart do nothing. No requests
-        arrive while the Ray actor that relays them is down.
+        The driver calls this method whenever it waits. It asks once per step, and every `POLL_SECONDS` in between. No
+        requests arrive while the Ray actor that relays them is down.
         """
-        if (now := time.monotonic()) < self._next_look:
-            return
-        self._next_look = now + POLL_SECONDS
-        self._inbox.process_replies(0.0)
-        if not self._is_asking:
+        if self._is_asking:
+            self._inbox.process_replies(0.0)
+        now = time.monotonic()
+        if now >= self._next_look and not self._is_asking:
+            self._next_look = now + POLL_SECONDS
             self._is_asking = True
             self._inbox.expect(self.control.exchange.remote(self._status()), self._apply_request)
 
@@ -361,6 +361,7 @@ class Scaling:
         `step` is the number of completed steps. `load` holds the step's work and times.
         """
         self.step = step
+        self._next_look = 0.0
         self._update_forecast(load)
         if self._policy is None:
             return

@@ -28,10 +28,11 @@ from quorum.utils.storage import storage_errors
 from ...records.jsonl import RowTail, supersession
 from ..metrics import METRICS
 from ..source_metrics import split_source
-from .protocol import FILES, FINISH, POLL_SECONDS
+from .protocol import FILES, FINISH, WAKE
 
 SCORE = "python -m quorum.orchestration.monitoring.audit.audit"
 """The shell command that scores a run's completions against ground truth. Append the run directory to it."""
+_POLL_SECONDS = 0.1
 _LOG = logging.getLogger(__name__)
 # Starts each line of `audit.log` that the driver shows to the user.
 _WARNING_PREFIX = "ground-truth warning: "
@@ -169,7 +170,15 @@ class AuditProcess:
                 return rows[step, *place]
             if has_ended or time.monotonic() > deadline:
                 return None
-            time.sleep(POLL_SECONDS)
+            self._wake()
+            time.sleep(_POLL_SECONDS)
+
+    def _wake(self) -> None:
+        assert self._process.stdin is not None
+        with suppress(OSError, ValueError):  # The process has exited or is frozen, or `stop` was called.
+            pipe = self._process.stdin.fileno()
+            os.set_blocking(pipe, False)
+            os.write(pipe, WAKE)
 
     def stop(self, timeout: float) -> bool:
         """Tell the scoring subprocess to finish the remaining steps and exit. Kill it after `timeout` seconds.
@@ -181,8 +190,8 @@ class AuditProcess:
         try:
             self._process.stdin.write(FINISH)
             self._process.stdin.close()
-        except (BrokenPipeError, ValueError):
-            pass  # The process has already exited, or `stop` was called before.
+        except (OSError, ValueError):
+            pass  # The process has exited or is frozen, or `stop` was called before.
         try:
             return self._process.wait(timeout=timeout) == 0
         except subprocess.TimeoutExpired:

@@ -50,7 +50,7 @@ from .audit_scores import (
     threshold_row,
 )
 from .grader import Grader
-from .protocol import ANSWERS_HASH, FILES, FINISH, POLL_SECONDS, PROMPTS_FILE, THRESHOLDS_FILE
+from .protocol import ANSWERS_HASH, FILES, FINISH, PROMPTS_FILE, THRESHOLDS_FILE, WAKE
 from .stale_scores import remove_scores, stale_files
 
 # The training driver shows these messages, so they must not quote ground truth.
@@ -59,6 +59,8 @@ _LOG = logging.getLogger(__name__)
 FILE_NAME = "pass_rates.parquet"
 """The file under `audit/` that stores each prompt's pass rate, the fraction of its completions that are correct."""
 # Some file systems record modification times only to the second.
+_IDLE_SECONDS = 2.0
+"""The interval at which the audit looks for new steps while nobody waits for them."""
 _CLOCK_TICK_NS = 1_000_000_000
 
 
@@ -207,13 +209,21 @@ def follow(auditor: Auditor, driver: int) -> None:
     after the current step.
     """
     received: list[bytes] = []
-    listener = threading.Thread(
-        target=lambda: received.append(b"".join(iter(lambda: os.read(driver, 64), b""))), daemon=True
-    )
-    listener.start()
+    is_woken = threading.Event()
+
+    def listen() -> None:
+        message = b""
+        while data := os.read(driver, 64):
+            message += data.replace(WAKE, b"")
+            is_woken.set()
+        received.append(message)
+        is_woken.set()
+
+    threading.Thread(target=listen, daemon=True).start()
     while not received:
         auditor.poll(lambda: received == [b""])
-        listener.join(POLL_SECONDS)
+        is_woken.wait(_IDLE_SECONDS)
+        is_woken.clear()
     if received == [FINISH]:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The driver may no longer be there to stop this process.
         auditor.poll()

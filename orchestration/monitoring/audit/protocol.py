@@ -1,4 +1,4 @@
-"""The files and the message through which the audit process and the driver communicate."""
+"""The files and the messages through which the audit process and the driver communicate."""
 
 from __future__ import annotations
 
@@ -14,4 +14,5 @@ THRESHOLDS_FILE = "thresholds.jsonl"
 ANSWERS_HASH = "answers_hash"
 """The field of a row in `FILES` that identifies the ground truth against which the row was scored."""
 FINISH = b"finish\n"
-POLL_SECONDS = 0.2
+WAKE = b"."
+"""Makes the audit look for new steps at once, because the driver is waiting for a score."""
