@@ -12,8 +12,12 @@ from quorum.types import TrainingBatch
 from .batching import RankBatchPlan, StepFactors, StepTable, UpdateShare
 from .micro_batches import MicroBatch
 
-MAX_RANKS_PER_GROUP = 2
-"""If a group would go to more ranks than this on average, each rank gets only the tokens that it needs."""
+MAX_RANKS_PER_GROUP = 3
+"""If a group would go to more ranks than this on average, each rank gets only the tokens that it needs.
+
+A plan that shares prompts sends a group to about two ranks. Whole groups are then faster, because one process selects
+the tokens of all ranks, which takes 0.6 ms per group.
+"""
 
 SelectTokens = Callable[[Sequence[TokenSelection], Sequence[Any]], Sequence[Any]]
 """Given each rank's selection and the references to all groups, returns a reference to each rank's `GroupTokens`."""

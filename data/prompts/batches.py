@@ -37,7 +37,7 @@ class Findings:
     """Token counts of the prompts that were dropped as too long."""
     remarks: Counter[Remark] = field(default_factory=Counter)
     num_missing: Counter[str] = field(default_factory=Counter)
-    """For each unused column, the number of prompts in which its content does not appear."""
+    """The number of prompts that lack the content of each unused column."""
     shown_columns: set[str] = field(default_factory=set)
     """The further columns that the prompts include."""
     withheld_columns: set[str] = field(default_factory=set)

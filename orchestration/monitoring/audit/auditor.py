@@ -60,7 +60,7 @@ FILE_NAME = "pass_rates.parquet"
 """The file under `audit/` that stores each prompt's pass rate, the fraction of its completions that are correct."""
 # Some file systems record modification times only to the second.
 _IDLE_SECONDS = 2.0
-"""The interval at which the audit looks for new steps while nobody waits for them."""
+"""The interval at which the audit looks for new steps while the driver is not waiting for a score."""
 _CLOCK_TICK_NS = 1_000_000_000
 
 

@@ -153,3 +153,10 @@ def test_a_sampler_gets_only_the_ipc_handles_of_its_own_gpus():
     by_rank = {rank: {f"GPU-{rank}": (rank,)} for rank in range(1024)}
     assert member.select_handles(by_rank) == {"GPU-2": (2,), "GPU-3": (3,)}
     assert len(member._replace(shared_ranks=()).select_handles(by_rank)) == 1024
+
+
+def test_ranks_that_share_prompts_do_not_wait_for_a_selection_of_tokens():
+    batch = batch_of(180, 400, 1024)  # A third of 256 groups have been dropped.
+    plans = plan_step(batch, config_of(32, 1024, updates_per_step=4), "cuda")
+    _, own_plans = split_plans(plans, batch, StepFactors(), lambda *_: pytest.fail("The tokens were selected."))
+    assert sum(len(own.groups) for own in own_plans) > 2 * 180
