@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from quorum.configs.schema import ModelSection
 from quorum.errors import DataError, one_line
 from quorum.sync.messages import AdapterMerge, TensorMeta
-from quorum.sync.wire import adapter_names
+from quorum.sync.wire import adapter_names, bucket_checksums
 from quorum.utils.storage import remove_directory
 from quorum.utils.tokenizer import find_model_file, open_tokenizer
 
@@ -127,11 +127,15 @@ def _as_saved(model: Any, state: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 @torch.no_grad()
-def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Iterator[tuple[str, Tensor]]:
+def read_parts(
+    parts: Sequence[Part], engine: ZeroEngine, max_bytes: int, checksums: dict[str, str] | None = None
+) -> Iterator[tuple[str, Tensor]]:
     """Yield each checkpoint tensor of `parts` as a (name, tensor) pair, in the dtype in which it is sent.
 
     Consecutive parts are gathered together up to `max_bytes`, and a larger part is gathered alone. Under ZeRO-3 this is
     a collective: every rank must iterate to the end. On a GPU, read the tensors on the current CUDA stream.
+
+    If `checksums` is given, each tensor's checksum is stored in it.
     """
     if engine.device.type == "cuda":
         torch.cuda.synchronize()  # The optimizer may still be writing on another stream.
@@ -142,6 +146,8 @@ def read_parts(parts: Sequence[Part], engine: ZeroEngine, max_bytes: int) -> Ite
         if together and (part is None or used + size > max_bytes):
             with engine.gathered([source for one in together for source in one.sources]):
                 tensors = [named for one in together for named in one.read()]
+            if checksums is not None:
+                checksums.update(bucket_checksums(tensors))
             yield from tensors
             together, used, tensors = [], 0, []  # Free the tensors before the next gather.
         if part is not None:

@@ -7,8 +7,9 @@ order, concatenated without padding in the order that the `WeightManifest` lists
 from __future__ import annotations
 
 import functools
+import itertools
 import socket
-from collections.abc import Iterator, MutableMapping, Sequence
+from collections.abc import Iterable, Iterator, MutableMapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -123,21 +124,50 @@ def checksum(raw: Any) -> str:
     Args:
         raw: [n] uint8 torch tensor on any device.
     """
-    int64, total = raw[:0].long().dtype, raw.numel()
-    factors = raw.new_tensor(_factors(_ROW + _PART_ROWS), dtype=int64)
+    return bucket_checksums([("", raw)])[""]
+
+
+def bucket_checksums(tensors: Iterable[tuple[str, Any]]) -> dict[str, str]:
+    """Return the `checksum` of each tensor's bytes, by name.
+
+    All results are read from the device together, because each read waits for the GPU and a mixture has many tensors.
+    """
+    import torch
+
+    factors: dict[torch.device, torch.Tensor] = {}
+    sums: dict[torch.device, list[torch.Tensor]] = {}
+    sizes = []
+    for name, tensor in tensors:
+        raw = raw_bytes(tensor)
+        if raw.device not in factors:
+            factors[raw.device] = raw.new_tensor(_factors(_ROW + _PART_ROWS), dtype=torch.int64)
+        parts = list(_part_sums(raw, factors[raw.device]))
+        sums.setdefault(raw.device, []).extend(parts)
+        sizes.append((name, raw.device, raw.numel(), len(parts)))
+    unread = {device: iter(torch.stack(parts).tolist()) for device, parts in sums.items()}
+    found = {}
+    for name, device, num_bytes, num_parts in sizes:
+        total = num_bytes
+        for part_sum in itertools.islice(unread[device], num_parts):
+            total = (total * _STEP + part_sum) % 2**64
+        found[name] = f"{total:016x}"
+    return found
+
+
+def _part_sums(raw: Any, factors: Any) -> Iterator[Any]:
+    """Yield the hash of each 64 MiB of `raw`, as an int64 scalar on its device."""
     of_columns, of_rows = factors[:_ROW], factors[_ROW:]
     for index, part in enumerate(raw.split(_PART_ROWS * 8 * _ROW)):
         if part.numel() % (8 * _ROW) or part.storage_offset() % 8:  # Copy it to pad and align it.
             whole = part.new_zeros(part.numel() + -part.numel() % (8 * _ROW))
             whole[: part.numel()] = part
             part = whole
-        words = part.view(int64).view(-1, _ROW)
+        words = part.view(factors.dtype).view(-1, _ROW)
         # Sums wrap around. Without mixing, two errors in the highest bit would cancel for any choice of factors.
         sums = (_mixed(words.sum(1)) * of_rows[: len(words)]).sum()
         if index == 0:
             sums = sums + (_mixed(words[:_SHUFFLED_ROWS].sum(0)) * of_columns).sum()
-        total = (total * _STEP + int(sums)) % 2**64
-    return f"{total:016x}"
+        yield sums
 
 
 def _mixed(words: Any) -> Any:

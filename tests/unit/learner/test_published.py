@@ -13,6 +13,7 @@ from quorum.errors import DataError  # noqa: E402
 from quorum.learner.model.lora import add_adapters  # noqa: E402
 from quorum.learner.sync.export import adapter_matrices, plan_merges, published_parts  # noqa: E402
 from quorum.learner.sync.transfer import PolicyWeights  # noqa: E402
+from quorum.sync.wire import checksum, raw_bytes  # noqa: E402
 from tests.support.families import FAMILIES, make_family  # noqa: E402
 
 JOINED = "hrm_text"
@@ -95,3 +96,30 @@ def test_model_that_cannot_be_converted_part_by_part_is_rejected(monkeypatch):
     monkeypatch.setattr("quorum.learner.sync.export._as_saved", save)
     with pytest.raises(DataError, match="LlamaForCausalLM one part at a time.* from several parts: all, lm_head"):
         published_parts(make_family("llama"), "bfloat16")
+
+
+class DeviceReads(torch.overrides.TorchFunctionMode):
+    """Counts the calls that bring a tensor's values into Python. On a GPU, each of them waits for the device."""
+
+    count = 0
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        self.count += function.__name__ in ("item", "tolist", "numpy", "cpu", "__int__", "__float__", "__bool__")
+        return function(*args, **(kwargs or {}))
+
+
+def test_sender_and_receiver_read_their_checksums_once_per_bucket():
+    from quorum.rollout.transfer.receiver import Receiver
+
+    weights = PolicyWeights(make_family("qwen3_moe", num_experts=16), WholeEngine(), "bfloat16", 250_000)
+    weights.checksums = {}
+    with DeviceReads() as sender_reads:
+        sent = dict(weights)
+    receiver, buckets = Receiver(), weights.manifest(0, 0).buckets
+    receiver.expect(verify=True, merges=())
+    with DeviceReads() as receiver_reads:
+        for bucket in buckets:
+            receiver._take(lambda tensors: None, [(meta.name, sent[meta.name]) for meta in bucket])
+    assert len(sent) > 100
+    assert sender_reads.count == receiver_reads.count == len(buckets) == 2
+    assert weights.checksums == receiver.checksums == {name: checksum(raw_bytes(one)) for name, one in sent.items()}
