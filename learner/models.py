@@ -23,6 +23,7 @@ from .batching import needs_reference
 from .checkpoint import weight_write_errors
 from .checkpoint_writer import CheckpointWriter
 from .model.base_weights import BaseModelCheck
+from .model.deferred import deferring_experts
 from .model.kernels import select_kernels
 from .model.layer_memory import LayerMemory, precision_of
 from .model.loading import load_policy_model
@@ -318,7 +319,12 @@ class LearnerModels:
 
 
 def build_models(
-    config: RunConfig, device: str, *, keeps_average: bool, report: Callable[[str], None] = lambda phase: None
+    config: RunConfig,
+    device: str,
+    *,
+    keeps_average: bool,
+    report: Callable[[str], None] = lambda phase: None,
+    on_progress: Callable[[str], None] = lambda activity: None,
 ) -> LearnerModels:
     """Load all models of a rank and wrap them in ZeRO. This is a collective call.
 
@@ -327,40 +333,14 @@ def build_models(
         device: "cpu" or "cuda".
         keeps_average: whether to keep a moving average even if the KL penalty does not need it.
         report: called with "reference" or "critic" before that model is loaded.
+        on_progress: called with the current activity whenever a part of it has finished.
 
     Raises:
         DataError: a model cannot be loaded.
     """
     section = config.learner
     extra_layer_bytes: list[float] = []
-
-    def load(path: str | None, dtype: torch.dtype, *, is_trained: bool = False, has_adapters: bool = False) -> Policy:
-        """Load the model at `path`, or the run's own model if `path` is None."""
-        own, use_reentrant = config.model, section.stage == 3
-        model = load_policy_model(
-            own if path is None else own.with_path(path),
-            dtype,
-            context_length=config.max_model_len,
-            transformers_backend=forces_transformers_backend(config),
-            gradient_checkpointing=is_trained and bool(section.gradient_checkpointing),
-            use_reentrant=use_reentrant,
-        )
-        # The policy is traced here, before any kernel that needs real tensors is selected.
-        extra_layer_bytes.extend(_trace_extra_bytes(model, config, device) if is_trained and has_adapters else ())
-        if has_adapters and section.lora.rank:
-            add_adapters(model, section.lora)
-            if config.dithers_merges:
-                dither_merges(model, config.run.seed)
-        wrapped = Policy(
-            model,
-            temperature=config.rollout.temperature,
-            autocast=autocast_dtype(section, dtype),
-            use_reentrant=use_reentrant,
-            max_logits=devices.DEVICES[device].max_logits,
-        )
-        select_kernels(wrapped, config, device)
-        return wrapped
-
+    load = functools.partial(_load_model, config, device, extra_layer_bytes, on_progress)
     dtype = weights_dtype(section)
     policy = load(None, dtype, is_trained=True, has_adapters=True)
     engine = ZeroEngine(policy, section, device)
@@ -390,6 +370,51 @@ def build_models(
     return LearnerModels(
         policy.model, engine, forward, reference, average, critic_engine, critic, frozen, base_check, extra_layer_bytes
     )
+
+
+def _load_model(
+    config: RunConfig,
+    device: str,
+    extra_layer_bytes: list[float],
+    on_progress: Callable[[str], None],
+    path: str | None,
+    dtype: torch.dtype,
+    *,
+    is_trained: bool = False,
+    has_adapters: bool = False,
+) -> Policy:
+    """Load the model at `path`, or the run's own model if `path` is None. A mixture's experts stay deferred.
+
+    For the policy, its `LayerMemory.extra_bytes` are added to `extra_layer_bytes`.
+    """
+    section = config.learner
+    own, use_reentrant = config.model, section.stage == 3
+    with deferring_experts(functools.partial(on_progress, "reading the experts")):
+        model = load_policy_model(
+            own if path is None else own.with_path(path),
+            dtype,
+            context_length=config.max_model_len,
+            transformers_backend=forces_transformers_backend(config),
+            gradient_checkpointing=is_trained and bool(section.gradient_checkpointing),
+            use_reentrant=use_reentrant,
+        )
+    on_progress("preparing the model")
+    # The policy is traced here, before any kernel that needs real tensors is selected.
+    extra_layer_bytes.extend(_trace_extra_bytes(model, config, device) if is_trained and has_adapters else ())
+    if has_adapters and section.lora.rank:
+        add_adapters(model, section.lora)
+        if config.dithers_merges:
+            dither_merges(model, config.run.seed)
+    wrapped = Policy(
+        model,
+        temperature=config.rollout.temperature,
+        autocast=autocast_dtype(section, dtype),
+        use_reentrant=use_reentrant,
+        max_logits=devices.DEVICES[device].max_logits,
+    )
+    select_kernels(wrapped, config, device, functools.partial(on_progress, "checking the kernels"))
+    on_progress("moving the weights to the device")
+    return wrapped
 
 
 def _trace_extra_bytes(model: Any, config: RunConfig, device: str) -> list[float]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import resource
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -54,6 +55,8 @@ CONCURRENCY_GROUPS = {"probe": 1, "storage": 1}
 """The actor's additional Ray concurrency groups, with their thread counts."""
 PROFILED_MICRO_BATCHES = 4
 """A profile covers this many of a step's last micro-batches, and the optimizer step after them."""
+PAGE_FAULTS_PER_READ = 64
+"""While a rank starts, this many waits for a page of a file count as progress. Fewer occur even in a hung process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,8 @@ class Progress(NamedTuple):
     phase: str
     num_micro_batches: int = 0
     """The number of micro-batches that the rank has processed since it fetched the latest step's groups."""
+    num_reads: int = 0
+    """Grows while a starting rank reads memory-mapped files, such as a model's weights. It is 0 after the start."""
 
 
 class UpdateReply(NamedTuple):
@@ -108,6 +113,7 @@ class Rank:
     def __init__(self, settings: RankSettings) -> None:
         self.settings = settings
         self._progress = Progress(0, "created")
+        self._is_starting = True
         self._weights: dict[WeightsOf, PolicyWeights] = {}
         # The version numbers that `describe_version` gave to the current weights. Every optimizer step clears them,
         # because it changes the weights.
@@ -170,7 +176,10 @@ class Rank:
 
         Ray runs this call in a separate thread, so the rank can answer while it trains.
         """
-        return self._progress
+        if not self._is_starting:
+            return self._progress
+        num_faults = resource.getrusage(resource.RUSAGE_SELF).ru_majflt
+        return self._progress._replace(num_reads=num_faults // PAGE_FAULTS_PER_READ)
 
     def _report(self, phase: str) -> None:
         before = 0 if phase == "fetching" else self._progress.num_micro_batches
@@ -237,6 +246,7 @@ class Rank:
         if config.run.mode == "train" and settings.device == "cuda":
             import vllm.distributed.weight_transfer.factory  # noqa: F401 - preloaded to speed up the first sync
         report("ready")
+        self._is_starting = False
         took = {phase: end - start for (phase, start), (_, end) in itertools.pairwise(began)}
         return took, self._models.policy.may_share()
 
@@ -249,7 +259,9 @@ class Rank:
 
         config, device = self.settings.config, self.settings.device
         import_plugins(config.run.plugins)
-        self._models = build_models(config, device, keeps_average=self.settings.keeps_average, report=report)
+        self._models = build_models(
+            config, device, keeps_average=self.settings.keeps_average, report=report, on_progress=self._report
+        )
         self._model, self._engine = self._models.model, self._models.engine
         if config.learner.gradient_checkpointing is True:
             longest = config.data.max_prompt_tokens + config.rollout.max_completion_tokens

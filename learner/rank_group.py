@@ -111,7 +111,7 @@ class LearnerRanks:
         keeps_average: bool = False,
         wait_for_devices: Callable[[], None] = lambda: None,
     ) -> LearnerRanks:
-        """Schedule all ranks and start them in parallel, within `deadlines.start_seconds`.
+        """Schedule all ranks and start them in parallel. `deadlines.start_seconds` counts from their last progress.
 
         Args:
             config: the run's effective configuration.
@@ -154,10 +154,7 @@ class LearnerRanks:
         import ray
 
         seconds, began = self.config.deadlines.start_seconds, time.monotonic()
-
-        def left() -> RankTimeout:
-            return RankTimeout(max(1.0, began + seconds - time.monotonic()), "deadlines.start_seconds", is_start=True)
-
+        limit = RankTimeout(seconds, "deadlines.start_seconds", progress=self.progress, is_start=True)
         refs = [actor.pid.remote() for actor in self.actors]
         _, pending = ray.wait(refs, num_returns=len(refs), timeout=seconds)
         if pending:
@@ -167,15 +164,14 @@ class LearnerRanks:
                 f"The learner's {', '.join(named)} could not be placed on a Ray node within {seconds:.0f} s. "
                 f"The cluster's total resources are {held}. Free some resources, or lower learner.num_ranks."
             )
-        self.pids = self._collect(refs, "placement", left())
+        self.pids = self._collect(refs, "placement", limit)
         placed = time.monotonic() - began
-        self._output_files = self._call_all("output_file", limit=left())
-        self._call_all("import_libraries", limit=left())
+        self._output_files = self._call_all("output_file", limit=limit)
+        self._call_all("import_libraries", limit=limit)
         imported = time.monotonic() - began
         wait_for_devices()
-        began = time.monotonic() - imported
-        [address] = self._collect([self.actors[0].open_rendezvous.remote()], "the rendezvous", left())
-        started: list[tuple[dict[str, float], bool]] = self._call_all("start", *address, limit=left())
+        [address] = self._collect([self.actors[0].open_rendezvous.remote()], "the rendezvous", limit)
+        started: list[tuple[dict[str, float], bool]] = self._call_all("start", *address, limit=limit)
         _relay_messages(self._call_all("take_messages", limit=self._sync_timeout()))
         self._may_share = started[0][1]
         slowest = max((took for took, _ in started), key=lambda took: sum(took.values()))

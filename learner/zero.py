@@ -16,7 +16,7 @@ import math
 import os
 import pickle
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,8 @@ from quorum.sync.dither import dither_key, dithered
 from .batching import MAX_COALESCED_BYTES, bucket_elements
 from .checkpoint_writer import CheckpointWriter
 from .devices import DEVICES
-from .memory import storage_of
+from .memory import min_over_ranks, storage_of
+from .model.deferred import fill, is_deferred
 
 
 def weights_dtype(section: LearnerSection) -> torch.dtype:
@@ -187,13 +188,35 @@ def _shard_module(module: nn.Module, config: dict[str, Any], device: str) -> Non
     """
     import deepspeed
 
-    if config["bf16"]["enabled"]:
-        for parameter in module.parameters():
-            parameter.data = parameter.data.to(torch.bfloat16)
+    # On a CPU, DeepSpeed's broadcast would write into the checkpoint's mapped pages, which then stay in private memory.
+    needs_copies = device == "cpu" and any(map(is_deferred, module.parameters()))
+
+    def prepared(parameters: Iterable[nn.Parameter]) -> Iterator[nn.Parameter]:
+        for parameter in parameters:
+            fill(parameter)
+            dtype = torch.bfloat16 if config["bf16"]["enabled"] else parameter.dtype
+            parameter.data = parameter.data.to(dtype, copy=needs_copies)
+            yield parameter
+
+    class PreparingInit(deepspeed.zero.Init):  # type: ignore[misc]
+        """Reads each deferred parameter only after the previous parameter has been sharded."""
+
+        def _convert_to_zero_parameters(self, param_list: Iterable[nn.Parameter], **options: Any) -> None:
+            super()._convert_to_zero_parameters(prepared(param_list), **options)
+
     _gather_whole_layers(module)
-    deepspeed.zero.Init(module=module, config_dict_or_path=config)
+    PreparingInit(module=module, config_dict_or_path=config)
+    assert not any(map(is_deferred, module.parameters())), "DeepSpeed sharded experts that had not been read."
     for buffer in module.buffers():
         buffer.data = buffer.data.to(device)
+
+
+def _place_experts(module: nn.Module, device: str) -> None:
+    """Read a module's deferred parameters and move each to the device at once. This is a collective call."""
+    for parameter in filter(is_deferred, module.parameters()):
+        fill(parameter)
+        parameter.data = parameter.data.to(device)
+        min_over_ranks(0, device)  # Keep the ranks in step, so that no collective waits for a slow node's whole model.
 
 
 class ZeroEngine:
@@ -208,6 +231,8 @@ class ZeroEngine:
         _check_zero_options(config["zero_optimization"], section)
         if section.stage == 3:
             _shard_module(module, config, device)
+        else:
+            _place_experts(module, device)
         trained = [p for p in module.parameters() if p.requires_grad]
         sizes = [getattr(p, "ds_numel", p.numel()) for p in trained]
         largest = max(sizes) if section.stage in (1, 2) else 0
@@ -636,6 +661,7 @@ class FrozenModule:
         self.module = module.requires_grad_(False)
         self.is_partitioned = section.stage == 3
         if not self.is_partitioned:
+            _place_experts(module, device)
             self._call: Any = module.to(device)
             return
         import deepspeed

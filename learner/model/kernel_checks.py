@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Collection
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -13,6 +14,7 @@ from quorum.errors import LearnerError
 from .. import devices
 from . import attention
 from .attention import AttentionShape, Packing
+from .deferred import is_deferred, read_values
 from .head import FusedHead
 from .logit_transform import IDENTITY, LogitTransform
 from .packed import first_layers
@@ -59,6 +61,10 @@ CHECKED_VOCABULARY = 1024
 """The number of rows that the checked copy keeps of the embedding and the output layer."""
 CHECKED_ELEMENTS = 1 << 16
 """The approximate number of elements that are compared of each parameter's gradient."""
+CHECKED_EXPERT_ELEMENTS = 1_250_000_000
+"""The most weights of experts in the checked copy. With their gradients, they take 10 GB in float32."""
+MIN_CHECKED_EXPERTS = 16
+"""The fewest experts to which a layer is reduced. A layer also keeps at least as many as one token uses."""
 
 
 class ModelCheck:
@@ -92,7 +98,10 @@ class ModelCheck:
                 raise LearnerError(f"The relative error of the {name} is {error:.2g}, but the limit is {limit:.2g}.")
 
     def _copy(self) -> Policy:
-        """Return a copy of the policy on the device, with only its first layers and the start of its vocabulary."""
+        """Return a copy of the policy on the device, with only its first layers and the start of its vocabulary.
+
+        The copy of a large mixture also has fewer experts.
+        """
         model = self._policy.model
         ends = [one for one in (model.get_input_embeddings(), model.get_output_embeddings()) if one is not None]
         vocabulary = model.config.get_text_config().vocab_size
@@ -103,7 +112,12 @@ class ModelCheck:
             if len(one) == vocabulary
         }
         with first_layers(model):
-            sample: Policy = copy.deepcopy(self._policy, shortened)
+            experts = _copy_experts(model, self._device)
+            sample: Policy = copy.deepcopy(self._policy, shortened | experts)
+        for layer in _expert_layers(sample):
+            if (num_kept := len(layer.down_proj)) < layer.num_experts:
+                layer.num_experts = num_kept
+                layer.register_forward_pre_hook(_route_in_turn)
         for layer in sample.modules():
             if isinstance(layer, nn.Embedding):
                 layer.padding_idx = None  # The index may lie beyond the shortened vocabulary.
@@ -130,6 +144,46 @@ class ModelCheck:
                     results[f"gradient of the {kind} for {count} tokens"] = torch.cat(parts)
             sample.zero_grad()
         return results
+
+
+def _expert_layers(model: nn.Module) -> list[Any]:
+    """Return the modules that hold a layer's experts and have the common interface of transformers."""
+    return [one for one in model.modules() if hasattr(one, "_apply_gate") and hasattr(one, "num_experts")]
+
+
+def _copy_experts(model: Any, device: str) -> dict[int, nn.Parameter]:
+    """Copy the experts to the device, and return the copies by the `id` of their parameters.
+
+    The number of experts per layer is halved until they fit `CHECKED_EXPERT_ELEMENTS`. Each expert keeps its size,
+    because kernels are compiled and tuned for that size.
+    """
+    layers = _expert_layers(model)
+    num_elements = sum(one.numel() for layer in layers for one in layer.parameters())
+    used = getattr(model.config.get_text_config(), "num_experts_per_tok", 0) if layers else 0
+    least = max(MIN_CHECKED_EXPERTS, used or 0)
+    divisor = 1
+    while num_elements > divisor * CHECKED_EXPERT_ELEMENTS:
+        divisor *= 2
+    kept = {
+        id(one): slice(max(least, layer.num_experts // divisor))
+        for layer in layers
+        for one in layer.parameters(recurse=False)
+        if len(one) == layer.num_experts
+    }
+    copies = {}
+    for parameter in model.parameters():
+        if id(parameter) in kept or is_deferred(parameter):
+            rows = kept.get(id(parameter), slice(None))
+            values = read_values(parameter)[rows].to(device, copy=True)
+            copies[id(parameter)] = nn.Parameter(values, parameter.requires_grad)
+    return copies
+
+
+def _route_in_turn(layer: Any, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    """Send each token to consecutive experts of a reduced layer, since the router also chooses the missing ones."""
+    hidden, chosen, *others = inputs
+    turns = torch.arange(chosen.numel(), device=chosen.device, dtype=chosen.dtype).view(chosen.shape)
+    return hidden, turns % layer.num_experts, *others
 
 
 def _some_elements(tensor: Tensor) -> Tensor:

@@ -41,16 +41,17 @@ FLASH_ATTENTION_4_GPUS = (9, 10)
 _ALL_KERNELS = "its GPU kernels"
 
 
-def select_kernels(policy: Policy, config: RunConfig, device: str) -> None:
+def select_kernels(policy: Policy, config: RunConfig, device: str, on_check: Callable[[], None] = lambda: None) -> None:
     """On a GPU, switch a model to each kernel that passes its check. On a CPU, replace only the norms.
 
-    All ranks must call this together, before ZeRO shards the model.
+    All ranks must call this together, before ZeRO shards the model. `on_check` is called before each check.
     """
     if not devices.DEVICES[device].has_fast_kernels:
         use_fast_norms(policy.model)
         return
     # cuDNN's attention, which torch prefers on recent GPUs, builds a new kernel for every sequence length.
     torch.backends.cuda.enable_cudnn_sdp(False)
+    on_check()
     checks: list[ModelCheck] = []
     is_safe = "learner" in config.safe_parts
     if is_safe or not _passes(_ALL_KERNELS, device, lambda: checks.append(ModelCheck(policy, device))):
@@ -62,11 +63,17 @@ def select_kernels(policy: Policy, config: RunConfig, device: str) -> None:
         DELTA_RULE: policy.compute_dtype == torch.bfloat16 and has_delta_rule(policy.model),
         LIGER: config.learner.fused_kernels,
     }
-    used = [name for name in wanted if wanted[name] and _passes(name, device, functools.partial(checks[0], name))]
+    used = []
+    for name in filter(wanted.get, wanted):
+        on_check()
+        if _passes(name, device, functools.partial(checks[0], name)):
+            used.append(name)
     if LIGER in used and not devices.apply_liger(policy.model):
         used.remove(LIGER)
+    on_check()
     if config.learner.fused_kernels and enable_fused_head(policy, device):
         used.append(COMPILED_HEAD)
+    on_check()
     if config.learner.fused_kernels and config.learner.flash_attention_4 and enable_flash_attention(policy, device):
         used.append(FLASH_ATTENTION)
     if used:

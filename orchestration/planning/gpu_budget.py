@@ -12,7 +12,18 @@ from quorum.configs.schema import RunConfig
 from quorum.rollout.engines.vllm_options import DEVICE_DEFAULTS
 
 from .kv_cache import BLOCK_TOKENS, KvCache
-from .memory import FLOAT, HALF, Memory, Part, checkpoint_shard_bytes, learner_memory, offloadable_bytes, transfer_bytes
+from .memory import (
+    FLOAT,
+    HALF,
+    LOADING,
+    Memory,
+    Part,
+    checkpoint_shard_bytes,
+    learner_memory,
+    offloadable_bytes,
+    sharded_policy,
+    transfer_bytes,
+)
 from .shape import ModelShape
 
 HEADROOM = 0.92
@@ -231,15 +242,28 @@ def offloaded_bytes(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> f
 def host_bytes_per_node(config: RunConfig, shape: ModelShape, gpu_bytes: float, gpus_per_node: int) -> float:
     """Return the peak host memory of a node with learner ranks, for its processes and the ranks' tensors.
 
-    The peak occurs either when a checkpoint is loaded or when the model is exported. During loading, DeepSpeed reads
-    each rank's whole shard into host memory. During export, rank 0 gathers the model while the ranks' offloaded state
-    is also in host memory.
+    The peak occurs when a mixture or a checkpoint is loaded, or when the model is exported. DeepSpeed reads each
+    rank's whole shard of a checkpoint into host memory. During export, rank 0 gathers the model while the ranks'
+    offloaded state is also in host memory.
     """
     section = config.learner
-    ranks, permanent = min(section.num_ranks, gpus_per_node), learner_memory(config, shape, on_gpu=True).peak("host")
+    learner = learner_memory(config, shape, on_gpu=True)
+    ranks, permanent = min(section.num_ranks, gpus_per_node), learner.without(LOADING).peak("host")
     exported = (FLOAT if config.rollout.dtype == "float32" else HALF) * shape.num_parameters
-    loading = ranks * checkpoint_shard_bytes(config, shape)
+    starting = max(learner.bytes_of_part(LOADING), _flattening_bytes(config, shape, gpu_bytes))
+    loading = ranks * max(starting, checkpoint_shard_bytes(config, shape))
     workers = config.rollout.num_started * config.rollout.tensor_parallel_size if config.run.mode == "train" else 0
     engines = ranks if is_colocated(config) else min(workers, gpus_per_node - ranks)
     processes = ranks * RANK_BYTES + engines * ENGINE_BYTES + REST_BYTES
     return processes + ranks * permanent + max(loading, ranks * offloaded_bytes(config, shape, gpu_bytes) + exported)
+
+
+def _flattening_bytes(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> float:
+    """Return the host memory that a rank needs to join a mixture's trained weights into one buffer.
+
+    ZeRO stages 1 and 2 do this on the host if the GPU has no room for a second copy of these weights.
+    """
+    policy = sharded_policy(config.learner, shape)
+    both_copies = 2 * policy.weight * policy.trained
+    is_on_host = config.learner.stage in (1, 2) and both_copies > HEADROOM * gpu_bytes
+    return both_copies if is_on_host and shape.num_in_experts else 0.0

@@ -22,12 +22,12 @@ FLOAT, HALF = 4, 2
 GIB = 2**30
 
 Place = Literal["device", "host"]
-Phase = Literal["always", "update", "passes", "forward", "backward", "step", "sync", "score"]
+Phase = Literal["always", "update", "passes", "forward", "backward", "step", "sync", "score", "load"]
 """The period of a training step during which an allocation exists.
 
 "passes" covers both the forward and the backward pass. "step" is the optimizer step, and "update" covers the passes and
 the step. "sync" is the weight transfer. "score" is the extra forward pass in which the learner computes confidence
-scores for some vote rules.
+scores for some vote rules. "load" is the start of a rank, before the first step.
 """
 # For each part of a training step, the `Phase` tags of all allocations that exist during that part.
 PHASES = {
@@ -36,6 +36,7 @@ PHASES = {
     "step": ("always", "update", "step"),
     "sync": ("always", "sync"),
     "score": ("always", "score"),
+    "load": ("always", "load"),
 }
 
 
@@ -209,7 +210,7 @@ LIVE_ELEMENTS = 1_000_000_000
 PREFETCH_ELEMENTS = 50_000_000
 """DeepSpeed's stage3_prefetch_bucket_size: the number of parameters that ZeRO-3 prefetches into one buffer."""
 
-BUCKETS = "reduction buckets"
+BUCKETS, LOADING = "reduction buckets", "copies while the mixture loads"
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,7 +291,21 @@ def learner_memory(config: RunConfig, shape: ModelShape, *, on_gpu: bool, load: 
         parts.append(Part("scoring pass for the vote", _scoring_bytes(policy, shape, load, on_gpu), phase="score"))
     if on_gpu:
         parts.append(Part("weight transfer buffers", transfer_bytes(config, shape).sender, phase="sync"))
+    parts.append(Part(LOADING, _loading_bytes(config, policy, shape), "host", "load"))
     return Memory.of([*parts, *_other_models(config, policy, shape, on_gpu)])
+
+
+def _loading_bytes(config: RunConfig, policy: Sharded, shape: ModelShape) -> float:
+    """Estimate the host memory that a rank needs temporarily to load a mixture. See `learner/model/deferred.py`.
+
+    The rank holds one parameter of the experts at a time, and a copy of it. The other weights stay memory-mapped,
+    unless they are converted to float32. The checkpoint is assumed to have 16-bit weights.
+    """
+    if not shape.num_in_experts:
+        return 0.0
+    width = FLOAT if keeps_average(config) else policy.weight
+    converted = shape.num_parameters - shape.num_in_experts if width == FLOAT else 0
+    return width * (2 * shape.largest_in_layers + converted)
 
 
 def _scoring_bytes(policy: Sharded, shape: ModelShape, load: MicroBatchSize, on_gpu: bool) -> float:

@@ -1,18 +1,25 @@
-"""Tests that stopping the learner also kills a rank that does not react to `ray.kill`."""
+"""Tests the timeout of the learner's start, and that its stop kills a rank that does not react to `ray.kill`."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 pytest.importorskip("ray")
 
+from quorum.configs.sections import changed  # noqa: E402
+from quorum.errors import FailureKind, RankFailure  # noqa: E402
+from quorum.learner.rank import PAGE_FAULTS_PER_READ, Rank  # noqa: E402
 from quorum.learner.rank_group import LearnerRanks  # noqa: E402
+from tests.simulation.in_process_ray import in_process_ray  # noqa: E402
 from tests.support.integration.learner_processes import make_config  # noqa: E402
 
 
@@ -30,3 +37,50 @@ def test_a_stopped_process_is_killed_too(tmp_path: Path) -> None:
     finally:
         rank.kill()
         rank.wait(timeout=10)
+
+
+START_SECONDS, NUM_PAUSES, PAUSE_SECONDS = 1.0, 40, 0.05
+
+
+def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, *, reports: bool, num_faults: int) -> LearnerRanks:
+    """Start a rank that takes twice its timeout. After each pause, it may report progress and wait for file pages."""
+    usage = SimpleNamespace(ru_majflt=0)
+
+    class SlowRank(Rank):
+        async def start(self, host: str, port: int) -> tuple[dict[str, float], bool]:
+            """Pause asynchronously, so that the actor's only thread can answer the requests for progress."""
+            self._report("loading")
+            for _ in range(NUM_PAUSES):
+                await asyncio.sleep(PAUSE_SECONDS)
+                usage.ru_majflt += num_faults
+                if reports:
+                    self._report("reading the experts")
+            return {}, True
+
+        def pid(self) -> int:
+            return 2**23  # No process has this ID, so the driver's signals reach nothing.
+
+        def import_libraries(self) -> None:
+            self._report("importing")
+
+        def open_rendezvous(self) -> tuple[str, int]:
+            return "127.0.0.1", 0
+
+    monkeypatch.setattr("quorum.learner.rank_group.POLL_SECONDS", PAUSE_SECONDS)
+    monkeypatch.setattr("quorum.learner.rank.resource", SimpleNamespace(RUSAGE_SELF=0, getrusage=lambda _: usage))
+    config = changed(make_config(folder, num_ranks=1), {"deadlines.start_seconds": START_SECONDS})
+    with mock.patch.dict(os.environ), in_process_ray({Rank: SlowRank}):
+        return LearnerRanks.start(config)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("reports", "num_faults"), [(True, 0), (False, PAGE_FAULTS_PER_READ)])
+def test_a_slow_start_may_exceed_its_timeout_while_it_makes_progress(tmp_path, monkeypatch, reports, num_faults):
+    assert start_slowly(tmp_path, monkeypatch, reports=reports, num_faults=num_faults).start_seconds
+
+
+@pytest.mark.ci
+def test_a_hung_start_times_out_despite_occasional_page_faults(tmp_path, monkeypatch):
+    with pytest.raises(RankFailure, match="no progress for 1 s.*deadlines.start_seconds.*rank 0: loading") as caught:
+        start_slowly(tmp_path, monkeypatch, reports=False, num_faults=1)
+    assert caught.value.kind == FailureKind.start_timeout("cpu")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 from types import SimpleNamespace
 
@@ -11,13 +12,19 @@ torch = pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
 from quorum.configs.load import load_config  # noqa: E402
+from quorum.configs.schema import ModelSection  # noqa: E402
+from quorum.errors import LearnerError  # noqa: E402
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.devices import COMPILED_HEAD, FLASH_ATTENTION, FLOAT32_LOGITS, LIGER, VARLEN_ATTENTION  # noqa: E402
-from quorum.learner.model import attention, kernels, norms  # noqa: E402
+from quorum.learner.model import attention, kernel_checks, kernels, norms  # noqa: E402
 from quorum.learner.model.attention import Packing  # noqa: E402
+from quorum.learner.model.deferred import deferring_experts  # noqa: E402
+from quorum.learner.model.fake_tensors import FakeOperations, FakeTensor  # noqa: E402
+from quorum.learner.model.loading import load_policy_model  # noqa: E402
 from quorum.learner.model.lora import add_adapters  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
-from tests.support.families import FAMILIES, make_family  # noqa: E402
+from tests.support.families import FAMILIES, SPECIAL_FAMILIES, make_family, save_family  # noqa: E402
+from tests.support.kinds import others  # noqa: E402
 from tests.support.learner import fast_kernels  # noqa: E402
 from tests.support.learner.fast_kernels import (  # noqa: E402
     FAULTS,
@@ -25,6 +32,7 @@ from tests.support.learner.fast_kernels import (  # noqa: E402
     variable_lengths_by_hand,  # noqa: E402
 )
 from tests.support.learner.tiny_policy import BATCH, tiny_model  # noqa: E402
+from tests.support.published_models import sizes_of  # noqa: E402
 
 
 @pytest.fixture(autouse=True)
@@ -235,3 +243,58 @@ def test_attention_shapes_are_read_per_layer_and_omit_heads_that_the_kernel_cann
     model = make_family("gemma4_text", head_dim=8, global_head_dim=512, hidden_size_per_layer_input=0, **layers)
     shapes = kernels.attention_shapes(Policy(model, temperature=1.0, autocast=torch.bfloat16))
     assert {shape.head_dim for shape in shapes} == {8}
+
+
+# ---- Mixtures of experts
+
+
+@pytest.mark.parametrize("is_reduced", [False, True])
+@pytest.mark.parametrize("family", ["qwen3_moe", *others("deepseek_v3", "gpt_oss")])
+def test_the_check_of_a_deferred_mixture_uses_the_real_experts_and_finds_their_faults(
+    tmp_path, monkeypatch, family, is_reduced
+):
+    def break_experts(model):
+        for layer in kernel_checks._expert_layers(model):
+            layer.forward = fast_kernels.faulty(layer.forward, "wrong gradient")
+
+    sizes = SPECIAL_FAMILIES.get(family, {}) | {"max_position_embeddings": 512, "initializer_range": 0.1}
+    save_family(family, tmp_path, **sizes)
+    section = ModelSection(path=str(tmp_path))
+    usual = Policy(load_policy_model(section, torch.float32), temperature=1.0)
+    with deferring_experts():
+        deferred = Policy(load_policy_model(section, torch.float32), temperature=1.0)
+    if is_reduced:
+        monkeypatch.setattr(kernel_checks, "CHECKED_EXPERT_ELEMENTS", 1)
+        monkeypatch.setattr(kernel_checks, "MIN_CHECKED_EXPERTS", 1)
+    check = kernel_checks.ModelCheck(deferred, "cpu")
+    assert {len(one.down_proj) for one in kernel_checks._expert_layers(check._copy())} == {2 if is_reduced else 4}
+    assert {one.num_experts for one in kernel_checks._expert_layers(deferred)} == {4}
+    torch.testing.assert_close(check._expected, kernel_checks.ModelCheck(usual, "cpu")._expected)
+    check(VARLEN_ATTENTION)
+    monkeypatch.setattr(devices, "apply_liger", break_experts)
+    with pytest.raises(LearnerError, match="gradient"):
+        check(LIGER)
+
+
+def copy_fake(tensor, memo):
+    copied = tensor.detach().clone()
+    return torch.nn.Parameter(copied) if isinstance(tensor, torch.nn.Parameter) else copied
+
+
+@pytest.mark.all
+@pytest.mark.parametrize("name", ["Qwen3.5-122B-A10B", "Qwen3-30B-A3B", "gpt-oss-20b"])
+def test_the_check_of_a_large_mixture_needs_less_than_20_gb(name, monkeypatch, record_property):
+    """Count the tensors of the float32 passes, which are the largest, for a model that is trained in full."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    monkeypatch.setattr(FakeTensor, "__deepcopy__", copy_fake, raising=False)
+    with FakeOperations() as operations:
+        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**sizes_of(name)), dtype=torch.bfloat16)
+        policy = Policy(model.train(), temperature=1.0)
+        began = operations.clock
+        kernel_checks.ModelCheck(policy, "cpu")
+    made = [one for one in operations.allocations if one.start >= began]
+    changes = [(one.start, one.num_bytes) for one in made] + [(one.end, -one.num_bytes) for one in made if one.end]
+    peak = max(itertools.accumulate(change for _, change in sorted(changes)))
+    record_property("peak bytes", peak)
+    assert 5e9 < peak < 20e9
