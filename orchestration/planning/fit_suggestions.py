@@ -102,7 +102,7 @@ def _learner_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
             f"{who} {needed / GB:.1f} GB in the {phase} phase, but only {room.usable / GB:.1f} GB of the GPU are "
             f"usable (largest part: {largest.name}, {largest.num_bytes / GB:.1f} GB)."
         )
-    if (needed := _host_bytes(config, shape, room)) > room.host_bytes:
+    if (needed := required_host_bytes(config, shape, room)) > room.host_bytes:
         offloaded = offloaded_bytes(config, shape, room.gpu_bytes)
         reason = f" Each rank offloads {offloaded / GB:.1f} GB while the samplers generate." if offloaded else ""
         yield (
@@ -111,7 +111,7 @@ def _learner_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
         )
 
 
-def _host_bytes(config: RunConfig, shape: ModelShape, room: Hardware) -> float:
+def required_host_bytes(config: RunConfig, shape: ModelShape, room: Hardware) -> float:
     """Return the CPU memory, in bytes, that a node with learner ranks needs, including a safety margin."""
     return host_bytes_per_node(config, shape, room.gpu_bytes, room.gpus_per_node) / HOST_HEADROOM
 
@@ -162,7 +162,7 @@ def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardwar
             if lora
             else f"{problems} No setting makes it fit. Use a smaller model or more GPUs."
         )
-    needed = math.ceil(_host_bytes(changed(config, found), shape, room) / GB)
+    needed = math.ceil(required_host_bytes(changed(config, found), shape, room) / GB)
     settings = f", and set {words}" if (words := format_overrides(config, found)) else "."
     return f"{opening} use nodes with at least {needed} GB of host memory{settings}"
 

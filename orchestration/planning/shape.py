@@ -112,6 +112,10 @@ class ModelShape:
         """Return the number of parameters in the LoRA adapters."""
         return lora.rank * sum(layer.num_features for layer in select_layers(self.linears, lora.target_modules))
 
+    def adapts_experts(self, lora: LoraSection) -> bool:
+        """Return whether LoRA would train the experts. That is possible only if they are separate linear layers."""
+        return any(_EXPERTS in layer.name for layer in select_layers(self.linears, lora.target_modules))
+
     def num_trained(self, lora: LoraSection) -> int:
         """Return the number of parameters that training changes: the adapters with LoRA, and otherwise all."""
         return self.adapter_parameters(lora) if lora.rank else self.num_parameters

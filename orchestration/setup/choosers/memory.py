@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import product
 
 from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
-from ...planning.capacity import MemoryLimit
-from ...planning.fit_suggestions import LORA_RANK, with_long_prompts
+from ...planning.capacity import MemoryLimit, gpu_limit
+from ...planning.fit_suggestions import GB, LORA_RANK, required_host_bytes, with_long_prompts
 from ...planning.gpu_budget import sampler_memory
 from ...planning.kv_cache import KvCache
 from ...planning.layout import COUNT_SETTINGS, WIDTH, layouts, num_gpus, usual_layout
-from ...planning.memory import GIB, untraced_note
+from ...planning.memory import GIB, sharded_policy, untraced_note
 from ...planning.shape import ModelShape
 from .draft import Draft
 
@@ -122,12 +123,47 @@ def overfills_caches(config: RunConfig, limit: MemoryLimit) -> bool:
 
 
 def _reason_for_lora(draft: Draft, config: RunConfig, limit: MemoryLimit) -> str:
-    reason = "training all weights does not fit in memory"
+    reason, shape = "training all weights does not fit in memory", limit.shape
+    more_gpus = _gpus_for_full_training(draft, config, limit)
+    if not shape.num_in_experts or shape.adapts_experts(config.learner.lora):
+        return f"{reason} (it would with {more_gpus})" if more_gpus else reason
+    ways = [way for way in (more_gpus, _host_for_full_training(draft, config, limit)) if way]
+    needs = ", or ".join(ways) or _memory_for_full_training(config, shape)
+    share = shape.num_in_experts / shape.num_parameters
+    return f"{reason}, so the experts ({share:.0%} of the weights) stay frozen. Full training would need {needs}"
+
+
+def _gpus_for_full_training(draft: Draft, config: RunConfig, limit: MemoryLimit) -> str | None:
+    """Return the option for the fewest GPUs on which all weights can be trained, or None if no number is known."""
     for gpus in GPU_COUNTS if limit.hardware and draft.are_unset(*COUNT_SETTINGS) else ():
         larger = usual_layout(config, gpus, config.cluster.colocate).apply(config)
         if gpus > num_gpus(config) and first_fit(draft, larger, limit) is not None:
-            return f"{reason} (it would with --gpus {gpus})"
-    return reason
+            return f"--gpus {gpus}"
+    return None
+
+
+def _host_for_full_training(draft: Draft, config: RunConfig, limit: MemoryLimit) -> str | None:
+    """Return the settings and host memory with which the run's own GPUs can train all weights, or None."""
+    if limit.hardware is None:
+        return None
+    room = replace(limit.hardware, host_bytes=math.inf)
+    with_any_host = gpu_limit(limit.shape, room, config.run.mode)
+    for offload in ("none", "optimizer"):
+        settings = {"learner.lora.rank": 0, "learner.offload": offload}
+        full = changed(config, settings)
+        if (choices := first_fit(draft, full, with_any_host)) is not None:
+            needed = required_host_bytes(with_choices(full, choices), limit.shape, room)
+            words = " ".join(f"{name}={value}" for name, value in settings.items())
+            return f"{words} with {math.ceil(needed / GB):,} GB of host memory per node"
+    return None
+
+
+def _memory_for_full_training(config: RunConfig, shape: ModelShape) -> str:
+    """Describe the memory that all ranks together need to train all weights, without any activations."""
+    sharded = changed(config, {SHARDED.setting: SHARDED.value}).learner
+    of_rank = sum(part.num_bytes for part in sharded_policy(sharded, shape).state())
+    total = math.ceil(sharded.num_ranks * of_rank / GB)
+    return f"at least {total:,} GB for the weights, the gradients and the optimizer state"
 
 
 def _wider_samplers(config: RunConfig, shape: ModelShape, gpus_per_node: int) -> Iterator[list[Choice]]:

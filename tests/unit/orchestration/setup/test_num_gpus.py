@@ -1,6 +1,7 @@
 """Tests of `--gpus`, and of runs that are resolved for several nodes."""
 
 import json
+import re
 from dataclasses import replace
 
 import pytest
@@ -23,6 +24,10 @@ GROWING = ["cluster.can_grow=true", "cluster.device=cuda"]
 
 def h100s(count, **options):
     return gpus_of("NVIDIA H100", 81559, count, **options)
+
+
+def h100s_with_host(host_gb):
+    return [replace(gpu, host_bytes=int(host_gb * 1e9)) for gpu in h100s(8)]
 
 
 @pytest.fixture
@@ -136,3 +141,27 @@ def test_planned_rate_grows_with_the_gpus(on, capsys):
         return json.loads(capsys.readouterr().out)["configured"]["prompts_per_hour"]
 
     assert rate(64) >= 7 * rate(8)
+
+
+@pytest.mark.all
+def test_lora_for_a_mixture_says_that_the_experts_stay_frozen_and_its_advice_works(on, capsys):
+    mixture = "Qwen3-30B-A3B"
+    train("auto", on(h100s(64), mixture), dry_run=True)
+    text = " ".join(capsys.readouterr().out.split())
+    offload = "learner.lora.rank=0 learner.offload=optimizer"
+    said = re.search(rf"\(95% of the weights\) stay frozen. .* need --gpus (\d+), or {offload} with ([\d,]+) GB", text)
+    assert said, text
+    gpus, host_gb = (int(number.replace(",", "")) for number in said.groups())
+    on_more_gpus = resolve("auto", [*on(h100s(64), mixture), f"cluster.num_gpus={gpus}"]).config.learner
+    assert (on_more_gpus.lora.rank, on_more_gpus.offload) == (0, "none")
+    train("auto", [*on(h100s_with_host(host_gb), mixture), *offload.split()], dry_run=True)
+    with pytest.raises(ResourceError, match="host memory"):
+        train("auto", [*on(h100s_with_host(0.9 * host_gb), mixture), *offload.split()], dry_run=True)
+
+
+@pytest.mark.all
+def test_lora_for_a_mixture_on_cpus_states_the_memory_of_full_training(tmp_path, monkeypatch, capsys):
+    use_machine(monkeypatch, host_bytes=400e9)
+    train("auto", inputs_for(tmp_path, "Qwen3-30B-A3B"), dry_run=True)
+    text = " ".join(capsys.readouterr().out.split())
+    assert "stay frozen. Full training would need at least 489 GB for the weights" in text, "16 bytes per weight"
