@@ -173,6 +173,38 @@ def test_auto_finishes_without_overrides(tmp_path, model, name, mib, num_gpus, h
     assert (config.rollout.tensor_parallel_size > 1) == (num_gpus > 1)
 
 
+def train_mixture(folder: Path, model: str, num_gpus: int, host_gb: float, *overrides: str) -> GpuNode:
+    """Train `auto` on H100s in nodes of eight, and return the simulated machine."""
+    node = node_of(model, "h100", num_gpus, host_bytes=host_gb * 1e9, gpus_per_host=8)
+    inputs = ("run.", "model.", "data.", "evaluation.data", "report.")
+    words = [word for word in overrides_for(folder, load_config("srt"), model) if word.startswith(inputs)]
+    with node.running():
+        assert train("auto", [*words, f"cluster.num_gpus={num_gpus}", *overrides], live=False).num_steps == NUM_STEPS
+    return node
+
+
+@pytest.mark.all
+@pytest.mark.parametrize(("model", "num_gpus", "host_gb"), [("Qwen3-30B-A3B", 8, 256), ("Qwen3.5-122B-A10B", 64, 288)])
+def test_a_large_mixture_starts_and_trains(tmp_path, monkeypatch, model, num_gpus, host_gb):
+    """The larger model needs its host memory for the export, which gathers 244 GB on one rank."""
+    monkeypatch.setattr("quorum.orchestration.setup.checks.model_checks.vision.has_torchvision", lambda: True)
+    node = train_mixture(tmp_path, model, num_gpus, host_gb)
+    assert node.failures == [] and node.plan.num_ranks == node.events.count("export") == num_gpus
+
+
+@pytest.mark.all
+def test_the_plan_would_refuse_a_mixture_if_each_rank_loaded_all_experts(tmp_path, monkeypatch):
+    def all_experts(config, policy, shape):
+        return policy.weight * shape.num_in_experts
+
+    monkeypatch.setattr("quorum.orchestration.planning.memory._loading_bytes", all_experts)
+    with pytest.raises(ResourceError, match=r"of host memory, but the node has 256\.0 GB"):
+        train_mixture(tmp_path / "auto", "Qwen3-30B-A3B", 8, 256)
+    fitting = "learner.lora.rank=16", "learner.zero_stage=3", "rollout.tensor_parallel_size=4"
+    with pytest.raises(ResourceError, match=r"need 51\d\.\d GB of host memory"):
+        train_mixture(tmp_path / "lora", "Qwen3-30B-A3B", 8, 256, *fitting)
+
+
 def test_sigterm_saves_without_waiting_for_a_replacement_that_is_starting(tmp_path):
     node = node_of(SMALL, "h100", 1)
 

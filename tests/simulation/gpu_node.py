@@ -361,7 +361,9 @@ class SimulatedRank(Rank):
 class GpuNode:
     """The GPUs and the host memory of one machine, and a record of what ran on them."""
 
-    def __init__(self, name, gpu_bytes, num_gpus, shape, host_bytes=2e12, capability=9.0):
+    def __init__(self, name, gpu_bytes, num_gpus, shape, host_bytes=2e12, capability=9.0, gpus_per_host=None):
+        """With `gpus_per_host`, the run sees several hosts of that size, which each have `host_bytes` of memory."""
+        self.gpus_per_host = gpus_per_host or num_gpus
         self.capability, self.has_nvlink = capability, True
         self.name, self.shape, self.host_bytes = name, shape, host_bytes
         self.gpus = [SimulatedGpu(self, int(gpu_bytes) >> 20 << 20) for _ in range(num_gpus)]
@@ -413,7 +415,7 @@ class GpuNode:
             return [str(bundle) for bundle in bundles]
 
         memory = f"{int(self.gpus[0].total_bytes) >> 20} MiB"
-        gpu = Gpu(self.name, "", memory, self.capability, self.host_bytes, len(self.gpus), self.has_nvlink)
+        gpu = Gpu(self.name, "", memory, self.capability, self.host_bytes, self.gpus_per_host, self.has_nvlink)
         listed = (gpu,) * len(self.gpus)
         scaled_host = self.host_bytes / SCALE
         replaced = {
