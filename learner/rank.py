@@ -55,8 +55,8 @@ CONCURRENCY_GROUPS = {"probe": 1, "storage": 1}
 """The actor's additional Ray concurrency groups, with their thread counts."""
 PROFILED_MICRO_BATCHES = 4
 """A profile covers this many of a step's last micro-batches, and the optimizer step after them."""
-PAGE_FAULTS_PER_READ = 64
-"""While a rank starts, this many waits for a page of a file count as progress. Fewer occur even in a hung process."""
+READ_UNIT_BYTES = 32 << 20
+"""While a rank starts, reading this much counts as progress. Even a hung process reads a few pages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class Progress(NamedTuple):
     num_micro_batches: int = 0
     """The number of micro-batches that the rank has processed since it fetched the latest step's groups."""
     num_reads: int = 0
-    """Grows while a starting rank reads memory-mapped files, such as a model's weights. It is 0 after the start."""
+    """Grows while a starting rank reads files, such as a model's weights. It is 0 after the start."""
 
 
 class UpdateReply(NamedTuple):
@@ -178,8 +178,10 @@ class Rank:
         """
         if not self._is_starting:
             return self._progress
-        num_faults = resource.getrusage(resource.RUSAGE_SELF).ru_majflt
-        return self._progress._replace(num_reads=num_faults // PAGE_FAULTS_PER_READ)
+        usage = resource.getrusage(resource.RUSAGE_SELF)
+        # Some network file systems count no blocks, but the pages that they map enlarge the resident memory.
+        num_bytes = 512 * usage.ru_inblock + 1024 * usage.ru_maxrss
+        return self._progress._replace(num_reads=num_bytes // READ_UNIT_BYTES)
 
     def _report(self, phase: str) -> None:
         before = 0 if phase == "fetching" else self._progress.num_micro_batches

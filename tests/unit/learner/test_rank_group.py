@@ -17,7 +17,7 @@ pytest.importorskip("ray")
 
 from quorum.configs.sections import changed  # noqa: E402
 from quorum.errors import FailureKind, RankFailure  # noqa: E402
-from quorum.learner.rank import PAGE_FAULTS_PER_READ, Rank  # noqa: E402
+from quorum.learner.rank import Rank  # noqa: E402
 from quorum.learner.rank_group import LearnerRanks  # noqa: E402
 from tests.simulation.in_process_ray import in_process_ray  # noqa: E402
 from tests.support.integration.learner_processes import make_config  # noqa: E402
@@ -42,9 +42,9 @@ def test_a_stopped_process_is_killed_too(tmp_path: Path) -> None:
 START_SECONDS, NUM_PAUSES, PAUSE_SECONDS = 1.0, 40, 0.05
 
 
-def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, *, reports: bool, num_faults: int) -> LearnerRanks:
-    """Start a rank that takes twice its timeout. After each pause, it may report progress and wait for file pages."""
-    usage = SimpleNamespace(ru_majflt=0)
+def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, sign: str | None) -> LearnerRanks:
+    """Start a rank that takes twice its timeout. After each pause, it reads a page and gives the `sign` of progress."""
+    usage = SimpleNamespace(ru_inblock=0, ru_maxrss=0)
 
     class SlowRank(Rank):
         async def start(self, host: str, port: int) -> tuple[dict[str, float], bool]:
@@ -52,8 +52,9 @@ def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, *, reports: bool
             self._report("loading")
             for _ in range(NUM_PAUSES):
                 await asyncio.sleep(PAUSE_SECONDS)
-                usage.ru_majflt += num_faults
-                if reports:
+                usage.ru_inblock += 100_000 if sign == "blocks" else 8
+                usage.ru_maxrss += 50_000 if sign == "mapped pages" else 4
+                if sign == "report":
                     self._report("reading the experts")
             return {}, True
 
@@ -74,13 +75,13 @@ def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, *, reports: bool
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("reports", "num_faults"), [(True, 0), (False, PAGE_FAULTS_PER_READ)])
-def test_a_slow_start_may_exceed_its_timeout_while_it_makes_progress(tmp_path, monkeypatch, reports, num_faults):
-    assert start_slowly(tmp_path, monkeypatch, reports=reports, num_faults=num_faults).start_seconds
+@pytest.mark.parametrize("sign", ["report", "blocks", "mapped pages"])
+def test_a_slow_start_may_exceed_its_timeout_while_it_makes_progress(tmp_path, monkeypatch, sign):
+    assert start_slowly(tmp_path, monkeypatch, sign).start_seconds
 
 
 @pytest.mark.ci
-def test_a_hung_start_times_out_despite_occasional_page_faults(tmp_path, monkeypatch):
+def test_a_hung_start_times_out_despite_occasional_reads(tmp_path, monkeypatch):
     with pytest.raises(RankFailure, match="no progress for 1 s.*deadlines.start_seconds.*rank 0: loading") as caught:
-        start_slowly(tmp_path, monkeypatch, reports=False, num_faults=1)
+        start_slowly(tmp_path, monkeypatch, None)
     assert caught.value.kind == FailureKind.start_timeout("cpu")
