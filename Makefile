@@ -34,14 +34,15 @@ else
 	@$(PYTEST) -m "$(IN_CI)" --durations=25 $(ARGS)
 endif
 
-test-fast: setup ## Run only the unit and contract tests (about three minutes)
+test-fast: setup ## Run only the unit and contract tests
 	@$(PYTEST) tests/unit tests/contracts $(FAST) $(PARALLEL) -q $(ARGS)
 
 test-ci: setup ## Run the slower tests that CI adds to `make test`
 	@$(PYTEST) -m "ci and not stack and $(IN_CI)" $(PARALLEL) --durations=10
 	@$(PYTEST) -m "ci and stack and $(IN_CI)" $(PAIRS)
+	@$(PYTEST) -m main_path $(PAIRS)
 
-test-all: setup ## Run the slow tests that CI leaves out, in one resumable session (ARGS="--list" or part names)
+test-all: setup ## Run every test that needs no GPU, in resumable parts (ARGS="--list" or part names)
 	@$(BIN)/python scripts/test_all.py $(ARGS)
 
 test-release: setup ## Run the tutorial, the examples, runs of pretrained models and the planted faults

@@ -26,7 +26,8 @@ SECTIONS = {
 These presets train a small pretrained model on a CPU. [Accuracy](../results/accuracy.md) has the results.""",
     "tasks": """## Structured answers
 
-These presets make large updates, and [did not reliably improve the model](../results/accuracy.md#larger-updates).""",
+These presets make large updates. The calculator [reached 100% with every seed](../results/accuracy.md#a-calculator),
+but the others [did not reliably improve the model](../results/accuracy.md#larger-updates).""",
     "climb": "## Levels of a curriculum",
     "mini": """## Toy models
 

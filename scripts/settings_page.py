@@ -124,6 +124,8 @@ def _default(field: FieldInfo) -> str:
 def _meaning(field: FieldInfo) -> str:
     """Return the field's description, preceded by its allowed values if it has a fixed set."""
     choices = [value for kind in (field.annotation, *get_args(field.annotation)) for value in _choices(kind)]
+    if choices and bool in get_args(field.annotation):
+        choices += ["true", "false"]
     said = _sentence(field.description)
     return f"{_listed(choices)}. {said}" if choices else said
 

@@ -1,9 +1,9 @@
-"""`make test-all`: run the tests that CI leaves out, in one pytest session with two workers.
+"""`make test-all`: run every test that needs no GPU, in named parts.
 
-    python scripts/test_all.py [PART ...] [--list]
+    python scripts/test_all.py [NAME ...] [--list]
 
-Without arguments, a file that has passed is skipped until the source changes, so an interrupted call continues where it
-stopped. PART is a part's name, or a word in the name. Named parts always run, including their release checks.
+Without arguments, a part that has passed is skipped until the source changes, so an interrupted call continues with the
+part at which it stopped. NAME is a part, or a word in the names of test files. Whatever is named always runs.
 """
 
 from __future__ import annotations
@@ -12,90 +12,69 @@ import argparse
 import hashlib
 import json
 import os
-import re
 import subprocess
 import sys
-from collections import Counter
+import tempfile
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
-
-import pytest
+from xml.etree import ElementTree
 
 ROOT = Path(__file__).resolve().parents[1]
-TWO_AT_ONCE = ("-n", "2", "--dist", "loadgroup", "--no-loadscope-reorder")
-SLOW = "(all or release or hypothesis) and not gpu"
-OUTCOMES = ("FAILED", "not run", "older", "passed")
-"""A part has the first of these outcomes that any of its files has. "older" means that the source has changed since."""
+RESULTS = ROOT / ".test-all/parts.json"
+PYTEST = (sys.executable, "-m", "pytest", "-n", "2", "-rfEs", "--durations=25")
+SLOW = "all and not release and not gpu"
+RELEASE = "release and not gpu"
+IN_CI = "not all and not release and not gpu"
+PART_SECONDS = 3 * 3600
+"""The timeout for one part. Each test has its own, so this one only detects a stuck pytest."""
+BASE_PACKAGE = "base-package"
+"""The name of the part that runs on Python 3.12, in an environment without the training packages."""
 
 
 @dataclass(frozen=True)
 class Part:
-    """Test files that can be selected by one name."""
+    """The tests with certain markers in certain files. Each part takes less than 40 minutes on two cores."""
 
     name: str
-    files: tuple[str, ...]
+    marks: str
+    patterns: str = "*"
+    """Patterns of file names without `test_` and `.py`. Among parts with equal `marks`, the first match decides."""
+    folder: str = "tests"
+
+    def matches(self, file: str) -> bool:
+        stem = Path(file).stem.removeprefix("test_")
+        return file.startswith(self.folder) and any(fnmatch(stem, pattern) for pattern in self.patterns.split())
 
 
-class Results:
-    """A pytest plug-in that stores each file's outcome and duration as soon as its last test ends."""
-
-    def __init__(self, path: Path, source: str) -> None:
-        """Read earlier results from `path`. `source` is the hash of the current checkout."""
-        self._path = path
-        self._source = source
-        self._stored: dict[str, dict[str, Any]] = json.loads(path.read_text()) if path.exists() else {}
-        self._num_left: Counter[str] = Counter()
-        self._reports: dict[str, list[pytest.TestReport]] = {}
-
-    def outcome(self, file: str) -> str:
-        """Return the file's latest outcome, which is one of `OUTCOMES`."""
-        if file not in self._stored:
-            return "not run"
-        return str(self._stored[file]["outcome"]) if self._stored[file]["source"] == self._source else "older"
-
-    def describe(self, part: Part) -> str:
-        """Format a part's latest outcome and duration as one line."""
-        outcome = min(map(self.outcome, part.files), key=OUTCOMES.index)
-        seconds = sum(self._stored[file]["seconds"] for file in part.files if file in self._stored)
-        return f"{outcome:>8} {seconds:7.0f} s  {part.name}"
-
-    def pytest_xdist_node_collection_finished(self, ids: Sequence[str]) -> None:
-        # A worker that replaces a crashed one reports the whole collection again.
-        self._num_left = self._num_left or Counter(name.partition("::")[0] for name in ids)
-
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        file = report.fspath
-        reports = self._reports.setdefault(file, [])
-        reports.append(report)
-        if report.when == "teardown":
-            self._num_left[file] -= 1
-        if report.failed or not self._num_left[file]:
-            self._stored[file] = {
-                "outcome": "FAILED" if any(one.failed for one in reports) else "passed",
-                "seconds": round(sum(one.duration for one in reports), 1),
-                "source": self._source,
-            }
-            self._path.parent.mkdir(exist_ok=True)
-            self._path.write_text(json.dumps(self._stored, indent=1) + "\n")
+PARTS = (
+    Part("fast", f"not stack and not ci and {IN_CI}"),
+    Part("stack", f"stack and not ci and {IN_CI}"),
+    Part("ci", f"ci and {IN_CI}"),
+    Part("units", SLOW, folder="tests/unit"),
+    Part("engines", SLOW, "*engine* arrived_weights cpu_kernels families in_flight scheduler two_workers *transfer*"),
+    Part("models", SLOW, "exported_model long_completions lora_* *mixture* qwen3_5 routing_* weight_check"),
+    Part("learner", SLOW, "average* fused_head learner_* *_memory objective relayout scores sequence* skipping zero_*"),
+    Part("faults", SLOW, "chaos *_failures exits failed_start rank_actors *resume* safe_mode slow_storage"),
+    Part("clusters", SLOW, "alerts fleet gpu_places installed jobs* multi_host node* *pythons prometheus *simulated*"),
+    Part("commands", SLOW, "bench_* checks_and_controls distill experiments review_run sweep take_apart trl_peer"),
+    Part("runs", SLOW),
+    Part("planted-faults", RELEASE, "planted_faults"),
+    Part("release", RELEASE),
+)
 
 
-def parts(*, with_release: bool) -> list[Part]:
-    """Return the parts: the property-based tests, the extra cases of parametrized tests and each file of slow tests."""
-    mark = r"mark\.(all|release)\b" if with_release else r"mark\.all\b"
-    properties, cases, whole = [], [], []
-    for path in sorted((ROOT / "tests").rglob("test_*.py")):
-        text = path.read_text(encoding="utf-8")
-        file = str(path.relative_to(ROOT))
-        if re.search(r"^ *@given\(|\.TestCase$", text, re.MULTILINE):
-            properties.append(file)
-        if re.search(rf"^@pytest\.{mark}|^pytestmark = [^=]*{mark}", text, re.MULTILINE):
-            whole.append(Part(path.stem.removeprefix("test_"), (file,)))
-        elif re.search(rf"{mark}|^from tests.support.kinds ", text, re.MULTILINE):
-            cases.append(file)
-    found = [Part("properties", tuple(properties)), Part("other cases", tuple(cases)), *whole]
-    return [part for part in found if part.files]
+def list_test_files() -> list[str]:
+    return sorted(str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py"))
+
+
+def files_of(part: Part, files: Sequence[str]) -> list[str]:
+    """Return those of `files` that belong to `part`."""
+    earlier = [other for other in PARTS[: PARTS.index(part)] if other.marks == part.marks]
+    return [file for file in files if part.matches(file) and not any(other.matches(file) for other in earlier)]
 
 
 def stamp() -> str:
@@ -109,34 +88,72 @@ def stamp() -> str:
     return digest.hexdigest()
 
 
-def choose(found: Sequence[Part], words: Sequence[str]) -> list[Part]:
-    """Return the parts in `found` that the command-line arguments `words` select.
+def run_pytest(marks: str, files: Sequence[str]) -> dict[str, Any]:
+    """Run the tests of `files` that `marks` selects, and return whether they passed and how many ran."""
+    others = [f"--ignore={file}" for file in list_test_files() if file not in files]
+    distribution = "worksteal" if marks.startswith("not stack") else "loadgroup"
+    with tempfile.TemporaryDirectory() as folder:
+        report = Path(folder, "report.xml")
+        options = ["-m", marks, "--dist", distribution, "--no-loadscope-reorder", f"--junitxml={report}"]
+        environment = os.environ | {"HYPOTHESIS_PROFILE": "thorough"}
+        code = subprocess.call([*PYTEST, *options, *others], cwd=ROOT, env=environment, timeout=PART_SECONDS)
+        totals = ElementTree.parse(report).getroot()[0].attrib if report.exists() else {}
+    counts = f"{totals.get('tests', 0)} tests, {totals.get('skipped', 0)} skipped"
+    return {"has_passed": code == 0, "counts": counts}
 
-    A word selects the part with exactly that name, or else all whose names contain it. No words select all.
-    """
-    named = {part.name for part in found}
-    return [p for p in found if not words or any(w == p.name or (w not in named and w in p.name) for w in words)]
+
+def run_named(name: str) -> dict[str, Any]:
+    """Run a part, or else all tests in the files whose names contain `name`."""
+    if name == BASE_PACKAGE:
+        code = subprocess.call([ROOT / "scripts/test_312.sh"], timeout=PART_SECONDS)
+        return {"has_passed": code == 0, "counts": ""}
+    for part in PARTS:
+        if part.name == name:
+            return run_pytest(part.marks, files_of(part, list_test_files()))
+    return run_pytest("not gpu", files_named(name))
+
+
+def files_named(word: str) -> list[str]:
+    """Return the test files called `test_WORD.py`, or else all whose names contain `word`."""
+    files = list_test_files()
+    exact = [file for file in files if Path(file).stem == f"test_{word}"]
+    return exact or [file for file in files if word in Path(file).stem]
+
+
+def outcome_of(result: dict[str, Any] | None, source: str) -> str:
+    """Return a stored result's outcome. "older" means that the source has changed since."""
+    if result is None:
+        return "not run"
+    if result["source"] != source:
+        return "older"
+    return "passed" if result["has_passed"] else "FAILED"
 
 
 def main() -> int:
-    """Run or list the selected parts, and return pytest's exit code."""
+    """Run or list the selected parts. Return 1 if one that ran has failed."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else "")
-    parser.add_argument("words", nargs="*", metavar="PART", help="run only these parts: names, or words in them")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="run only these parts, or the files with these words")
     parser.add_argument("--list", action="store_true", help="list the parts with their last outcome and duration")
     given = parser.parse_args()
-    chosen = choose(parts(with_release=bool(given.words)), given.words)
-    if not chosen:
-        parser.error(f"No part is named {' or '.join(given.words)}. Use --list to see the names.")
-    results = Results(ROOT / ".test-all/files.json", stamp())
-    files = sorted({file for part in chosen for file in part.files if given.words or results.outcome(file) != "passed"})
-    code = 0
-    if files and not given.list:
-        os.chdir(ROOT)
-        os.environ["HYPOTHESIS_PROFILE"] = "thorough"
-        marks = SLOW if given.words else f"{SLOW} and not release"
-        code = pytest.main(["-m", marks, *TWO_AT_ONCE, "-v", "-rfEs", "--durations=25", *files], plugins=[results])
-    print("\n".join(map(results.describe, chosen)))
-    return code
+    all_names = [*(part.name for part in PARTS), BASE_PACKAGE]
+    if unknown := [name for name in given.names if name not in all_names and not files_named(name)]:
+        parser.error(f"No part or test file is named {' or '.join(unknown)}. Use --list to see the parts.")
+    source = stamp()
+    results = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
+    unfinished = [name for name in all_names if outcome_of(results.get(name), source) != "passed"]
+    selected = [] if given.list else given.names or unfinished
+    for name in selected:
+        print(f"=== {name}", flush=True)
+        began = time.monotonic()
+        results[name] = run_named(name) | {"source": source}
+        results[name]["seconds"] = time.monotonic() - began
+        RESULTS.parent.mkdir(exist_ok=True)
+        RESULTS.write_text(json.dumps(results, indent=1) + "\n")
+    for name in given.names or all_names:
+        result = results.get(name)
+        details = f"{result['seconds']:6.0f} s  {result['counts']}" if result else ""
+        print(f"{outcome_of(result, source):>8}  {name:15}{details}")
+    return 0 if all(results[name]["has_passed"] for name in selected) else 1
 
 
 if __name__ == "__main__":

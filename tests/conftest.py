@@ -82,10 +82,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     wanted, text = str(config.option.markexpr), collection_path.read_text(encoding="utf-8")
     if " or " in wanted or "(" in wanted:  # Only in a plain conjunction does one term decide.
         return None
-    marks, kinds = " ".join(_MODULE_MARKS.findall(text)), ("stack", "ci", "all", "release", "gpu")
+    marks, kinds = " ".join(_MODULE_MARKS.findall(text)), ("stack", "ci", "all", "release", "gpu", "main_path")
     is_excluded = any(f"not {kind}" in wanted and f"mark.{kind}" in marks for kind in kinds)
     first = wanted.partition(" ")[0]
-    has_mark = f"mark.{first}" in text or (first == "all" and "others(" in text)
+    helpers = {"all": "others(", "main_path": "with_main_path("}
+    has_mark = f"mark.{first}" in text or (first in helpers and helpers[first] in text)
     return True if is_excluded or (first in kinds and not has_mark) else None
 
 

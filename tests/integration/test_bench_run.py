@@ -28,6 +28,7 @@ def arguments(folder: Path) -> list[str]:
     ]
 
 
+@pytest.mark.main_path
 def test_one_live_run_is_scaled_down_and_warm_up_steps_are_discarded(tmp_path: Path) -> None:
     done = quorum(*arguments(tmp_path), "--keep", str(tmp_path / "kept"), timeout=400)
     assert done.code == 0, done.output

@@ -25,6 +25,7 @@ from tests.support.families import FAMILIES, SPECIAL_FAMILIES, save_family
 from tests.support.integration.engine_weights import EngineSender
 from tests.support.integration.forked_engines import start_engine
 from tests.support.integration.warm_engine import PROBE, request
+from tests.support.kinds import with_main_path
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(600), pytest.mark.xdist_group("engine")]
 
@@ -106,7 +107,7 @@ def allow_functions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VLLM_ALLOW_INSECURE_SERIALIZATION", "1")  # The tests send functions to the engine.
 
 
-@pytest.mark.parametrize("name", FAMILIES | SPECIAL_FAMILIES)
+@pytest.mark.parametrize("name", with_main_path(FAMILIES | SPECIAL_FAMILIES, "qwen3_moe"))
 def test_engine_equals_the_learner_in_float32(name: str, tmp_path: Path) -> None:
     """The large initial weights make the result depend on every detail of attention."""
     assert errors_after_update(name, "float32", tmp_path, initializer_range=0.1).max() < 1e-4

@@ -67,7 +67,7 @@ def assert_learner_is_intact(rig: Any) -> None:
     assert rig.nccl.misuses == []
 
 
-@pytest.mark.parametrize("num_workers", [1, 2])
+@pytest.mark.parametrize("num_workers", [pytest.param(1, marks=pytest.mark.main_path), 2])
 @pytest.mark.parametrize("backend", ["nccl", "ipc"])
 def test_every_worker_receives_each_version(make_rig: MakeRig, backend: str, num_workers: int) -> None:
     rig = make_rig(backend)

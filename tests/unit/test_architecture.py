@@ -2,9 +2,11 @@
 
 import ast
 import importlib
+import itertools
 import re
 import subprocess
 import sys
+import tomllib
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -294,13 +296,22 @@ def test_docstrings_comments_and_blank_lines_do_not_count_as_code() -> None:
 
 
 def test_every_package_is_listed_for_the_wheel() -> None:
-    import tomllib
-
     listed = set(tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"])
     present = {rules.module_name(path.parent) for path in rules.sources() if path.name == "__init__.py"}
     assert listed == present
     homes = {rules.module_name(path.parent) for path in rules.sources()}
     assert homes <= present, "folders of Python files without __init__.py are left out of the wheel"
+
+
+def test_every_imported_library_is_declared() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    requirements = itertools.chain(project["dependencies"], *project["optional-dependencies"].values())
+    declared = {re.split(r"[\[<>=]", line)[0].replace("-", "_") for line in requirements}
+    packages = {"antlr4": "antlr4_python3_runtime", "fla": "fla_core", "yaml": "pyyaml", "pydantic_core": "pydantic"}
+    modules = {name.partition(".")[0] for path in rules.sources() for _, name in rules.imported(path)}
+    libraries = {packages.get(name, name) for name in modules - sys.stdlib_module_names - {"quorum"}}
+    # Users install the tracker that they already work with. Quorum only probes for Reasoning Gym's SAT solver.
+    assert libraries - declared == {"mlflow", "wandb", "pycosat"}
 
 
 def test_exported_names_exist() -> None:

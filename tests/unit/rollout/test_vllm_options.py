@@ -94,11 +94,19 @@ def test_uncompiled_allreduce_kernels_are_disabled(tmp_path: Path, monkeypatch: 
     assert fusions(2) == (None, None)
 
 
-def test_cpu_engine_has_a_cache_of_the_given_size_and_schedules_synchronously() -> None:
-    arguments = engine_arguments(settings(kv_cache_gib=0.5))
-    assert arguments["async_scheduling"] is False
-    assert arguments["kv_cache_memory_bytes"] == 2**29
-    assert arguments["block_size"] == 32
+@pytest.mark.stack
+@pytest.mark.xdist_group("engine")
+@pytest.mark.timeout(200)
+def test_cpu_engine_has_a_cache_of_the_given_size_and_schedules_synchronously(warm_engine) -> None:
+    config = warm_engine.engine._llm.vllm_config
+    model, cache = config.model_config, config.cache_config
+    layers = model.hf_config
+    token_bytes = (
+        2 * layers.num_hidden_layers * layers.num_key_value_heads * model.get_head_size() * model.dtype.itemsize
+    )
+    cache_gib = cache.num_gpu_blocks * cache.block_size * token_bytes / 2**30
+    assert cache_gib == pytest.approx(warm_engine.engine._settings.kv_cache_gib, rel=0.01)
+    assert not config.scheduler_config.async_scheduling
 
 
 def test_user_options_override_defaults_but_not_reserved_arguments() -> None:

@@ -1,13 +1,12 @@
-"""Tests that `make test-all` covers every slow test and remembers which files have passed."""
+"""Tests that `make test-all` covers every test and remembers which parts have passed."""
 
 from __future__ import annotations
 
-import os
+import itertools
 import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -17,11 +16,14 @@ from tests.conftest import pytest_ignore_collect
 from tests.support.source_rules import ROOT
 
 
-def test_every_file_with_slow_tests_is_in_a_part() -> None:
-    named = {ROOT / file for part in runner.parts(with_release=True) for file in part.files}
-    slow = re.compile(r"mark\.(all|release)|\*others\(|@(hypothesis\.)?given")
-    marked = {path for path in (ROOT / "tests").rglob("test_*.py") if slow.search(path.read_text(encoding="utf-8"))}
-    assert len(marked) > 20 and marked <= named
+def test_every_test_that_needs_no_gpu_is_in_exactly_one_part() -> None:
+    files, kinds = runner.list_test_files(), ("stack", "ci", "all", "release", "gpu")
+    files_by_part = {part: runner.files_of(part, files) for part in runner.PARTS}
+    assert all(files_by_part.values())
+    for values in itertools.product((False, True), repeat=len(kinds)):
+        marks = dict(zip(kinds, values, strict=True))
+        selected = [file for part, own in files_by_part.items() if eval(part.marks, marks) for file in own]
+        assert sorted(selected) == ([] if marks["gpu"] else files)
 
 
 def test_files_of_stack_tests_are_imported_only_when_they_can_be_selected() -> None:
@@ -30,42 +32,45 @@ def test_files_of_stack_tests_are_imported_only_when_they_can_be_selected() -> N
         return bool(pytest_ignore_collect(ROOT / f"tests/integration/test_{name}.py", config))
 
     assert is_ignored("chaos", "stack and not all")
-    assert not is_ignored("chaos", runner.SLOW)
+    assert not is_ignored("chaos", "(all or release) and not gpu")
     assert not is_ignored("chaos", "all or not stack")
     assert not is_ignored("recommended_run", "all and not gpu")
 
 
-def test_a_part_is_chosen_by_its_name_or_else_by_a_word() -> None:
-    parts = [runner.Part(name, ()) for name in ("run", "nodes_run", "chaos")]
-    assert [part.name for part in runner.choose(parts, ["run"])] == ["run"]
-    assert [part.name for part in runner.choose(parts, ["nodes"])] == ["nodes_run"]
-    assert runner.choose(parts, []) == parts
+def test_a_word_selects_the_file_of_that_name_or_else_all_that_contain_it() -> None:
+    assert runner.files_named("chaos") == ["tests/integration/test_chaos.py"]
+    assert "tests/integration/test_nodes_run.py" not in runner.files_named("run")
+    assert "tests/integration/test_nodes_run.py" in runner.files_named("s_run")
 
 
 @pytest.mark.all
-def test_only_failed_files_are_repeated_and_release_checks_run_by_name(tmp_path: Path) -> None:
-    for folder in ("scripts", "tests"):
-        (tmp_path / folder).mkdir()
-    script = shutil.copy(runner.__file__, tmp_path / "scripts")
+def test_only_failed_parts_are_repeated_until_the_source_changes(tmp_path, monkeypatch, capfd) -> None:
+    (tmp_path / "tests").mkdir()
     (tmp_path / "pytest.ini").touch()
     (tmp_path / ".gitignore").write_text(".*\n__pycache__\n")
-    for name, mark, check in (("a", "all", "True"), ("b", "all", "os.path.exists('.fixed')"), ("c", "release", "True")):
-        header = f"import os, pytest\npytestmark = pytest.mark.{mark}\n"
-        (tmp_path / f"tests/test_{name}.py").write_text(f"{header}def test_1(): assert {check}\ndef test_2(): pass\n")
+    for name, check in (("a", "True"), ("b", "os.path.exists('.fixed')")):
+        (tmp_path / f"tests/test_{name}.py").write_text(f"import os\ndef test_1(): assert {check}\n")
+    (tmp_path / "scripts").mkdir()
+    (tmp_path / "scripts/test_312.sh").symlink_to(shutil.which("true"))
     subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True, timeout=60)
+    monkeypatch.setattr(runner, "ROOT", tmp_path)
+    monkeypatch.setattr(runner, "RESULTS", tmp_path / ".test-all/parts.json")
+    monkeypatch.setattr(runner, "PARTS", (runner.Part("first", "not gpu", "a"), runner.Part("rest", "not gpu")))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTEST_PLUGINS", "xdist.plugin")
 
-    def call(*words: str) -> tuple[int, set[str]]:
+    def call(*words: str) -> tuple[int, list[str]]:
         """Return the script's exit code and the parts that it ran."""
-        env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}
-        done = subprocess.run([sys.executable, script, *words], env=env, capture_output=True, text=True, timeout=120)
-        return done.returncode, set(re.findall(r"PASSED tests/test_(\w)", done.stdout))
+        monkeypatch.setattr(sys, "argv", ["test_all.py", *words])
+        return runner.main(), re.findall(r"^=== (\S+)$", capfd.readouterr().out, re.MULTILINE)
 
-    assert call("--list") == (0, set())
-    assert call("misspelt") == (2, set())
-    assert call() == (1, {"a", "b"})
+    assert call("--list") == (0, [])
+    with pytest.raises(SystemExit):
+        call("misspelt")
+    assert call() == (1, ["first", "rest", "base-package"])
     (tmp_path / ".fixed").touch()
-    assert call() == (0, {"b"})
-    assert call() == (0, set())
-    assert call("a", "c") == (0, {"a", "c"})
+    assert call() == (0, ["rest"])
+    assert call() == (0, [])
+    assert call("first", "b") == (0, ["first", "b"])
     (tmp_path / "source.py").touch()
-    assert call() == (0, {"a", "b"})
+    assert call() == (0, ["first", "rest", "base-package"])

@@ -1,8 +1,6 @@
 """Tests of the GPUs that a process can use, with stand-ins for nvidia-smi and the CUDA driver."""
 
 import os
-import shutil
-import subprocess
 
 import pytest
 
@@ -16,12 +14,27 @@ case "$1" in
 esac
 """
 ONE_SLICE = """
-int cuInit(unsigned flags) { return 0; }
-int cuDeviceGetCount(int *count) { *count = 1; return 0; }
-int cuDeviceGet(int *device, int index) { *device = index; return 0; }
-int cuDeviceGetUuid(char *uuid, int device) { uuid[0] = 2; return 0; }
-int cuDeviceTotalMem_v2(unsigned long *bytes, int device) { *bytes = 9728UL << 20; return 0; }
+import ctypes
+from ctypes import CFUNCTYPE, POINTER, c_char, c_int, c_size_t
+from types import SimpleNamespace
+
+def writing(value, kind, *others):
+    def write(pointer, *_):
+        pointer[0] = value
+        return 0
+    return CFUNCTYPE(c_int, POINTER(kind), *others)(write)
+
+driver = SimpleNamespace(
+    cuInit=lambda flags: 0,
+    cuDeviceGetCount=writing(1, c_int),
+    cuDeviceGet=writing(0, c_int, c_int),
+    cuDeviceGetUuid=writing(bytes([2]), c_char, c_int),
+    cuDeviceTotalMem_v2=writing(9728 << 20, c_size_t, c_int),
+)
+load = ctypes.CDLL
+ctypes.CDLL = lambda name, *others, **options: driver if name == "libcuda.so.1" else load(name, *others, **options)
 """
+"""A module that gives a Python process a CUDA driver with one MIG slice."""
 
 
 @pytest.fixture(autouse=True)
@@ -39,9 +52,8 @@ def test_the_variable_selects_the_gpus_if_cuda_does_not_answer(monkeypatch, visi
     assert [gpu.name for gpu in visible_gpus()] == names
 
 
-@pytest.mark.skipif(not shutil.which("cc"), reason="the stand-in driver needs a C compiler")
 def test_cuda_gives_the_order_and_the_size_of_a_slice(tmp_path, monkeypatch):
-    command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", tmp_path / "libcuda.so.1"]
-    subprocess.run(command, input=ONE_SLICE, text=True, check=True, timeout=60)
+    (tmp_path / "sitecustomize.py").write_text(ONE_SLICE)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     assert [(gpu.name, gpu.num_bytes, gpu.gpus_on_host) for gpu in visible_gpus()] == [("A100", 9728 << 20, 1)]

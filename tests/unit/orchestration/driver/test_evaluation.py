@@ -7,17 +7,21 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from quorum.configs.identity import result_fields, result_hash
 from quorum.configs.load import load_config
 from quorum.configs.schema import DataSource, RunConfig
+from quorum.configs.sections import changed
 from quorum.data.sources.columns import Row, data_source_name
 from quorum.data.sources.identity import source_identities
 from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.offline.evaluate_model import evaluate as evaluate_model
 from quorum.orchestration.driver.evaluation import Evaluator
+from quorum.orchestration.driver.shared_baseline import SharedBaseline
 from quorum.orchestration.guard.guard import health_of_run, pick
 from quorum.orchestration.guard.replay import read_source, replay
 from quorum.orchestration.monitoring.source_metrics import source_metrics
@@ -29,6 +33,7 @@ from quorum.orchestration.records.evaluation_identity import (
     incomparable_attempts,
     record_evaluation_settings,
 )
+from quorum.orchestration.records.group_table import file_stem
 from quorum.orchestration.records.jsonl import append_rows, needs_reference
 from quorum.orchestration.setup.checks.model_checks import check_fit
 from quorum.orchestration.setup.evaluation_passes import evaluation_passes, evaluation_sources, health_notes
@@ -379,7 +384,13 @@ def test_last_evaluation_is_shared_only_if_it_is_fair_to_the_export(tmp_path, ov
     config = configured(tmp_path, "run.baseline_dir=base", *overrides)
     evaluator = Evaluator(config, Policy(5), mock.Mock(), PROMPTS, 0, is_compared=True)
     evaluator.run(2, 2)
-    with mock.patch("quorum.orchestration.driver.evaluation.SharedBaseline") as shared:
-        evaluator.share(exported_step, tmp_path / "model")
-    assert [call.args[0].model.path for call in shared.call_args_list] == [str(tmp_path / "model")] * is_shared
-    assert shared.return_value.store.call_args_list == [mock.call(2)] * is_shared
+    export = tmp_path / "model"
+    for folder in (export, tmp_path / "groups"):
+        folder.mkdir()
+    passes = evaluation_passes(config).sampling
+    for role in passes:
+        table = pa.table({"group_id": range(len(PROMPTS))})
+        pq.write_table(table, tmp_path / "groups" / f"{file_stem(2, 0, 0, role)}.parquet")
+    evaluator.share(exported_step, export)
+    later_run = SharedBaseline(changed(config, {"model.path": str(export)}), PROMPTS, passes)
+    assert set(tmp_path.glob("base/*")) == (set(later_run.paths.values()) if is_shared else set())

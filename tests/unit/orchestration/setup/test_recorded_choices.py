@@ -11,6 +11,7 @@ from quorum.configs.load import load_config, preset_names
 from quorum.errors import QuorumError
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.integration.run_helpers import ROOT
+from tests.support.kinds import with_main_path
 from tests.support.machines import gpus_of, inputs_for, use_machine
 from tests.support.published_models import MODELS
 
@@ -55,7 +56,7 @@ def cases(folder):
 
 @pytest.mark.all
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("machine", MACHINES)
+@pytest.mark.parametrize("machine", with_main_path(MACHINES, "8-h100"))
 def test_choices_equal_the_recorded_ones(machine, tmp_path_factory, monkeypatch):
     use_machine(monkeypatch, **MACHINES[machine])
     names = {}

@@ -31,25 +31,25 @@ CLAIMS = [
     "We test the small factors.\n\nTherefore, 91 is %sa prime number.",
 ]
 OPPOSITES = [
-    ("Answer: 1900 is a leap year.", "Answer: 1900 is not a leap year."),
-    ("Die Antwort ist 12.", "Die Antwort ist nicht 12."),
-    ("Antwort: Ja, 91 ist eine Primzahl.", "Antwort: Nein, 91 ist keine Primzahl."),
-    ("Dana is taller than Lee.", "Dana is not taller than Lee."),
-    ("Tom can buy 5 books.", "Tom cannot buy 5 books."),
-    ("是的，1900年是闰年。", "不，1900年不是闰年。"),
-    ("Ja, 91 ist durch 7 teilbar.", "Nein, 91 ist nicht durch 7 teilbar."),
-    ("Oui, 91 est divisible par 7.", "Non, 91 n'est pas divisible par 7."),
-    ("Да, 91 делится на 7.", "Нет, 91 не делится на 7."),
-    ("Ja, 12 Eier reichen.", "Nein, 12 Eier reichen nicht."),
-    ("Ja, er schafft es in 3 Tagen.", "Nein, er braucht mehr als 3 Tage."),
-    ("x = 3 is a solution.", "x = 3 is not a solution."),
-    ("12 and 18 are coprime.", "12 and 18 are not coprime."),
-    ("Also ist 91 prim.", "Also ist 91 nicht prim."),
-    ("7 divides 91.", "7 does not divide 91."),
-    ("91 can be factored.", "91 cannot be factored."),
-    ("91 has other divisors.", "91 has no other divisors."),
-    ("3/4 is larger than 2/3.", "3/4 is not larger than 2/3."),
-    (r"So $\sqrt{2}$ is rational.", r"So $\sqrt{2}$ is not rational."),
+    ("Answer: 1900 is a leap year.", "Answer: 1900 is not a leap year.", "1900", None),
+    ("Die Antwort ist 12.", "Die Antwort ist nicht 12.", "12", None),
+    ("Antwort: Ja, 91 ist eine Primzahl.", "Antwort: Nein, 91 ist keine Primzahl.", "Ja", "Nein"),
+    ("Dana is taller than Lee.", "Dana is not taller than Lee.", "Dana", None),
+    ("Tom can buy 5 books.", "Tom cannot buy 5 books.", "5", None),
+    ("是的，1900年是闰年。", "不，1900年不是闰年。", None, "不"),
+    ("Ja, 91 ist durch 7 teilbar.", "Nein, 91 ist nicht durch 7 teilbar.", None, None),
+    ("Oui, 91 est divisible par 7.", "Non, 91 n'est pas divisible par 7.", None, None),
+    ("Да, 91 делится на 7.", "Нет, 91 не делится на 7.", None, None),
+    ("Ja, 12 Eier reichen.", "Nein, 12 Eier reichen nicht.", "12", "Nein"),
+    ("Ja, er schafft es in 3 Tagen.", "Nein, er braucht mehr als 3 Tage.", "3", "Nein"),
+    ("x = 3 is a solution.", "x = 3 is not a solution.", "3", None),
+    ("12 and 18 are coprime.", "12 and 18 are not coprime.", "12, 18", None),
+    ("Also ist 91 prim.", "Also ist 91 nicht prim.", "91", None),
+    ("7 divides 91.", "7 does not divide 91.", "7", None),
+    ("91 can be factored.", "91 cannot be factored.", "91", None),
+    ("91 has other divisors.", "91 has no other divisors.", "91", None),
+    ("3/4 is larger than 2/3.", "3/4 is not larger than 2/3.", "3/4", None),
+    (r"So $\sqrt{2}$ is rational.", r"So $\sqrt{2}$ is not rational.", r"\sqrt{2}", None),
 ]
 
 
@@ -64,9 +64,10 @@ def test_subject_is_no_answer(claim):
     assert [AUTO(claim % word) for word in ("", "not ")] == [None, None]
 
 
-@pytest.mark.parametrize(("one", "other"), OPPOSITES)
-def test_opposites_differ_or_abstain(one, other):
-    assert AUTO(one) is None or AUTO(one) != AUTO(other)
+@pytest.mark.parametrize(("one", "other", "answer", "other_answer"), OPPOSITES)
+def test_opposites_differ_or_abstain(one, other, answer, other_answer):
+    assert (AUTO(one), AUTO(other)) == (answer, other_answer)
+    assert answer is None or answer != other_answer
 
 
 @pytest.mark.parametrize(
