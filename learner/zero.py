@@ -198,7 +198,7 @@ def _shard_module(module: nn.Module, config: dict[str, Any], device: str) -> Non
             parameter.data = parameter.data.to(dtype, copy=needs_copies)
             yield parameter
 
-    class PreparingInit(deepspeed.zero.Init):  # type: ignore[misc]
+    class PreparingInit(deepspeed.zero.Init):
         """Reads each deferred parameter only after the previous parameter has been sharded."""
 
         def _convert_to_zero_parameters(self, param_list: Iterable[nn.Parameter], **options: Any) -> None:
@@ -212,7 +212,7 @@ def _shard_module(module: nn.Module, config: dict[str, Any], device: str) -> Non
 
 
 def _place_experts(module: nn.Module, device: str) -> None:
-    """Read a module's deferred parameters and move each to the device at once. This is a collective call."""
+    """Read a module's deferred parameters and move each to the device immediately. This is a collective call."""
     for parameter in filter(is_deferred, module.parameters()):
         fill(parameter)
         parameter.data = parameter.data.to(device)

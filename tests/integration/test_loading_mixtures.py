@@ -134,7 +134,10 @@ def test_four_ranks_load_a_mixture_in_about_its_own_size(tmp_path, is_fused, rec
     record_property("bytes", {"model": size, "growth": growth, "planned": planned, "plain growth": plain_growth})
     assert size == pytest.approx(1e9, rel=0.1)
     assert growth <= 2.5 * size < plain_growth
-    assert planned == pytest.approx(growth, rel=0.25)
+    if is_fused:  # These experts need one copy less, which the plan cannot tell from config.json.
+        assert growth < planned
+    else:
+        assert planned == pytest.approx(growth, rel=0.25)
     assert weights == plain_weights
 
 

@@ -17,7 +17,7 @@ from quorum.errors import DataError
 from quorum.learner.micro_batches import Row, computed_tokens, plan_rows
 from quorum.orchestration.planning.estimate import Planner, fp8_note
 from quorum.orchestration.planning.fit_suggestions import Hardware, explain_memory_shortfall
-from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, sampler_memory
+from quorum.orchestration.planning.gpu_budget import bytes_beside_engine, host_bytes_per_node, sampler_memory
 from quorum.orchestration.planning.layout import num_gpus
 from quorum.orchestration.planning.memory import MicroBatchSize, activations, largest_micro_batch, learner_memory
 from quorum.orchestration.planning.shape import PUBLISHED, ModelShape, find_device, make_shape, model_sizes, read_shape
@@ -225,3 +225,10 @@ def test_moving_average_teacher_counts_as_learner_memory(shape: ModelShape, labe
     taught = config.model_copy(update={"voting": config.voting.model_validate({"labels": labels})})
     parts = {part.name for part in learner_memory(taught, shape, load=LOAD, on_gpu=True).parts}
     assert ("moving average" in parts) == is_kept
+
+
+def test_a_node_counts_the_copies_with_which_zero_2_flattens_a_mixture_on_the_host():
+    config = load_config("srt", ["learner.zero_stage=2", "learner.num_ranks=64", "cluster.colocate=false"])
+    shape = shape_of("Qwen3-30B-A3B").without_activations
+    copies = 8 * 2 * 2 * shape.num_parameters
+    assert host_bytes_per_node(config, shape, 80e9, 8) > copies > host_bytes_per_node(config, shape, 180e9, 8)
