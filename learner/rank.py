@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import resource
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -25,7 +24,7 @@ from quorum.errors import LearnerOutOfMemory, WeightSyncError
 from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.sync.wire import select_nccl_interface, serve_store
 from quorum.types import GroupScores, RolloutGroup
-from quorum.utils.machine import FRESH_MEMORY, enable_thread_spinning, gc_paused, interface_of, trim_heap
+from quorum.utils.machine import FRESH_MEMORY, count_reads, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.utils.profiling import PeakMemory, Profile, peak_gpu_memory, profile_folder
 from quorum.utils.tokenizer import open_tokenizer
 from quorum.utils.worker_log import Message, WorkerLog
@@ -55,8 +54,6 @@ CONCURRENCY_GROUPS = {"probe": 1, "storage": 1}
 """The actor's additional Ray concurrency groups, with their thread counts."""
 PROFILED_MICRO_BATCHES = 4
 """A profile covers this many of a step's last micro-batches, and the optimizer step after them."""
-READ_UNIT_BYTES = 32 << 20
-"""While a rank starts, reading this much counts as progress. Even a hung process reads a few pages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,10 +175,7 @@ class Rank:
         """
         if not self._is_starting:
             return self._progress
-        usage = resource.getrusage(resource.RUSAGE_SELF)
-        # Some network file systems count no blocks, but the pages that they map enlarge the resident memory.
-        num_bytes = 512 * usage.ru_inblock + 1024 * usage.ru_maxrss
-        return self._progress._replace(num_reads=num_bytes // READ_UNIT_BYTES)
+        return self._progress._replace(num_reads=count_reads([os.getpid()]))
 
     def _report(self, phase: str) -> None:
         before = 0 if phase == "fetching" else self._progress.num_micro_batches

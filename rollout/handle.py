@@ -150,6 +150,8 @@ class SamplerHandle:
     last_sign: float = 0.0
     """The monotonic time of the sampler's last sign of life: generation progress if busy, or any reply if idle."""
     tokens_seen: int = -1
+    num_reads: int = 0
+    """The highest value that `Sampler.count_reads` has returned during the start."""
     probed_at: float = 0.0
     is_probed: bool = False
     """Whether a health check has been sent to the sampler and has not been answered yet."""

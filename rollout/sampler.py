@@ -35,7 +35,7 @@ from quorum.errors import (
 from quorum.sync.messages import ScoredText, TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, FinishReason, Float32Array, GroupRequest, RolloutGroup, RolloutMetadata
-from quorum.utils.machine import gc_paused
+from quorum.utils.machine import count_reads, gc_paused
 from quorum.utils.worker_log import Message, WorkerLog
 
 from . import watchdog
@@ -67,6 +67,7 @@ _GPUS_SECONDS = 120.0
 # The longest that one call of `next_messages` waits.
 _MESSAGE_SECONDS = 3600.0
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
+START_PROBE = "start_probe"
 
 
 class Sampler:
@@ -127,6 +128,13 @@ class Sampler:
         started_at = watchdog.started_at(pid)
         backends = await engine.backends() if hasattr(engine, "backends") else {}
         return SamplerInfo(node_id=node_id, pid=pid, started_at=started_at, start_seconds=seconds, backends=backends)
+
+    async def count_reads(self) -> int:
+        """Return a number that grows while the starting engine reads its model.
+
+        Call this in the concurrency group `START_PROBE`, because the engine's start blocks the actor's event loop.
+        """
+        return count_reads([os.getpid(), *watchdog.marked(self._mark)])
 
     async def _start_tools(self, tools: ToolSettings, engine: Engine) -> None:
         tokenizer = tokenizer_of(self._settings)

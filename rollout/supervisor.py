@@ -40,7 +40,7 @@ from quorum.utils.worker_log import LOG_ONLY, Message, relay
 from . import watchdog
 from .engine import NO_VERSION, SamplerInfo, SamplerSettings
 from .handle import ALIVE, SamplerHandle, SamplerState
-from .sampler import Sampler
+from .sampler import START_PROBE, Sampler
 
 _LOG = logging.getLogger(__name__)
 
@@ -335,8 +335,11 @@ class SamplerSupervisor:
             ResourceError: a sampler failed by itself, the start timeout expired, or `is_cancelled()` became true.
         """
         while (starting := self.in_state(SamplerState.STARTING)) or self._due:
-            # The newest sampler sets the deadline, so that a replacement has the full time.
-            if starting and time.monotonic() >= starting[-1].since + self._deadlines.start_seconds:
+            now = time.monotonic()
+            for sampler in starting:
+                self._probe_start(sampler, now)
+            # The latest start or progress sets the deadline, so that a replacement has the full time.
+            if starting and now >= max(sampler.since for sampler in starting) + self._deadlines.start_seconds:
                 late = [self._timeout_error(sampler) for sampler in starting]
                 kind = next((one.kind for one in late if one.kind.is_start_timeout), FailureKind.OTHER)
                 raise ResourceError(" ".join(map(str, late))).of_kind(kind)
@@ -452,6 +455,7 @@ class SamplerSupervisor:
             if sampler.placed_ref is None and sampler.is_preparing:
                 self._prepare(sampler, now)
                 continue
+            self._probe_start(sampler, now)
             if now - sampler.since <= self._deadlines.start_seconds:
                 continue
             if sampler.placed_ref is None or not self.in_state(*ALIVE):
@@ -459,6 +463,19 @@ class SamplerSupervisor:
             else:  # A node may still join, and the other samplers work meanwhile.
                 self.log_event(f"{self._timeout_error(sampler)} It keeps waiting for a node.")
                 sampler.is_unschedulable, sampler.since = True, now
+
+    def _probe_start(self, sampler: SamplerHandle, now: float) -> None:
+        """Ask a slowly starting sampler whether it is still reading its model. If so, its timeout starts again."""
+        interval = self._deadlines.start_seconds / PROBES_PER_DEADLINE
+        if now - max(sampler.since, sampler.probed_at) < interval:
+            return
+        sampler.probed_at = now
+
+        def answered(num_reads: int | None, _: BaseException | None) -> None:
+            if sampler.state is SamplerState.STARTING and num_reads is not None and num_reads > sampler.num_reads:
+                sampler.num_reads, sampler.since = num_reads, time.monotonic()
+
+        self._inbox.expect(sampler.actor.count_reads.options(concurrency_group=START_PROBE).remote(), answered)
 
     def _check_sampler(self, sampler: SamplerHandle, now: float) -> None:
         """Send a health check if one is due, and mark a sampler that does not respond as suspect or failed.
@@ -631,7 +648,7 @@ class SamplerSupervisor:
         driver = ray.get_runtime_context().get_node_id(), os.getpid()
         settings = replace(settings, sampler_id=name, driver=driver)
         named = {} if self._namespace is None else {"name": name, "namespace": self._namespace}
-        remote = ray.remote(Sampler).options(
+        remote = ray.remote(concurrency_groups={START_PROBE: 1})(Sampler).options(
             max_concurrency=_MAX_CONCURRENCY, max_restarts=0, max_task_retries=0, **named, **options
         )
         actor = remote.remote(settings)
@@ -694,8 +711,8 @@ class SamplerSupervisor:
         seconds, name = self._deadlines.start_seconds, sampler.sampler_id
         if sampler.placed_ref is None or _is_resolved(sampler.placed_ref):
             return ResourceError(
-                f"sampler {name}: its engine was not ready within {seconds:g} s (deadlines.start_seconds). Raise that "
-                "timeout if the model needs longer to load."
+                f"sampler {name}: its engine was not ready within {seconds:g} s of its last progress "
+                "(deadlines.start_seconds). Raise that timeout if the engine needs longer to compile or warm up."
             ).of_kind(FailureKind.start_timeout(sampler.settings.device))
         return ResourceError(
             f"sampler {name} could not be placed within {seconds:g} s: {self._placements.why_unplaced(sampler.slot)}. "

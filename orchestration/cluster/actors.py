@@ -45,6 +45,8 @@ _LOG = logging.getLogger(__name__)
 
 ABANDON_SECONDS = 20.0
 """Seconds to wait for the other actors to abort their startup after one actor has failed to start."""
+MAX_READING_SECONDS = 3 * 3600.0
+"""The time that a start may spend on reading the model, during which the workers' own timeouts keep restarting."""
 OWN_DEADLINE_MARGIN = 30.0
 """Seconds added to the timeout for starting all of a run's actors.
 
@@ -292,7 +294,7 @@ def _start_timeout(request: ActorsRequest) -> float:
     # A sampler, each of its replacements and then colocated ranks may each take deadlines.start_seconds.
     turns = 1 + MAX_FAILED_STARTS + (1 if plan.colocate and plan.num_ranks else 0)
     loading = deadlines.save_seconds + checkpoint_read_timeout(request.checkpoint) if request.checkpoint else 0.0
-    return turns * deadlines.start_seconds + loading
+    return turns * deadlines.start_seconds + loading + MAX_READING_SECONDS
 
 
 def _start_pool(

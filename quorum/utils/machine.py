@@ -6,10 +6,11 @@ import ctypes
 import gc
 import mmap
 import os
+import re
 import socket
 import time
-from collections.abc import Iterator, MutableMapping
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, MutableMapping
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import product
 from pathlib import Path
@@ -83,6 +84,25 @@ def memory_bytes(root: Path = Path("/")) -> tuple[int, int]:
         used -= int(held.get("total_inactive_file", held.get("inactive_file", 0)))  # reclaimable page cache
         total, available = min(total, limit), min(available, limit - used)
     return total, available
+
+
+READ_UNIT_BYTES = 32 << 20
+"""While a worker starts, reading this much counts as progress. Even a hung process reads a few pages."""
+
+
+def count_reads(pids: Iterable[int]) -> int:
+    """Return a number that grows while these processes read files, such as a model's weights."""
+    return sum(map(_bytes_read, pids)) // READ_UNIT_BYTES
+
+
+def _bytes_read(pid: int) -> int:
+    """Add a process's reads from disk to its peak memory, because some network file systems count no reads."""
+    num_bytes = 0
+    for file, field, unit in (("io", "read_bytes", 1), ("status", "VmHWM", 1024)):
+        with suppress(OSError):  # The process has ended, or the kernel does not count reads.
+            found = re.search(rf"^{field}:\s+(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)
+            num_bytes += unit * int(found[1]) if found else 0
+    return num_bytes
 
 
 def trim_heap() -> None:

@@ -44,7 +44,7 @@ START_SECONDS, NUM_PAUSES, PAUSE_SECONDS = 1.0, 40, 0.05
 
 def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, sign: str | None) -> LearnerRanks:
     """Start a rank that takes twice its timeout. After each pause, it reads a page and gives the `sign` of progress."""
-    usage = SimpleNamespace(ru_inblock=0, ru_maxrss=0)
+    usage = SimpleNamespace(num_bytes=0)
 
     class SlowRank(Rank):
         async def start(self, host: str, port: int) -> tuple[dict[str, float], bool]:
@@ -52,8 +52,7 @@ def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, sign: str | None
             self._report("loading")
             for _ in range(NUM_PAUSES):
                 await asyncio.sleep(PAUSE_SECONDS)
-                usage.ru_inblock += 100_000 if sign == "blocks" else 8
-                usage.ru_maxrss += 50_000 if sign == "mapped pages" else 4
+                usage.num_bytes += 50_000_000 if sign == "reads" else 4096
                 if sign == "report":
                     self._report("reading the experts")
             return {}, True
@@ -68,14 +67,14 @@ def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, sign: str | None
             return "127.0.0.1", 0
 
     monkeypatch.setattr("quorum.learner.rank_group.POLL_SECONDS", PAUSE_SECONDS)
-    monkeypatch.setattr("quorum.learner.rank.resource", SimpleNamespace(RUSAGE_SELF=0, getrusage=lambda _: usage))
+    monkeypatch.setattr("quorum.utils.machine._bytes_read", lambda _: usage.num_bytes)
     config = changed(make_config(folder, num_ranks=1), {"deadlines.start_seconds": START_SECONDS})
     with mock.patch.dict(os.environ), in_process_ray({Rank: SlowRank}):
         return LearnerRanks.start(config)
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("sign", ["report", "blocks", "mapped pages"])
+@pytest.mark.parametrize("sign", ["report", "reads"])
 def test_a_slow_start_may_exceed_its_timeout_while_it_makes_progress(tmp_path, monkeypatch, sign):
     assert start_slowly(tmp_path, monkeypatch, sign).start_seconds
 

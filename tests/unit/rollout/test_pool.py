@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import psutil
@@ -278,6 +279,18 @@ def test_departing_sampler_requeues_unfinished_groups(ray_cluster: Any) -> None:
 def test_a_start_that_fails_names_the_sampler_and_the_cause(ray_cluster: Any) -> None:
     with pytest.raises(ResourceError, match="sampler s1"):
         start({}, {"fail_start": "no memory left"})
+
+
+@pytest.mark.all
+def test_a_start_may_exceed_its_timeout_while_the_engine_reads_its_model(ray_cluster: Any) -> None:
+    settings = replace(fake_sampler(start_seconds=20), engine="reading", plugins=("tests.support.reading_engine",))
+    deadlines = DeadlineSection(start_seconds=10)
+    placements = ListedPlacements([settings])
+    pool = SamplerPool.start(placements, num_samplers=1, section=RolloutSection(), deadlines=deadlines)
+    try:
+        assert pool.samplers[0].info.start_seconds > 20
+    finally:
+        pool.stop(5)
 
 
 @pytest.mark.all
