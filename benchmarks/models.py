@@ -13,6 +13,7 @@ import numpy as np
 
 from quorum.errors import ConfigError
 from quorum.orchestration.planning.shape import PUBLISHED, Sizes, model_sizes
+from quorum.prompt_prefixes import prefix_hashes
 from quorum.types import (
     Completion,
     GroupKey,
@@ -25,7 +26,6 @@ from quorum.types import (
     TrainingBatch,
     VersionSpan,
     group_seed,
-    prefix_hashes,
 )
 from quorum.voting.rewards.rewards import reward_hash
 

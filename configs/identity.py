@@ -105,6 +105,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "learner.skip.zero_gradient": False,
     "learner.max_update_kl": None,
     "learner.dither": False,
+    "learner.replay_routing": False,
     "report.profile_steps": [],
     "report.prometheus_in_jobs": True,
     "SOURCE.part": "all",

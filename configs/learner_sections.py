@@ -291,6 +291,11 @@ class LearnerSection(Section):
     updates reach the model. With LoRA, the base weights are dithered when the adapters are merged into bfloat16. The
     initial model is unchanged. The setting has no effect in float32.
     """
+    replay_routing: bool = False
+    """Whether a mixture of experts trains each token on the experts that the sampler chose for it. In 16 bits, rounding
+    otherwise makes the learner choose other experts for many tokens. The routers still get their gradient. The setting
+    has not run on a GPU.
+    """
     weight_decay: NonNegativeFloat = 0.01
     """AdamW weight decay."""
     betas: tuple[float, float] = (0.9, 0.95)

@@ -519,6 +519,16 @@ class RunConfig(Section):
         return self.learner.dither and self.learner.precision == "bfloat16" and not self.learner.lora.rank
 
     @property
+    def computes_in_16_bits(self) -> bool:
+        """Whether the samplers or the learner compute in a 16-bit data type."""
+        return self.rollout.dtype != "float32" or self.learner.precision != "float32"
+
+    @property
+    def replays_routing(self) -> bool:
+        """Whether `learner.replay_routing` applies, which needs both samplers and a learner."""
+        return self.learner.replay_routing and self.run.mode == "train"
+
+    @property
     def dithers_merges(self) -> bool:
         """Whether `learner.dither` applies to the merge of LoRA adapters, which holds if samplers use bfloat16."""
         return self.learner.dither and self.rollout.dtype == "bfloat16" and bool(self.learner.lora.rank)

@@ -361,6 +361,8 @@ class StepSums:
     """Mean KL divergence that an applied update caused, in nats per token."""
     lost_share: float | None = None
     """Fraction of the master weights' change that rounding to 16 bits removed, or None if it was not measured."""
+    expert_metrics: Mapping[str, float] = field(default_factory=dict)
+    """The metrics of a mixture of experts by their full names, measured in the step's first update."""
 
     def mean(self, name: str) -> float:
         """Return the statistic `name` from `sums`, averaged over the trained tokens."""

@@ -30,6 +30,7 @@ from .model.loading import load_policy_model
 from .model.lora import WithoutAdapters, add_adapters, dither_merges
 from .model.packed import run_body
 from .model.policy import Forward, Policy
+from .model.routing import Routing
 from .model.sampler_parity import forces_transformers_backend
 from .zero import (
     MOMENTS,
@@ -270,6 +271,8 @@ class LearnerModels:
     """With LoRA, checks that a checkpoint was trained on the same base model. None without LoRA."""
     extra_layer_bytes: Sequence[float] = ()
     """The policy's `LayerMemory.extra_bytes`, if the rank chooses which layers to recompute."""
+    routing: Routing | None = None
+    """The policy's routers, or None if it is a dense model."""
 
     def idle(self) -> Iterator[Tensor]:
         """Yield the tensors that are needed only during training updates, so that they can be offloaded in between."""
@@ -365,10 +368,21 @@ def build_models(
         body = load(section.critic.model, dtype, is_trained=True)
         critic_engine = ZeroEngine(ValueModel(body), section, device)
         critic = Forward(critic_engine, body, engine.device)
-    forward = Forward(engine, policy, engine.device)
+    routing = Routing.of(policy.model)
+    forward = Forward(engine, policy, engine.device, routing)
     base_check = BaseModelCheck(engine, config.model.path) if section.lora.rank else None
     return LearnerModels(
-        policy.model, engine, forward, reference, average, critic_engine, critic, frozen, base_check, extra_layer_bytes
+        policy.model,
+        engine,
+        forward,
+        reference,
+        average,
+        critic_engine,
+        critic,
+        frozen,
+        base_check,
+        extra_layer_bytes,
+        routing,
     )
 
 

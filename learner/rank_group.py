@@ -244,6 +244,7 @@ class LearnerRanks:
                 "learn/num_skipped_updates": float(sums.num_skipped),
                 "learn/skipped_token_share": 1 - num_computed / num_planned,
                 **self._optional_metrics(sums),
+                **sums.expert_metrics,
                 **self._memory_metrics(replies),
             },
         )

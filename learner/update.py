@@ -8,7 +8,7 @@ current ones, so the ratio is exactly 1.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,16 +19,17 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from quorum.configs.schema import LearnerSection, RunConfig
-from quorum.errors import NonFiniteLoss
+from quorum.errors import LearnerError, NonFiniteLoss
 from quorum.types import RolloutGroup
 
 from .algorithms import ALGORITHMS, Algorithm
 from .batching import RankBatchPlan, StepSums, StepTable, UpdateShare, token_weights
 from .devices import CRITICAL_MEMORY_FRACTION, trim_heap_if_short
-from .micro_batches import RowKey
+from .expert_metrics import ExpertMetrics
+from .micro_batches import Row, RowKey
 from .model.attention import data_group
 from .model.packed import Collated, TokenArrays, collate
-from .model.policy import run_passes
+from .model.policy import routed, run_passes
 from .models import LearnerModels, value_losses
 from .objective import (
     SUMS,
@@ -198,6 +199,7 @@ class Updater:
         norms: list[float] = []
         kls: list[float] = []
         rate, num_tokens, num_completions, gap = 0.0, 0, 0, 0.0
+        expert_metrics: dict[str, float] = {}
         shares = orders.updates * orders.num_epochs
         left_out = {position for share in shares for position in share.positions}
         for share in shares:
@@ -206,13 +208,15 @@ class Updater:
                 for peak in (section.learning_rate, section.critic.learning_rate)
             )
             rate *= self.rate_factor
-            taken = self._update(step, share, rate, critic_rate)
+            experts = None if losses else self._new_expert_metrics()
+            taken = self._update(step, share, rate, critic_rate, experts)
             if taken is None:
                 continue
             loss, norm, kl, sums = taken
             left_out.difference_update(share.positions)
             if not losses:  # Measure the sampler mismatch only in the first update, before the weights change.
                 gap = sums["gap"] / share.num_tokens
+                expert_metrics = {} if experts is None else experts.reduced()
             self.num_updates += 1
             losses.append(loss)
             norms.append(norm)
@@ -242,7 +246,13 @@ class Updater:
             left_out=tuple(sorted(left_out)),
             update_kl=float(np.mean(kls)) if kls else 0.0,
             lost_share=self._rounding.take_share(),
+            expert_metrics=expert_metrics,
         )
+
+    def _new_expert_metrics(self) -> ExpertMetrics | None:
+        if self.models.routing is None:
+            return None
+        return ExpertMetrics(self.models.routing, self.device, is_replayed=self.section.replay_routing)
 
     def _prepare(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> _Step:
         models, section = self.models, self.section
@@ -252,8 +262,10 @@ class Updater:
             "values": models.critic,
         }
         forwards = {name: forward for name, forward in wanted.items() if forward is not None}
-        passes = run_passes(orders, groups, forwards, self.on_progress)
         rows = [row for share in orders.updates for row in share.rows]
+        if section.replay_routing:
+            _require_routes(rows, groups)
+        passes = run_passes(orders, groups, forwards, self.on_progress)
         rollout = {row.key: groups[row.group].completions[row.completion].rollout_logprobs for row in rows}
         arrays = {"policy": rollout, **passes, "rollout": rollout}
         kl_weight = self.kl_coefficient * orders.factors.kl
@@ -272,13 +284,13 @@ class Updater:
         return _Step(orders, groups, arrays, kl_weight, kl_sum)
 
     def _update(
-        self, step: _Step, share: UpdateShare, rate: float, critic_rate: float
+        self, step: _Step, share: UpdateShare, rate: float, critic_rate: float, experts: ExpertMetrics | None
     ) -> tuple[float, float, float, dict[str, float]] | None:
         """Run one optimizer update on the micro-batches in `share`.
 
         `rate` and `critic_rate` are the learning rates of the policy and the critic. The result is (loss, gradient
         norm, the update's KL, summed token statistics by name), or None if a non-finite loss or gradient made the
-        learner skip the update.
+        learner skip the update. `experts`, if given, counts each micro-batch.
         """
         table = step.orders.table
         weights = token_weights(table, self.section, self.config.rollout.max_completion_tokens, share)
@@ -289,7 +301,10 @@ class Updater:
             for index, (micro_batch, row_tokens) in enumerate(zip(share.micro_batches, share.row_tokens, strict=True)):
                 batch, is_last = collate(micro_batch, step.groups, row_tokens), index == len(share.micro_batches) - 1
                 with torch.set_grad_enabled(index >= share.num_without_gradient):
-                    kl.record(batch, self._backward(step, batch, weights, local, is_last=is_last))
+                    logprobs = self._backward(step, batch, weights, local, is_last=is_last)
+                kl.record(batch, logprobs)
+                if experts is not None:
+                    experts.add(batch, logprobs, step.arrays["rollout"])
                 self._critic_backward(step, batch, share.num_tokens, local, is_last=is_last)
                 trim_heap_if_short(self.device.type, CRITICAL_MEMORY_FRACTION)
                 self.on_progress("update")
@@ -349,7 +364,7 @@ class Updater:
         if models.reference is not None and not section.kl.is_in_reward:
             reference = batch.per_completion(models.reference(batch)[0])
         if not batch.micro_batch:
-            self.engine.backward(logprobs.sum() * 0.0, is_last=is_last)
+            self._run_backward(batch, logprobs.sum() * 0.0, is_last=is_last)
             return outputs[0].detach()
         rollout, old = self._joined(step, batch, "rollout"), logprobs.detach()
         if section.old_source != "current":
@@ -372,10 +387,14 @@ class Updater:
             is_held=self._joined(step, batch, "held").bool() if "held" in step.arrays else None,
         )
         losses, sums = self._objective(tokens, step.kl_weight)
-        self.engine.backward(losses.sum(), is_last=is_last)
+        self._run_backward(batch, losses.sum(), is_last=is_last)
         local.add_losses(losses.detach(), self._on_device(groups))
         local.add(sums)
         return outputs[0].detach()
+
+    def _run_backward(self, batch: Collated, loss: Tensor, *, is_last: bool) -> None:
+        with routed(self.models.routing, batch, self.device):
+            self.engine.backward(loss, is_last=is_last)
 
     def _critic_backward(
         self, step: _Step, batch: Collated, num_tokens: int, local: LocalSums, *, is_last: bool
@@ -393,6 +412,16 @@ class Updater:
 
     def _on_device(self, array: NDArray[Any]) -> Tensor:
         return torch.from_numpy(array).to(self.device)
+
+
+def _require_routes(rows: Iterable[Row], groups: Mapping[int, RolloutGroup]) -> None:
+    """Raise LearnerError if a completion that is trained on has no routes."""
+    for row in rows:
+        if groups[row.group].completions[row.completion].routes is None:
+            raise LearnerError(
+                f"learner.replay_routing=true needs the samplers' routes, but completion {row.completion} of the "
+                f"batch's prompt {row.group} has none. Set learner.replay_routing=false."
+            )
 
 
 def learning_rate(section: LearnerSection, num_updates: int, peak: float) -> float:

@@ -29,6 +29,8 @@ from .sync.messages import WeightUpdate as WeightUpdate
 
 Int32Array = NDArray[np.int32]
 Float32Array = NDArray[np.float32]
+Routes = NDArray[np.uint8 | np.uint16]
+"""[tokens, layers with experts, experts per token] The experts that a sampler chose in a mixture of experts."""
 
 COMPLETION_INDEX_BITS = 20
 """The number of low bits of a sampling seed that hold the completion's index among its prompt's completions."""
@@ -311,6 +313,8 @@ class Completion:
     """The version of the policy weights that sampled each range of tokens. The first range starts at token 0."""
     observations: tuple[Observation, ...] = ()
     """The tool output that the model received between its turns, in order."""
+    routes: Routes | None = None
+    """With routing replay, the routes of the sampled tokens and the tool output. The last token is never routed."""
 
     @property
     def num_observation_tokens(self) -> int:
@@ -359,6 +363,8 @@ class RolloutGroup:
     """The prompt's values in the data set columns that `voting.columns` names. Set only during voting, never saved."""
     messages: tuple[Message, ...] = ()
     """The prompt's chat messages. They are set only during voting, and only if a reward function receives them."""
+    prompt_routes: Routes | None = None
+    """With routing replay, the routes of the prompt's tokens."""
 
     @property
     def key(self) -> GroupKey:
@@ -637,19 +643,6 @@ class ScoredGroup:
     """
 
 
-PROMPT_BLOCK_TOKENS = 16
-"""Different prompts share a prefix in the learner in whole blocks of this many tokens."""
-
-
-def prefix_hashes(token_ids: Int32Array) -> tuple[int, ...]:
-    """Return a 64-bit hash of each prefix of a prompt that consists of whole blocks and omits the last token."""
-    digest, hashes = hashlib.blake2b(digest_size=8), []
-    for end in range(PROMPT_BLOCK_TOKENS, len(token_ids), PROMPT_BLOCK_TOKENS):
-        digest.update(token_ids[end - PROMPT_BLOCK_TOKENS : end].tobytes())
-        hashes.append(int.from_bytes(digest.digest()))
-    return tuple(hashes)
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreReceipt:
     """The lengths and rewards of one prompt's completions, without their tokens. Used to plan micro-batches."""
@@ -751,14 +744,14 @@ class UpdateStats:
     """Additional `learn/*` metrics, keyed by their full names."""
 
 
-_HEAD = tuple(name for name in RolloutGroup.__dataclass_fields__ if name != "completions")
+_HEAD = tuple(name for name in RolloutGroup.__dataclass_fields__ if name not in ("completions", "prompt_routes"))
 
 
 def _packed_group(group: RolloutGroup) -> tuple[Any, ...]:
     """Flatten one prompt's completions into a few arrays, which are faster to pickle.
 
     The result is (fields of the group, scalar fields of each completion, all token IDs, all log-probabilities). If a
-    completion called tools, the observations of each completion follow.
+    completion called tools, the observations of each completion follow. With routing replay, the routes follow those.
     """
     head, completions = {name: getattr(group, name) for name in _HEAD}, group.completions
     scalars = [
@@ -770,6 +763,9 @@ def _packed_group(group: RolloutGroup) -> tuple[Any, ...]:
     tokens = np.concatenate([np.asarray(c.token_ids, np.int32) for c in completions])
     packed = head, scalars, tokens, np.concatenate([np.asarray(c.rollout_logprobs, np.float32) for c in completions])
     observations = [c.observations for c in completions]
+    if group.prompt_routes is not None:
+        head["prompt_routes"] = group.prompt_routes
+        return *packed, observations, [c.routes for c in completions]
     return (*packed, observations) if any(observations) else packed
 
 
@@ -779,6 +775,7 @@ def _unpacked_group(
     token_ids: Int32Array,
     logprobs: Float32Array,
     observations: Sequence[tuple[Observation, ...]] = (),
+    routes: Sequence[Routes | None] = (),
 ) -> RolloutGroup:
     completions: list[Completion] = []
     token = value = 0
@@ -792,6 +789,7 @@ def _unpacked_group(
                 finish_reason=finish_reason,
                 spans=tuple(VersionSpan(*span) for span in spans),
                 observations=observations[len(completions)] if observations else (),
+                routes=routes[len(completions)] if routes else None,
             )
         )
         token, value = token + num_tokens, value + num_logprobs

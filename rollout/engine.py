@@ -20,6 +20,7 @@ from quorum.types import (
     GroupKey,
     GroupRequest,
     RolloutGroup,
+    Routes,
     VersionSpan,
     WeightBackend,
 )
@@ -101,6 +102,8 @@ class SamplerSettings:
     """Unused. The field remains for engine plug-ins that were written for earlier releases."""
     tools: ToolSettings | None = None
     """The tools that the model may call. The sampler runs them, and sends each turn to the engine as a request."""
+    returns_routes: bool = False
+    """Whether training groups carry the experts that the model chose for each token, for routing replay."""
     driver: tuple[str, int] | None = None
     """The driver's Ray node ID and process ID. A sampler on the driver's node exits when the driver process exits."""
 
@@ -259,8 +262,13 @@ def tokenizer_of(settings: SamplerSettings) -> Any:
     return open_tokenizer(settings.model, settings.revision, settings.trust_remote_code, settings.repairs_tokenizer)
 
 
-def group_of(request: GroupRequest, completions: Sequence[Completion]) -> RolloutGroup:
-    """Combine a request and its generated completions into a `RolloutGroup`, with the completions sorted by index."""
+def group_of(
+    request: GroupRequest, completions: Sequence[Completion], prompt_routes: Iterable[Routes | None] = ()
+) -> RolloutGroup:
+    """Combine a request and its generated completions into a `RolloutGroup`, with the completions sorted by index.
+
+    `prompt_routes` holds the prompt's routes as each completion reported them. The group keeps the first.
+    """
     return RolloutGroup(
         group_id=request.key.group_id,
         prompt_id=request.prompt.prompt_id,
@@ -271,4 +279,5 @@ def group_of(request: GroupRequest, completions: Sequence[Completion]) -> Rollou
         prompt_text=request.prompt.text,
         completions=tuple(sorted(completions, key=lambda completion: completion.index)),
         attempts=request.attempt + 1,
+        prompt_routes=next((routes for routes in prompt_routes if routes is not None), None),
     )

@@ -24,6 +24,7 @@ from quorum.types import (
     GroupRequest,
     Observation,
     RolloutGroup,
+    Routes,
     ToolResult,
     VersionSpan,
 )
@@ -63,6 +64,8 @@ class _Episode:
         """The tokens of the prompt, and of all turns and observations so far."""
         self.turns: list[Completion] = []
         self.observations: list[Observation] = []
+        self.routes: Routes | None = None
+        """With routing replay, the routes of the tokens that the model has read, as it first chose them."""
         self.num_prefilled = 0
         self.is_stopped = False
         self._awaited: asyncio.Future[Any] | None = None
@@ -87,6 +90,17 @@ class _Episode:
         if len(turn.token_ids):  # A turn can be aborted before its first token.
             self.turns.append(turn)
             self.context = np.concatenate([self.context, turn.token_ids])
+
+    def add_routes(self, context: Routes | None, sampled: Routes | None) -> None:
+        """Extend the routes by those of a turn's prompt (`context`) and of its `sampled` tokens."""
+        if context is None or sampled is None:
+            return
+        earlier = context[:0] if self.routes is None else self.routes
+        self.routes = np.concatenate([earlier, context[len(earlier) :], sampled])
+
+    @property
+    def prompt_routes(self) -> Routes | None:
+        return None if self.routes is None else self.routes[: len(self.request.prompt.token_ids)]
 
     def add_observation(self, observation: Observation) -> None:
         self.observations.append(observation)
@@ -118,6 +132,8 @@ class _Episode:
             observations[-1] = replace(observations[-1], token_ids=_NO_TOKENS, text="")
         starts = zip([0, *(observation.position for observation in observations)], turns, strict=False)
         spans = [VersionSpan(span.version, start + span.start) for start, turn in starts for span in turn.spans]
+        prompt_tokens = len(self.request.prompt.token_ids)
+        routes = None if self.routes is None or finish_reason == "abort" else self.routes[prompt_tokens:]
         return Completion(
             index=self.index,
             token_ids=np.concatenate([_NO_TOKENS, *(turn.token_ids for turn in turns)]),
@@ -126,6 +142,7 @@ class _Episode:
             finish_reason=finish_reason,
             spans=version_spans(spans or [VersionSpan(self.request.required_version, 0)]),
             observations=tuple(observations),
+            routes=routes,
         )
 
 
@@ -173,7 +190,8 @@ class Episodes:
             self._running.difference_update(episodes)
         if abandonments != self._num_abandonments:
             raise RolloutError(f"Group {request.key.group_id} was abandoned.")
-        return group_of(request, completions), sum(episode.num_prefilled for episode in episodes)
+        group = group_of(request, completions, [episode.prompt_routes for episode in episodes])
+        return group, sum(episode.num_prefilled for episode in episodes)
 
     def stop_completions(self, key: GroupKey, indices: Collection[int]) -> None:
         """Stop some of a group's episodes early, and cancel their calls. See `Engine.stop_completions`."""
@@ -215,6 +233,7 @@ class Episodes:
         group, num_prefilled = await self._engine.generate(episode.next_request(self._form), self._version)
         episode.num_prefilled += num_prefilled
         episode.add_turn(group.completions[0])
+        episode.add_routes(group.prompt_routes, group.completions[0].routes)
         return group.completions[0]
 
     async def _wait_for_weights(self) -> None:

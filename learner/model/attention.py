@@ -392,6 +392,14 @@ def local_slice(row: Tensor, length: int) -> Tensor:
     return row[:, _groups.rank * length : (_groups.rank + 1) * length]
 
 
+def sliced_tokens(num_tokens: int) -> NDArray[np.int64]:
+    """Return the indices of the tokens in this rank's `Slice` of a row, with -1 for its padding."""
+    assert _groups is not None
+    length = -(-num_tokens // _groups.size)
+    indices = np.arange(_groups.rank * length, (_groups.rank + 1) * length)
+    return np.where(indices < num_tokens, indices, -1)
+
+
 def enable_sequence_parallel(model: Any) -> None:
     """Switch a model to sequence-parallel attention if sequence parallelism is on. Call `choose_attention` first.
 

@@ -18,7 +18,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.masking_utils import eager_mask
 
-from quorum.types import Completion, RolloutGroup
+from quorum.types import Completion, RolloutGroup, Routes
 
 from ..micro_batches import MicroBatch, Row, RowKey, Segment, with_copies
 from .attention import (
@@ -30,6 +30,7 @@ from .attention import (
     local_slice,
     packed_attention,
     sequence_parallel_attention,
+    sliced_tokens,
 )
 from .linear_attention import PACKED_FAMILIES, replace_delta_rule
 
@@ -219,6 +220,8 @@ def _matches_expected(model: Any, name: str, tokens: Tensor, expected: Tensor) -
 
 TokenArrays = dict[RowKey, NDArray[np.float32]]
 """Per-token values, such as log-probabilities, for each completion. Keys are (prompt index, completion index)."""
+NO_ROUTE = -1
+"""Marks a token in `Collated.routes` for which the sampler chose no experts, such as the last one of a completion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +258,8 @@ class Collated:
 
     For example, [prompt, completion, completion] gives (-1, 0, 0). The tuple is empty if no prompt is shared.
     """
+    routes: NDArray[np.int16] | None = None
+    """[T, layers with experts, experts per token] the samplers' experts, or None without routing replay."""
 
     @property
     def completions(self) -> list[Row]:
@@ -296,12 +301,14 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
     sequences: list[NDArray[Any]] = []
     continues, last_segments = [], []
     places: dict[Segment, int] = {}
+    routes: list[list[Routes | None]] = []
     for row in micro_batch:
-        parent = -1
+        parent, prompt_routes = -1, groups[row.group].prompt_routes
         for segment in row.shared_segments:
             if segment not in places:
                 places[segment] = len(sequences)
                 sequences.append(groups[row.group].prompt_token_ids[segment.start : segment.end])
+                routes.append([None if prompt_routes is None else prompt_routes[segment.start : segment.end]])
                 continues.append(parent)
             parent = places[segment]
         last_segments.append(parent)
@@ -311,6 +318,7 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
         completion = groups[row.group].completions[row.completion]
         tokens, sampled = _with_observations(completion)
         sequences.append(tokens if row.is_shared else np.concatenate([groups[row.group].prompt_token_ids, tokens]))
+        routes.append([completion.routes] if row.is_shared else [groups[row.group].prompt_routes, completion.routes])
         end += len(sequences[-1])
         completions.append(completion.token_ids)
         positions.append(end - len(tokens) + sampled - 1)
@@ -325,7 +333,34 @@ def collate(micro_batch: MicroBatch, groups: Mapping[int, RolloutGroup], row_tok
         targets=_join(completions, np.int64),
         rows=_join([np.full(len(tokens), i) for i, tokens in enumerate(completions)], np.int64),
         continues=tuple(continues + last_segments) if places else (),
+        routes=_packed_routes(routes, [len(sequence) for sequence in sequences]),
     )
+
+
+def _packed_routes(routes: Sequence[Sequence[Routes | None]], lengths: Sequence[int]) -> NDArray[np.int16] | None:
+    """Build `Collated.routes`. `routes` holds the consecutive parts of each sequence, which may end before it does."""
+    example = next((part for parts in routes for part in parts if part is not None), None)
+    if example is None:
+        return None
+    packed = np.full((sum(lengths), *example.shape[1:]), NO_ROUTE, np.int16)
+    for parts, start in zip(routes, itertools.accumulate(lengths, initial=0), strict=False):
+        for part in parts:
+            if part is None:
+                break
+            packed[start : start + len(part)] = part
+            start += len(part)
+    return packed
+
+
+def layer_tokens(model: Any, batch: Collated) -> NDArray[np.int64]:
+    """Return the index in `batch.input_ids` of each token that this rank's layers receive, or -1 for padding."""
+    implementation, num_tokens = model.config._attn_implementation, batch.input_ids.shape[1]
+    if implementation == PACKED:
+        return np.arange(num_tokens)
+    if implementation == ULYSSES:
+        return sliced_tokens(num_tokens)
+    contexts = [torch.from_numpy(context) for context in contexts_of(batch.lengths, batch.continues)]
+    return pad_sequence(contexts, batch_first=True, padding_value=-1).flatten().numpy()
 
 
 def _with_observations(completion: Completion) -> tuple[NDArray[Any], NDArray[np.int64]]:

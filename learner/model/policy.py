@@ -6,6 +6,7 @@ tensor in memory.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,7 +18,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from quorum.types import GroupScores, RolloutGroup, prefix_hashes
+from quorum.prompt_prefixes import prefix_hashes
+from quorum.types import GroupScores, RolloutGroup
 
 from .. import devices
 from ..batching import RankBatchPlan
@@ -26,6 +28,7 @@ from .attention import PACKED, Slice, enable_sequence_parallel, groups
 from .head import FusedHead
 from .logit_transform import IDENTITY, LogitTransform, find_logit_transform
 from .packed import Collated, TokenArrays, choose_attention, collate, first_layers, run_body, run_model
+from .routing import Routing
 
 # ---- Float32 logits from a half-precision output layer, matching what the samplers compute on GPUs.
 #
@@ -340,14 +343,20 @@ class Policy(nn.Module):
 # ---- Forward passes over micro-batches
 
 
+def routed(routing: Routing | None, batch: Collated, device: torch.device) -> contextlib.AbstractContextManager[None]:
+    """Return the context for a forward or backward pass on `batch`. See `Routing.applied`."""
+    return contextlib.nullcontext() if routing is None else routing.applied(batch, device)
+
+
 class Forward:
     """Calls a model (policy, reference or critic) on a micro-batch, after moving the inputs to the model's device.
 
     Under sequence parallelism, it also splits the inputs across ranks and gathers the outputs.
     """
 
-    def __init__(self, module: Any, policy: Policy, device: Any) -> None:
-        self._module, self.policy, self._device = module, policy, device
+    def __init__(self, module: Any, policy: Policy, device: Any, routing: Routing | None = None) -> None:
+        """Wrap `module`. Only with `routing` does a mixture of experts use the routes of a micro-batch."""
+        self._module, self.policy, self._device, self._routing = module, policy, device, routing
 
     def __call__(self, batch: Collated, **options: bool) -> tuple[Tensor, ...]:
         """Return the log-probabilities [N] and entropies [N] of the completion tokens. A critic returns only values.
@@ -355,6 +364,10 @@ class Forward:
         `options` are passed to the model's forward method. Under sequence parallelism, every rank receives all N
         values, but gradients flow only through its own slice.
         """
+        with routed(self._routing, batch, self._device):
+            return self._run(batch, **options)
+
+    def _run(self, batch: Collated, **options: bool) -> tuple[Tensor, ...]:
         row, positions, targets = (
             torch.from_numpy(array).to(self._device) for array in (batch.input_ids, batch.positions, batch.targets)
         )

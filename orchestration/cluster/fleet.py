@@ -260,6 +260,7 @@ def sampler_fleet(
 
     def settings(slot: int, size: SamplerPlan) -> SamplerSettings:
         made = _sampler_settings(config, size, slot, initial_version)
+        made = replace(made, returns_routes=config.replays_routing and plan.num_ranks > 0)
         if plan.colocate and (place := places.samplers.get(made.sampler_id)) is not None:
             bundles = tuple(range(place.index, place.index + made.tensor_parallel_size))
             return replace(made, shares_device=True, gpu_bundles=bundles)

@@ -54,7 +54,8 @@ class TrainingLoop:
         config, run_dir, actors, checked = run.config, run.run_dir, run.actors, run.checked
         incarnation = run_dir.info.incarnation
         self.run, self.config, self.run_dir, self.actors = run, config, run_dir, actors
-        self.log = WriteAheadLog.start(run_dir.path, incarnation, config.deadlines.save_seconds)
+        seconds = config.deadlines.save_seconds
+        self.log = WriteAheadLog.start(run_dir.path, incarnation, seconds, needs_routes=config.replays_routing)
         cleanup.callback(self.log.close)
         # `history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them.
         self.state, self.history, recovered = restore(config, run_dir, actors, self.log)

@@ -23,6 +23,8 @@ MIN_GAP_LIMIT = 1e-4
 
 A smaller mismatch never raises an alarm. It does not affect updates, and float32 rounding alone can cause it.
 """
+EXPERT_IMBALANCE = "learn/expert_imbalance"
+"""Only a mixture of experts logs this metric. Its name also marks that routing replay has been suggested."""
 UPDATE_LIMITS = {"learn/update_kl": 0.05, "learn/update_lost_share": 0.8}
 """The alarm limits for updates that are too large, and for updates that are too small to survive rounding."""
 MEMORY_LIMITS = {"learn/peak_memory_share": 0.95}
@@ -166,18 +168,32 @@ class RunAlarms(Alarms):
     def __init__(self, config: RunConfig, raised: Sequence[str] = ()) -> None:
         limits = {**TOOL_LIMITS, **alarm_limits(config.voting.alarms), **UPDATE_LIMITS, GAP: MAX_GAP_LIMIT}
         super().__init__(limits | MEMORY_LIMITS, raised)
-        self._raised |= {CALL_SHARE} & set(raised)
+        self._raised |= {CALL_SHARE, EXPERT_IMBALANCE} & set(raised)
+        has_routing_noise = config.computes_in_16_bits and not config.learner.replay_routing
+        self._noisy_ceiling = config.learner.max_update_kl if has_routing_noise else None
         self._own_advice = _update_advice(config.learner)
         self._examples: Mapping[str, str] = {}
 
     def check(self, values: Mapping[str, float | None], examples: Mapping[str, str] | None = None) -> list[str]:
         """Return a step's new alarms. `examples` maps a metric to a text to quote, such as a tool's error."""
         self._examples = examples or {}
-        return self._check_calls(values.get(CALL_SHARE)) + super().check(values)
+        return self._check_calls(values.get(CALL_SHARE)) + super().check(values) + self._check_routing_noise(values)
 
     def _advice(self, name: str) -> str:
         advice = self._own_advice.get(name) or super()._advice(name)
         return f"One example is {self._examples[name]!r}. {advice}" if name in self._examples else advice
+
+    def _check_routing_noise(self, values: Mapping[str, float | None]) -> list[str]:
+        """Suggest routing replay once, when the KL ceiling lowers the learning rate of a 16-bit mixture of experts."""
+        ceiling, kl = self._noisy_ceiling, values.get("learn/update_kl") or 0.0
+        if ceiling is None or kl <= ceiling or EXPERT_IMBALANCE not in values or EXPERT_IMBALANCE in self._raised:
+            return []
+        self._raised.add(EXPERT_IMBALANCE)
+        return [
+            f"The learner lowers its rate, because learn/update_kl is {kl:.2g}, above learner.max_update_kl="
+            f"{ceiling:g}. In a 16-bit mixture of experts, rounding changes the routes, which inflates that KL. "
+            "Consider a new run with learner.replay_routing=true."
+        ]
 
     def _check_calls(self, share: float | None) -> list[str]:
         if share == 0 and CALL_SHARE not in self._raised:

@@ -113,6 +113,8 @@ learn/grad_norm | value | Gradient norm before clipping
 learn/update_kl | nats | Estimated KL divergence per token that one update causes; measured on a sample of the batch
 learn/update_lost_share | share | Fraction of the update that rounding the weights to 16 bits removes; not logged \
 in float32 or with LoRA
+learn/expert_imbalance | ratio | Tokens of a layer's busiest expert over those of its average expert; logged only \
+for a mixture of experts
 learn/entropy_mean | nats | Mean token entropy of the policy
 learn/clip_share | share | Fraction of trained tokens that got no gradient because their policy ratio was clipped
 learn/kl_mean | nats | Mean per-token KL divergence from the reference model; logged only if learner.kl enables it
@@ -135,6 +137,10 @@ learn/peak_memory_share | share | Peak fraction of its available GPU memory that
 learn/idle_share | share | Fraction of the step in which the learner was neither training nor sending weights
 sync/logprob_gap_mean | nats | Mean absolute difference between the sampler's and the learner's log-probabilities; \
 measured on trained tokens before the update
+sync/sampler_kl | nats | Estimated KL divergence per token of the learner from the sampler; logged only for a \
+mixture of experts
+sync/route_mismatch_share | share | Fraction of routes for which the learner would choose other experts than the \
+sampler; logged only with learner.replay_routing
 sync/seconds | seconds | Time until every sampler has received the new weights
 sync/bytes | bytes | Number of bytes sent to each sampler
 sync/num_checked_tensors | count | Number of tensors whose checksum was verified after the transfer

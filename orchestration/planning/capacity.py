@@ -57,6 +57,7 @@ from .memory import (
     max_checkpoints_on_disk,
     untraced_note,
 )
+from .routes import RouteBytes, route_bytes
 from .shape import ModelShape, known_device, read_shape
 
 # ---- Disk space
@@ -107,7 +108,18 @@ def check_disk_space(config: RunConfig, model: ModelFacts | None, num_evaluation
             f"but {there} has only {free / GB:.1f} GB free. Free some space, lower run.num_steps, or choose a "
             "directory on a larger disk."
         ]
+    if free < weights + groups + (routes := _planned_routes(config).on_disk):
+        return [
+            f"learner.replay_routing keeps up to {_format_size(routes)} of routes between checkpoints, but {there} has "
+            f"only {_format_size(free - weights - groups)} left for them. Lower checkpoint.every_steps, or free some "
+            "space."
+        ]
     return []
+
+
+def _planned_routes(config: RunConfig) -> RouteBytes:
+    """Return the size of the run's routes. The model's dimensions are read only with routing replay."""
+    return route_bytes(config, read_shape(config.model)) if config.replays_routing else RouteBytes()
 
 
 def _remaining_group_bytes(config: RunConfig, num_evaluation_prompts: int) -> float:
@@ -134,7 +146,7 @@ def _remaining_group_bytes(config: RunConfig, num_evaluation_prompts: int) -> fl
 
 
 def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
-    """Return a line for the user about the size and number of checkpoints and the free disk space.
+    """Return lines for the user about the size and number of checkpoints, the free disk space and any routes.
 
     The list is empty if the run trains nothing or the model's size is unknown.
     """
@@ -143,7 +155,12 @@ def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
         return []
     there = nearest_folder(config.run_path.absolute())
     one, free = _format_size(sizes[0]), shutil.disk_usage(there).free / GB
-    return [f"checkpoints of {one}, up to {max_checkpoints_on_disk(config)} at once; {free:.1f} GB free in {there}"]
+    lines = [f"checkpoints of {one}, up to {max_checkpoints_on_disk(config)} at once; {free:.1f} GB free in {there}"]
+    routes = _planned_routes(config)
+    if routes.per_step:
+        per_step, on_disk = map(_format_size, routes)
+        lines.append(f"routes of up to {per_step} per step, {on_disk} at once")
+    return lines
 
 
 def _sizes_on_disk(config: RunConfig, model: ModelFacts) -> tuple[float, float] | None:

@@ -14,6 +14,7 @@ from .fit_suggestions import GB, format_overrides
 from .gpu_budget import HEADROOM, learner_gpu_bytes
 from .memory import checkpoint_bytes, max_checkpoints_on_disk
 from .operations import recomputed_layers
+from .routes import route_bytes
 from .tradeoffs import tradeoff_lines
 from .whole_run import run_seconds
 
@@ -77,6 +78,10 @@ def _learner(plan: Estimate) -> Iterator[str]:
     yield _size("sent to other ranks in each step", plan.zero_bytes)
     one = checkpoint_bytes(plan.config, plan.shape.num_parameters, plan.shape.num_trained(section.lora))
     yield _size("a checkpoint on disk", one, f"up to {max_checkpoints_on_disk(plan.config)} on disk at once")
+    routes = route_bytes(plan.config, plan.shape)
+    if routes.per_step:
+        yield _size("routes of a step, at most", routes.per_step, "in Ray's object store")
+        yield _size("routes on disk, at most", routes.on_disk, "deleted after each checkpoint")
 
 
 def _sampler(plan: Estimate) -> Iterator[str]:
@@ -174,6 +179,7 @@ def as_json(plan: Estimate) -> dict[str, Any]:
             "parts": [{"name": p.name, "bytes": round(p.num_bytes)} for p in sampler.memory.parts],
             **{name: getattr(sampler, name) for name in counts},
         },
+        "route_bytes": route_bytes(plan.config, plan.shape)._asdict(),
         "simulated": True,
         "rates": plan.rates.model_dump(),
         "configured": _step_json(plan, plan.configured),

@@ -13,6 +13,7 @@ from quorum.configs.learner_sections import LoraSection
 from quorum.configs.schema import ModelSection
 from quorum.data.model_files import require_hub, require_model_path
 from quorum.errors import ConfigError, DataError
+from quorum.learner.model.experts import expert_counts, find_routers
 from quorum.learner.model.layer_memory import LayerMemory, layer_memory_of
 from quorum.learner.model.lora_targets import LinearLayer, linear_layers, select_layers
 
@@ -47,6 +48,8 @@ class ModelShape:
     """Whether transformers supports gradient checkpointing for this model."""
     used_experts: float = 1.0
     """In a mixture-of-experts model, the fraction of the experts that each token is routed to. Otherwise 1."""
+    route_bytes: int = 0
+    """The bytes in which vLLM reports the experts of one token in all layers, or 0 for a dense model."""
 
     @cached_property
     def num_parameters(self) -> int:
@@ -205,10 +208,16 @@ def _num_saved_tensors(name: str, shape: tuple[int, ...]) -> int:
 
 def _used_experts(text: Any) -> float:
     """Return the fraction of experts that each token is routed to. `text` is the language model's configuration."""
-    counts = (getattr(text, name, None) for name in ("num_experts", "num_local_experts", "n_routed_experts"))
-    num_experts = next(filter(None, counts), None)
-    used = getattr(text, "num_experts_per_tok", None) or getattr(text, "top_k_experts", None)
-    return min(1.0, used / num_experts) if num_experts and used else 1.0
+    counts = expert_counts(text)
+    return 1.0 if counts is None else min(1.0, counts.per_token / counts.total)
+
+
+def _route_bytes(model: Any, text: Any) -> int:
+    counts = expert_counts(text)
+    if counts is None:
+        return 0
+    index_bytes = 1 if counts.total <= 256 else 2
+    return len(find_routers(model)) * counts.per_token * index_bytes
 
 
 def _intermediate_size(layer: Any) -> int:
@@ -268,6 +277,7 @@ def shape_of(config: Any, name: str, *, trust_remote_code: bool = False) -> Mode
         layer_memory=layer_memory_of(config, trust_remote_code=trust_remote_code),
         can_recompute=model.supports_gradient_checkpointing,
         used_experts=_used_experts(first),
+        route_bytes=_route_bytes(model, first),
     )
 
 

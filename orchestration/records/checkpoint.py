@@ -25,6 +25,7 @@ from quorum.utils.terminal import counted
 
 from .evaluation_identity import current_evaluation_hash
 from .jsonl import as_fields
+from .route_files import RouteFiles
 
 FILE_NAME = "best"
 STATE_FILE = "state.json"
@@ -76,6 +77,7 @@ class _PendingCheckpoint:
     saving: PendingSave | None
     """Handle for the learner's save operation, or None if the run has no learner."""
     final: Path
+    state: LoopState
     value: float | None
     """The checkpoint's value of `checkpoint.best_metric`, or None if it was not evaluated."""
 
@@ -96,6 +98,7 @@ class Checkpoints:
         self._best = _BestCheckpoints(self._folder, section, current_evaluation_hash(run_path, section.best_metric))
         self._pending: _PendingCheckpoint | None = None
         self._protected: set[str] = set()
+        self._routes = RouteFiles(run_path)
 
     def protect_from_pruning(self, step: int) -> None:
         """Exempt the checkpoint of `step` from the deletion of old checkpoints, while this object exists."""
@@ -146,7 +149,7 @@ class Checkpoints:
             saving = None
             if self._learner is not None:
                 saving = self._learner.save(str(staging_path), {"step": state.step, "version": state.version})
-            self._pending = _PendingCheckpoint(saving, final, values.get(self._section.best_metric))
+            self._pending = _PendingCheckpoint(saving, final, state, values.get(self._section.best_metric))
 
     def poll(self) -> None:
         """Finish the checkpoint that is being saved, if the learner ranks are done writing its files. Otherwise return.
@@ -167,7 +170,7 @@ class Checkpoints:
             self.finish_pending() if wait else self.poll()
 
     def finish_pending(self) -> None:
-        """Wait for the pending checkpoint, if any, move it to its final path and delete old checkpoints.
+        """Wait for the pending checkpoint, if any, move it to its final path and delete old checkpoints and routes.
 
         Raises:
             StorageError, LearnerError: the checkpoint could not be completed. The previous one remains valid.
@@ -190,6 +193,7 @@ class Checkpoints:
         self._best.note(made.final.name, made.value)
         write_atomic(self._folder / "latest", made.final.name + "\n")
         self._prune()
+        self._routes.prune(made.state.branch, made.state.next_group_id, made.state.ended_ahead)
 
     def _prune(self) -> None:
         """Delete all checkpoints except the most recent ones, the best ones and those protected from pruning.

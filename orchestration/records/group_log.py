@@ -38,6 +38,7 @@ from .group_table import (
     to_batch,
     with_columns,
 )
+from .route_files import RouteFiles
 
 MAX_GROUPS_PER_RECORD = 128
 """The maximum number of rollout groups (one prompt's completions each) that are written to the log together.
@@ -129,8 +130,11 @@ class GroupLogWriter:
         log.close_step(3, 0, Role.TRAIN, records, *groups)  # groups/step-000003.b00.i00.parquet
     """
 
-    def __init__(self, run_dir: str, incarnation: int) -> None:
-        self._run_dir, self._incarnation = Path(run_dir), incarnation
+    def __init__(self, run_dir: str, incarnation: int, needs_routes: bool = False) -> None:
+        """Open the log. With `needs_routes`, a training group is recovered only together with its routes."""
+        self._run_dir, self._incarnation, self._needs_routes = Path(run_dir), incarnation, needs_routes
+        self._routes = RouteFiles(run_dir)
+        self._routes.remove_unfinished()
         self._folder = self._run_dir / "groups"
         self._found: dict[Role, _RecoveryIndex] = {}
         # The most recently read file for each kind of group. Reads alternate between training and teacher groups, so a
@@ -162,8 +166,13 @@ class GroupLogWriter:
         Raises:
             StorageError: the write failed. Earlier groups are preserved and the writer remains usable.
         """
+        routed = [group for group in groups if group.prompt_routes is not None]
+        for group in routed:  # A crash must not leave new tokens beside the routes of an earlier copy.
+            self._routes.discard(group.key)
         for part in record_slices(groups, len(groups)):
             self._append(step, [group.key for group in groups[part]], to_batch(step, self._incarnation, groups[part]))
+        for group in routed:
+            self._routes.write(group)
 
     def keep_all(self, step: int, *groups: RolloutGroup) -> tuple[RolloutGroup | None, ...]:
         """Write groups of completions to the log, and return `(None, *groups)`.
@@ -181,7 +190,8 @@ class GroupLogWriter:
         This actor reads the tokens anyway. A Ray task for the merge would have to start a worker process.
         """
         completions = sorted((c for part in parts for c in part.completions), key=lambda completion: completion.index)
-        group = replace(parts[0], completions=tuple(completions), attempts=max(part.attempts for part in parts))
+        first = next((part for part in parts if part.prompt_routes is not None), parts[0])
+        group = replace(first, completions=tuple(completions), attempts=max(part.attempts for part in parts))
         receipt = RolloutMetadata.of(
             group,
             sampler_id="+".join(sorted({receipt.sampler_id for receipt in receipts})),
@@ -306,6 +316,8 @@ class GroupLogWriter:
             is_in_time = file.step == from_step or (file.step > from_step and role not in REPEATED)
             if file.branch == branch and file.incarnation >= since and is_in_time:
                 found.add(file)
+        if self._needs_routes and role is Role.TRAIN:
+            return sorted(filter(self._routes.has, found.places))
         return sorted(found.places)
 
     def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, Tally | None]:
@@ -328,6 +340,8 @@ class GroupLogWriter:
             group, tally = group_at(rows, row), tally_at(rows, row)
         else:
             group, tally = group_at(held, row), found.tallies.get(key, (0, None))[1]
+        if self._needs_routes and key.role is Role.TRAIN:
+            group = self._routes.attach_to(group)
         return RolloutMetadata.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0), group, tally
 
     def close(self) -> None:

@@ -48,16 +48,16 @@ class WriteAheadLog:
         self._in_flight: list[Any] = []
 
     @classmethod
-    def start(cls, run_path: Path, incarnation: int, seconds: float) -> WriteAheadLog:
+    def start(cls, run_path: Path, incarnation: int, seconds: float, *, needs_routes: bool = False) -> WriteAheadLog:
         """Start the Ray actor that writes the log, and return a client without waiting for the actor to be ready.
 
         `incarnation` is the number of times that the run has been restarted. `seconds` is the timeout for waiting on
-        the actor.
+        the actor. `GroupLogWriter` explains `needs_routes`.
         """
         import ray
 
         actor = ray.remote(GroupLogWriter).options(num_cpus=0, scheduling_strategy=on_this_node())
-        return cls(actor.remote(str(run_path), incarnation), seconds)
+        return cls(actor.remote(str(run_path), incarnation, needs_routes), seconds)
 
     def append_tallies(self, tallies: Sequence[tuple[GroupKey, Tally]], step: int) -> None:
         """Start writing the vote counts of several prompts to the log. They are on disk once `flush` returns.

@@ -151,7 +151,7 @@ its end would keep the run waiting forever.
 """
 # Maps checkpoint and model folders to the file that is uploaded last, whose presence shows that they are complete.
 _MARKER_FILES = {"checkpoints": MANIFEST, "model": "config.json"}
-_FOLDERS = ("groups/", "audit/", "checkpoints/", "model/", "tensorboard/", "trace/")
+_FOLDERS = ("groups/", "routes/", "audit/", "checkpoints/", "model/", "tensorboard/", "trace/")
 
 
 def read_table(store: Store) -> dict[str, Signature]:

@@ -57,6 +57,7 @@ from .checks.model_checks import (
 from .checks.notes import answer_notes, setting_notes, size_notes, unwatched_notes
 from .checks.prompt_notes import check_formats, prompt_notes
 from .checks.reward_trial import reward_notes
+from .checks.routing_checks import check_routing
 from .checks.source_advice import with_full_names
 from .checks.tool_checks import check_tools, tool_notes
 from .choosers.token_limits import thinking_notes
@@ -174,7 +175,7 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
     notes += attempt(check_round_trip, None if source else train, config.model, tokenizer) or []
     notes += attempt(check_round_trip, evaluation, config.model, tokenizer) or []
     notes += thinking_notes(config, train, tokenizer) + (attempt(_check_answer_columns, config, mode) or [])
-    notes += attempt(_check_learner, config, None if mode == "rollout_only" else model, run.resumed is None) or []
+    notes += _check_learner(run, None if mode == "rollout_only" else model, plan, problems)
     if with_learner and model is not None:
         notes += attempt(check_disk_space, config, model, num_evaluated) or []
     memory: list[str] = []
@@ -257,14 +258,20 @@ def _check_answer_columns(config: RunConfig, mode: str) -> list[str]:
     return answer_notes(config.data.train, with_fallback_answers(config.evaluation.data, config.voting.columns))
 
 
-def _check_learner(config: RunConfig, model: ModelFacts | None, new_run: bool) -> list[str]:
-    """Check the LoRA settings, and return warnings for the user.
+def _check_learner(
+    run: ResolvedRun, model: ModelFacts | None, plan: ResourcePlan | None, problems: _Problems
+) -> list[str]:
+    """Check LoRA and routing replay, add the errors to `problems`, and return warnings for the user.
 
     `model` is None if the run has no learner or the model could not be read. Nothing is checked then.
     """
     if model is None:
         return []
-    return check_lora(config, is_resumed=not new_run and config.run_path.exists())
+    config = with_safe_mode(run.config)
+    is_resumed = run.resumed is not None and config.run_path.exists()
+    notes = problems.attempt(check_lora, config, is_resumed=is_resumed) or []
+    devices = {sampler.device for sampler in plan.samplers} if plan else set()
+    return notes + (problems.attempt(check_routing, config, devices) or [])
 
 
 def _sample(

@@ -30,9 +30,18 @@ from quorum.orchestration.driver.groups.votes import kept_states, label_history,
 from quorum.orchestration.driver.reporting.step_metrics import learn_metrics
 from quorum.orchestration.driver.settings import budget_choices
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps, read_labels
-from quorum.orchestration.records.group_table import VOTE_FIELDS, closed_files, groups_of, read_file, tally_at, to_batch
+from quorum.orchestration.records.group_table import (
+    VOTE_FIELDS,
+    closed_files,
+    groups_of,
+    keys_of,
+    read_file,
+    tally_at,
+    to_batch,
+)
 from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
+from quorum.orchestration.records.route_files import RouteFiles
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 from quorum.orchestration.setup.checks.balance_checks import check_balance
@@ -273,6 +282,8 @@ def replay(
     began = time.monotonic()
     check_model_dir(config.model)
     check_steps(path, span)
+    if config.learner.replay_routing:
+        check_routes(path, span)
     if not config.voting.uses_own_vote:
         name = config.voting.labels.name
         say(
@@ -327,6 +338,8 @@ def _replay_steps(
         for step in track(steps, "steps"):
             held = read_step(path, step)
             held = replace(held, groups=tuple(replace(g, columns=columns.get(g.prompt_id, {})) for g in held.groups))
+            if config.learner.replay_routing:
+                held = replace(held, groups=tuple(map(RouteFiles(path).attach_to, held.groups)))
             num_tokens = sum(len(one.token_ids) for group in held.groups for one in group.completions)
             say(f"Replaying step {step + 1}: {len(held.groups)} groups, {num_tokens:,} tokens")
             scores = learner.score([ray.put(group) for group in held.groups]) if needs_scores(config) else ()
@@ -452,6 +465,19 @@ def find_span(path: Path, first: int, last: int | None) -> Span:
             f"There is nothing to replay: run {path} has no steps in the range {first}..{last}. Choose earlier steps."
         )
     return Span(first, last, last in held)
+
+
+def check_routes(path: Path, span: Span) -> None:
+    """Raise DataError if the run lacks the routes that routing replay needs for a step in `span`."""
+    files, routes = closed_files(path), RouteFiles(path)
+    for step in range(span.first, span.last):
+        keys = keys_of(read_file(files[step].path, ("branch", "role", "group_id")))
+        if not all(map(routes.has, keys)):
+            raise DataError(
+                f"Run {path} lacks the routes of step {step + 1}, which learner.replay_routing=true needs. A run keeps "
+                "routes only until its next checkpoint. Add `--set learner.replay_routing=false` to replay with the "
+                "learner's own routes, which can give other weights."
+            )
 
 
 def check_steps(path: Path, span: Span) -> None:

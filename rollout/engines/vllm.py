@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -41,7 +41,7 @@ from quorum.errors import (
 from quorum.registry import Options
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
-from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup, VersionSpan
+from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, Role, RolloutGroup, Routes, VersionSpan
 from quorum.utils.hub import use_cache_if_offline
 from quorum.utils.machine import end_openmp_threads
 
@@ -51,6 +51,7 @@ from ..transfer.progress import ProgressFile
 from .engine_host import HostedEngine
 from .vllm_completions import ROLE, SCORE_ROLE, finished_text, sampling_params
 from .vllm_options import can_fork, engine_arguments, set_environment
+from .vllm_routes import split_routes
 
 # ---- Capturing the output of vLLM's processes
 
@@ -147,6 +148,14 @@ _SLEEP_SECONDS = 120.0
 _PROFILE_SECONDS = 120.0
 """Timeout for starting or writing a profile."""
 T = TypeVar("T")
+
+
+class _Sampled(NamedTuple):
+    """A finished completion, and what vLLM reported about its prompt."""
+
+    completion: Completion
+    num_cached_tokens: int
+    prompt_routes: Routes | None
 
 
 def create_engine(settings: SamplerSettings, options: Options) -> Engine:
@@ -368,12 +377,12 @@ class VllmEngine:
             for name in names:
                 self._running.pop(name, None)
             self._stopped -= names.keys()
-        group = group_of(request, [completion for completion, _ in drawn])
-        return group, sum(len(request.prompt.token_ids) - num_cached for _, num_cached in drawn)
+        group = group_of(request, [one.completion for one in drawn], [one.prompt_routes for one in drawn])
+        return group, sum(len(request.prompt.token_ids) - one.num_cached_tokens for one in drawn)
 
     async def _sample(
         self, request: GroupRequest, name: str, shared: Any, on_completion: Callable[[Completion], None] | None
-    ) -> tuple[Completion, int]:
+    ) -> _Sampled:
         (_, index), params = self._running[name], copy.copy(shared)
         params.seed = request.seed + index
         try:
@@ -383,12 +392,15 @@ class VllmEngine:
         self._finished_tokens += len(output.outputs[0].token_ids)
         if output.outputs[0].finish_reason == "abort" and name not in self._stopped:
             raise RolloutError(f"Request {name} was abandoned.")
-        completion = self._completion(output.outputs[0], request, index)
+        prompt_routes = routes = None
+        if self._settings.returns_routes and request.key.role is Role.TRAIN:
+            prompt_routes, routes = split_routes(output.outputs[0], len(request.prompt.token_ids))
+        completion = self._completion(output.outputs[0], request, index, routes)
         if on_completion is not None:
             on_completion(completion)
-        return completion, output.num_cached_tokens or 0
+        return _Sampled(completion, output.num_cached_tokens or 0, prompt_routes)
 
-    def _completion(self, answer: Any, request: GroupRequest, index: int) -> Completion:
+    def _completion(self, answer: Any, request: GroupRequest, index: int, routes: Routes | None = None) -> Completion:
         """Convert vLLM's output `answer` to completion number `index` of the request.
 
         Raises:
@@ -409,6 +421,7 @@ class VllmEngine:
             rollout_logprobs=np.asarray(sampled.logprobs, dtype=np.float32),
             finish_reason=answer.finish_reason,
             spans=version_spans(spans or [VersionSpan(self._versions[self.stamp], 0)]),
+            routes=routes,
         )
 
     async def _run(self, prompt_ids: list[int], params: Any, name: str) -> Any:

@@ -21,6 +21,7 @@ from quorum.utils.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinni
 from .. import cpu_platform, vllm_backends
 from ..engine import SamplerSettings
 from ..transfer import ENGINE_NAMES
+from . import vllm_routes
 from .vision import model_arguments
 
 
@@ -154,6 +155,8 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
         arguments.pop("hf_overrides", None)  # Batch-invariant matrix products cannot output float32.
     if _avoids_flashinfer_all_reduce(settings):
         arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
+    if settings.returns_routes:
+        arguments |= vllm_routes.ARGUMENTS
     arguments |= model_arguments(settings.model, settings.revision)
     return merged(arguments, settings.engine_options) | {
         "model": settings.model,

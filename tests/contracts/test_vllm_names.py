@@ -44,6 +44,11 @@ USED = {
         "vllm.v1.worker.gpu_worker.Worker": "check_health() init_weight_transfer_engine(init_info)",
     },
     "rollout/engines/vllm_completions.py": {"vllm.sampling_params.RequestOutputKind": "FINAL_ONLY"},
+    "rollout/engines/vllm_routes.py": {
+        "vllm.config.aux_output.AuxOutputConfig": "enable_return_routed_experts compact_layers",
+        "vllm.engine.arg_utils.AsyncEngineArgs": "aux_output_config",
+        "vllm.outputs.CompletionOutput": "routed_experts",
+    },
     "rollout/engines/vllm_scheduler.py": {
         "vllm.v1.core.sched.async_scheduler": "AsyncScheduler",
         "vllm.v1.core.sched.scheduler.Scheduler": """

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from quorum.configs.reward_sections import VERIFIER, VOTE
 from quorum.configs.schema import VotingSection
 from quorum.errors import VotingError
+from quorum.prompt_prefixes import prefix_hashes
 from quorum.types import (
     Float32Array,
     Outcome,
@@ -24,7 +25,6 @@ from quorum.types import (
     ScoredGroup,
     ScoreReceipt,
     Tally,
-    prefix_hashes,
 )
 
 from ..rules import make_rule, mix_minority_rewards

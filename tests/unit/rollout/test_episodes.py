@@ -7,6 +7,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
+import numpy as np
 import pytest
 
 from quorum.errors import EngineDied, RolloutError, WeightSyncError
@@ -21,6 +22,7 @@ from quorum.voting.rewards.transcripts import transcript_ids
 from tests.support import virtual_time
 from tests.support.episodes import ANSWER, CALL, RESULT, byte_ids, byte_tokenizer
 from tests.support.rollouts import fake_sampler, make_request
+from tests.support.routes import routes_by_token, with_routes
 
 PARAMETERS = {"type": "object", "properties": {"expression": {"type": "string"}}, "required": ["expression"]}
 SCHEMA = {"type": "function", "function": {"name": "calc", "parameters": PARAMETERS}}
@@ -204,3 +206,20 @@ async def test_a_dead_engine_fails_the_group_and_cancels_its_calls():
         with pytest.raises(EngineDied):
             await failing
     assert rig.episodes.num_calls == 0
+
+
+@in_virtual_time
+async def test_an_episode_has_the_routes_of_every_token_that_the_model_read():
+    rig = Rig()
+    plain = rig.engine.generate
+
+    async def generate_with_routes(request, version):
+        group, num_prefilled = await plain(request, version)
+        return with_routes(group, routes_by_token), num_prefilled
+
+    rig.engine.generate = generate_with_routes
+    group = await rig.group()
+    assert group.prompt_routes.tolist() == routes_by_token(group.prompt_token_ids).tolist()
+    assert any(len(one.observations) == MAX_TURNS for one in group.completions)
+    for one in group.completions:
+        assert one.routes.tolist() == routes_by_token(np.array(transcript_ids(one)[:-1])).tolist()
