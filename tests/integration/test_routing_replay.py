@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import signal
 from dataclasses import replace
@@ -13,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from quorum.benchmarks.models import save_tokenizer, write_prompts
 from quorum.errors import LearnerError
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.types import GroupKey, Role, RolloutGroup
@@ -142,14 +142,13 @@ def train_arguments(root: Path, name: str) -> list[str]:
         *("voting.extractor=last_number", "voting.truncated=vote", "voting.elect.tie=first"),
         *("learner.precision=float32", "learner.learning_rate=1e-3", "learner.replay_routing=true"),
         *("checkpoint.every_steps=3", "report.tensorboard=false", "cluster.kv_cache_gib=0.25"),
-        *("cluster.cpus_per_sampler=1", "cluster.cpus_per_rank=1"),
+        *("data.max_prompt_tokens=24", "cluster.cpus_per_sampler=1", "cluster.cpus_per_rank=1"),
     ]
 
 
 def test_a_killed_run_resumes_to_the_same_weights(tmp_path: Path) -> None:
-    save_mixture("qwen3_moe", tmp_path / "base")
-    rows = [json.dumps({"prompt": f"{number}+{number}="}) for number in range(STEPS * PROMPTS)]
-    (tmp_path / "prompts.jsonl").write_text("\n".join(rows))
+    save_tokenizer(save_mixture("qwen3_moe", tmp_path / "base", vocab_size=96), size=96)
+    write_prompts(tmp_path / "prompts.jsonl", STEPS * PROMPTS, seed=0)
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     done = quorum(*train_arguments(tmp_path, whole.name))
     assert done.code == 0, done.output[-3000:]
@@ -157,13 +156,15 @@ def test_a_killed_run_resumes_to_the_same_weights(tmp_path: Path) -> None:
 
     process = start(*train_arguments(tmp_path, killed.name))
     try:
-        wait_for_ledger(killed, 4 * PROMPTS, 400)
+        wait_for_ledger(killed, 5 * PROMPTS, 400)
     finally:
         pids = [process.pid, *descendants(process.pid)]
         for pid in alive(pids):
             os.kill(pid, signal.SIGKILL)
         process.communicate(timeout=30)
         seconds_until_gone(pids, 10)
+    replayed = quorum("replay", str(killed), "--steps", "3..4")
+    assert replayed.code == 0 and replayed.result["equal"], replayed.output[-3000:]
     done = quorum("train", "--resume", str(killed))
     assert done.code == 0, done.output[-3000:]
 
@@ -171,5 +172,5 @@ def test_a_killed_run_resumes_to_the_same_weights(tmp_path: Path) -> None:
     steps = [row for row in read_rows(killed / "metrics.jsonl") if row["incarnation"] and row.get("learn/num_updates")]
     assert steps[0]["rollout/num_recovered"] > 0 and steps[0]["learn/grad_norm"] > 0
     assert all(row["sync/route_mismatch_share"] < 0.01 for row in steps)
-    refused = quorum("replay", str(killed))
+    refused = quorum("replay", str(killed), "--steps", "0..3")
     assert refused.code and "lacks the routes of step 1" in refused.output
