@@ -314,7 +314,7 @@ class Completion:
     observations: tuple[Observation, ...] = ()
     """The tool output that the model received between its turns, in order."""
     routes: Routes | None = None
-    """With routing replay, the routes of the sampled tokens and the tool output. The last token is never routed."""
+    """The routes of the sampled tokens and the tool output, without the last token. None without routing replay."""
 
     @property
     def num_observation_tokens(self) -> int:
@@ -364,7 +364,7 @@ class RolloutGroup:
     messages: tuple[Message, ...] = ()
     """The prompt's chat messages. They are set only during voting, and only if a reward function receives them."""
     prompt_routes: Routes | None = None
-    """With routing replay, the routes of the prompt's tokens."""
+    """The routes of the prompt's tokens, or None without routing replay."""
 
     @property
     def key(self) -> GroupKey:

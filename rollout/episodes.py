@@ -65,7 +65,7 @@ class _Episode:
         self.turns: list[Completion] = []
         self.observations: list[Observation] = []
         self.routes: Routes | None = None
-        """With routing replay, the routes of the tokens that the model has read, as it first chose them."""
+        """The first routes that were reported for each token of the context, or None without routing replay."""
         self.num_prefilled = 0
         self.is_stopped = False
         self._awaited: asyncio.Future[Any] | None = None

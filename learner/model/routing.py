@@ -29,8 +29,8 @@ class Selection(TorchFunctionMode):
         """Prepare to impose `replayed` [tokens, experts per token]. With None, the selection is only recorded."""
         super().__init__()
         self._counts, self._replayed = counts, replayed
-        self._masked: Tensor | None = None
-        self._unmasked: Tensor | None = None
+        self._masked: Any = None
+        self._unmasked: Any = None
         self.own: Tensor | None = None
         """The experts that the router itself chose, or None if it has not chosen any."""
         self.used: Tensor | None = None

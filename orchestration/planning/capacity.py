@@ -159,7 +159,7 @@ def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
     routes = _planned_routes(config)
     if routes.per_step:
         per_step, on_disk = map(_format_size, routes)
-        lines.append(f"routes of up to {per_step} per step, {on_disk} at once")
+        lines.append(f"routes of up to {per_step} per step, {on_disk} between checkpoints")
     return lines
 
 

@@ -15,7 +15,7 @@ class RouteBytes(NamedTuple):
     per_step: int = 0
     """The bytes that one step puts into Ray's object store."""
     on_disk: int = 0
-    """The most bytes in the folder `routes/` at once."""
+    """The largest size that the folder `routes/` reaches."""
 
 
 def route_bytes(config: RunConfig, shape: ModelShape) -> RouteBytes:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 from zipfile import BadZipFile
 
 import numpy as np
@@ -44,11 +45,12 @@ class RouteFiles:
 
     def write(self, group: RolloutGroup) -> None:
         """Store a group's routes durably. Raise StorageError on failure."""
-        arrays = {str(one.index): one.routes for one in group.completions if one.routes is not None}
+        arrays: dict[str, Any] = {"tokens_hash": group.content_hash(), "prompt": group.prompt_routes}
+        arrays |= {str(one.index): one.routes for one in group.completions if one.routes is not None}
         with storage_errors(self._folder):
             self._folder.mkdir(exist_ok=True)
         with replacing(self._path(group.key)) as temporary, temporary.open("wb") as file:
-            np.savez(file, tokens_hash=group.content_hash(), prompt=group.prompt_routes, **arrays)
+            np.savez(file, **arrays)
 
     def attach_to(self, group: RolloutGroup) -> RolloutGroup:
         """Return a copy of a stored group that has its routes.

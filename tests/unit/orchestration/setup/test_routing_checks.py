@@ -72,7 +72,8 @@ def test_the_plan_counts_the_routes_until_the_next_checkpoint(config_of):
     assert route_bytes(config, shape) == (per_step, 5 * per_step)
     assert route_bytes(config_of("glm4_moe", ON, *sizes), shape).on_disk == 20 * per_step
     assert route_bytes(config_of("glm4_moe", *sizes), shape) == (0, 0)
-    assert disk_lines(config, check_model_dir(config.model))[1] == "routes of up to 0.5 MB per step, 2.6 MB at once"
+    [_, line] = disk_lines(config, check_model_dir(config.model))
+    assert line == "routes of up to 0.5 MB per step, 2.6 MB between checkpoints"
 
 
 def test_a_disk_without_room_for_the_routes_gets_a_warning(config_of):
