@@ -44,7 +44,7 @@ from quorum.utils.worker_log import WorkerLog
 from ..engine import Engine, EngineProbe, group_of
 
 _LOG = logging.getLogger(__name__)
-PROBE_SECONDS = 0.5
+PROBE_SECONDS = 0.1
 """The interval at which the host reports the engine's progress. Each reply to a call also reports it."""
 REPLY_SECONDS = 2.0
 """The time that the host gets, beyond a health check's own timeout, to report the check's result."""

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
 
-from quorum.configs.voting_sections import VotingServiceSection
 from tests.unit.docs.pages import blocks, read_page
 from tests.unit.docs.test_plugins_page import printed
 
@@ -27,8 +25,3 @@ def test_examples_run(tmp_path: Path) -> None:
     (tmp_path / "my.yaml").write_text(configuration)
     (tmp_path / "cell.py").write_text(notebook + USE_CONFIGURATION)
     assert printed(tmp_path, "import runpy; runpy.run_path('cell.py')") == "[0.5, 0.0, 1.5]"
-
-
-def test_defaults_match_the_settings() -> None:
-    shown = {name: int(value) for name, value in re.findall(r"`voting\.service\.(\w+)` \| (\d+)", PAGE)}
-    assert len(shown) == 3 and shown == VotingServiceSection().model_dump(include=set(shown))

@@ -191,7 +191,7 @@ def test_first_item_predicts_the_others_and_an_error_closes_the_task(clock):
 
 def test_update_counts_this_steps_micro_batches_by_their_cost(clock, monkeypatch):
     rank, learner = Rank.__new__(Rank), LearnerRanks(CONFIG, [], "cpu")
-    rank._progress = Progress(50, "step", 9)
+    rank._progress, rank._is_starting = Progress(50, "step", 9), False
     monkeypatch.setattr(learner, "progress", lambda: [rank.progress(), None])
     plan = SimpleNamespace(updates=[SimpleNamespace(row_tokens=(8, 8), num_without_gradient=1)], num_epochs=1)
     task = Task(2, "micro-batches")
