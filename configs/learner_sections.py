@@ -122,7 +122,7 @@ class SkipSection(Section):
 
     enabled: bool = True
     """Whether to skip completions that have no gradient, and to run the model only once on identical completions of a
-    prompt. The gradient stays the same up to rounding. Runs started by release d9da07a or earlier default to false.
+    prompt. The gradient stays the same up to rounding. Runs started by release 0.3 or earlier default to false.
     """
     sample_share: Annotated[float, Field(gt=0, le=1)] = 0.125
     """Fraction of the skipped completions that the model still runs on, to estimate metrics such as entropy and KL for

@@ -175,7 +175,9 @@ class RolloutSection(Section):
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
     """Floating-point type of the samplers' weights. On CPUs without native bfloat16, the default is float32."""
     max_model_len: PositiveInt | None = None
-    """Context length of the inference engine. None uses `data.max_prompt_tokens` + `max_completion_tokens`."""
+    """Context length of the inference engine. None uses `data.max_prompt_tokens` plus the longer of the completion
+    limits for training and evaluation.
+    """
     dispatch: DispatchSection = DispatchSection()
     """How prompts are distributed among the samplers."""
     restart: RestartSection = RestartSection()

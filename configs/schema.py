@@ -193,7 +193,9 @@ class GuardSection(Section):
     """The collapse guard, which detects training collapse without labels. Its alarms are always logged."""
 
     detectors: tuple[Plugin, ...] = ()
-    """Collapse detectors to run, with their options. Empty runs all built-in detectors with default options."""
+    """Collapse detectors to run, with their options. Empty runs the built-in detectors with default options.
+    `diversity` is then active only with `checkpoint.best_metric=auto`.
+    """
     warn_at: Annotated[float, Field(gt=0, le=1)] = 0.5
     """The guard warns when the combined score of its collapse detectors, from 0 to 1, reaches this value."""
     alarm_at: Annotated[float, Field(gt=0, le=1)] = 1.0
