@@ -31,7 +31,16 @@ from quorum.voting import Voting, vote
 from tests.support.stored_run import extract
 
 ROOT = Path(__file__).parents[3]
-VERSIONS = {"5283677": 1, "c0142db": 3, "d9da07a": 4, "38ddf2f": 5, "bba2ffc": 6, "c6674db1": 7, "6772b8e9": 8}
+VERSIONS = {
+    "5283677": 1,
+    "c0142db": 3,
+    "d9da07a": 4,
+    "38ddf2f": 5,
+    "bba2ffc": 6,
+    "c6674db1": 7,
+    "6772b8e9": 8,
+    "0.8": 9,
+}
 RUN = Path("runs/a")
 
 
