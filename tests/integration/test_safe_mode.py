@@ -130,7 +130,7 @@ def test_a_delayed_first_start_is_repeated_with_cuda_graphs(tmp_path, event):
         if name == "engine start":
             trial.node.engine_start_seconds = 60 if is_late else 0
         elif is_late:
-            time.sleep(6)
+            time.sleep(60)
 
     trial = Trial(tmp_path, fault)
     assert trial.train("deadlines.start_seconds=3").num_steps == 2

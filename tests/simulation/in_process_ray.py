@@ -40,15 +40,15 @@ class Ref:
 class Method:
     """Stands in for a method of an actor handle."""
 
-    def __init__(self, actor, name, num_returns=1):
-        self._actor, self._name, self._num_returns = actor, name, num_returns
+    def __init__(self, actor, name, num_returns=1, is_probe=False):
+        self._actor, self._name, self._num_returns, self._is_probe = actor, name, num_returns, is_probe
 
-    def options(self, num_returns=1, **_):
-        return Method(self._actor, self._name, num_returns)
+    def options(self, num_returns=1, concurrency_group=None, **_):
+        return Method(self._actor, self._name, num_returns, is_probe=concurrency_group == "probe")
 
     def remote(self, *args, **kwargs):
         refs = [Ref() for _ in range(self._num_returns)]
-        self._actor.submit(self._name, args, kwargs, refs)
+        self._actor.submit(self._name, args, kwargs, refs, self._is_probe)
         return refs[0] if self._num_returns == 1 else refs
 
 
@@ -66,10 +66,12 @@ class Actor:
             raise AttributeError(name)
         return Method(self, name)
 
-    def submit(self, name, args, kwargs, refs):
+    def submit(self, name, args, kwargs, refs, is_probe):
         self._pending.update(refs)
         if self._is_dead:
             self._fail_pending()
+        elif is_probe:  # Ray gives probes their own thread, so that a busy actor answers them.
+            threading.Thread(target=asyncio.run, args=[self._call(name, args, kwargs, refs)], daemon=True).start()
         else:
             asyncio.run_coroutine_threadsafe(self._call(name, args, kwargs, refs), self._loop)
 
