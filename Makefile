@@ -51,7 +51,7 @@ test-release: setup ## Run the tutorial, the examples, runs of pretrained models
 test-312: setup ## Test the base package on Python 3.12, and check the lock files
 	@scripts/test_312.sh
 
-chaos: setup ## Repeat the fault tests with a new seed, then kill a run's processes for 40 minutes (or MINUTES=N)
+chaos: setup ## Repeat the fault tests with a new seed, then inject 60 faults into one run (MINUTES=10 injects 15)
 	@scripts/chaos.sh $${MINUTES:-40} $(ARGS)
 
 check: setup ## Run `make lint` and the fast tests

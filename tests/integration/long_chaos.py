@@ -2,8 +2,8 @@
 
 Usage: `python -m tests.integration.long_chaos [MINUTES [SEED]]`
 
-A 40-minute run gets at least 50 faults, of which at least 15 hit samplers or engines and one hits a learner rank. The
-rank and the driver are killed while a checkpoint is being saved.
+MINUTES sets the numbers of steps and faults. Each fault waits for another step, so that a fast machine gets all of them
+before the run ends. One learner rank and the driver are killed too, while a checkpoint is being saved.
 
 Both runs must have the same ledger and weights. No group may be dropped, and no process or shared memory may leak. The
 last line of output is the RESULT line.
@@ -14,6 +14,7 @@ from __future__ import annotations
 import glob
 import os
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -24,10 +25,11 @@ from pathlib import Path
 
 import psutil
 
+from quorum.orchestration.records.jsonl import read_rows
 from quorum.types import EndState
 from quorum.utils.result_line import result_line
 from tests.support.integration.chaos import Chaos, kill_while_starting, ownerless_memory, processes
-from tests.support.integration.exact_runs import arguments, environment
+from tests.support.integration.exact_runs import PROMPTS, arguments, environment
 from tests.support.integration.run_helpers import descendants, finish, history, quorum, seconds_until_gone, start
 
 STEPS_PER_MINUTE = 6
@@ -41,9 +43,10 @@ SETTINGS = (
     "rollout.restart.max_backoff_seconds=5",
     "deadlines.rollout_seconds=30",
     "deadlines.probe_seconds=5",
+    "deadlines.start_seconds=120",
+    "deadlines.sync_seconds=30",
     "checkpoint.every_steps=4",
 )
-PAUSE = (SECONDS_PER_BLOW / 4, SECONDS_PER_BLOW)
 MOST_FACTOR = 3.0
 """The run with faults may take this many times the requested duration."""
 
@@ -56,6 +59,8 @@ class Disturbed:
     minutes: float
     seed: int
     env: dict[str, str]
+    step_seconds: float
+    """The duration of a fault-free step. A fault comes at a random moment within it."""
     blows: list[str] = field(default_factory=list)
     seen: set[int] = field(default_factory=set)
     """The IDs of all processes that the run has had."""
@@ -70,14 +75,13 @@ class Disturbed:
         """Run the first half. Kill one learner rank on the way, and finally the driver with all its descendants."""
         process = start(*words, env=self.env)
         blows = self._chaos(process, self.most // 2)
-        rank_at = self.began + self.minutes * 10
         while len(blows.done) < self.most // 2:
             assert process.poll() is None, finish(process, self.began).output[-3000:]
-            if time.monotonic() > rank_at and (ranks := processes(process.pid, "rank")):
+            is_rank_due = blows.done and "rank" not in self.blows
+            if is_rank_due and (ranks := processes(process.pid, "rank")):
                 self._wait_for_checkpoint_write(process)
                 ranks[0].kill()
                 self.blows.append("rank")
-                rank_at = float("inf")
             self._look(process)
         blows.stop()
         self._wait_for_checkpoint_write(process)
@@ -108,6 +112,7 @@ class Disturbed:
         done = finish(process, self.began, 60)
         self.blows += blows.done
         assert done.code == 0, done.output[-4000:]
+        assert len(blows.done) == blows.most, f"The run ended after {len(blows.done)} of {blows.most} faults."
         seconds_until_gone([pid for pid in self.seen if psutil.pid_exists(pid)], 30)
         return done.output
 
@@ -121,7 +126,8 @@ class Disturbed:
             assert process.poll() is None, finish(process, self.began).output[-3000:]
             time.sleep(0.2)
         self.seed += 1
-        return Chaos(process.pid, self.run, KINDS, self.seed, PAUSE, most).start()
+        pause = (0.0, self.step_seconds)
+        return Chaos(process.pid, self.run, KINDS, self.seed, pause, most, apart=PROMPTS).start()
 
     def _look(self, process: subprocess.Popen[str]) -> None:
         self.seen |= set(descendants(process.pid))
@@ -134,7 +140,9 @@ def main(minutes: float, seed: int, root: Path) -> str:
     calm = quorum(*arguments(root / "calm", *settings), env=environment(root / "peace"), timeout=minutes * 120)
     assert calm.code == 0, calm.output[-3000:]
     shared = ownerless_memory()
-    disturbed = Disturbed(root / "disturbed", minutes, seed, environment(root / "sabotage"))
+    metrics = read_rows(root / "calm/metrics.jsonl")
+    step_seconds = statistics.median(row["time/step_seconds"] for row in metrics if "time/step_seconds" in row)
+    disturbed = Disturbed(root / "disturbed", minutes, seed, environment(root / "sabotage"), step_seconds)
     disturbed.until_the_driver_dies(arguments(disturbed.run, *settings))
     disturbed.to_the_end()
     ours, theirs = history(disturbed.run), history(root / "calm")
