@@ -63,6 +63,7 @@ PARTS = (
     Part("commands", SLOW, "bench_* checks_and_controls distill experiments review_run sweep take_apart trl_peer"),
     Part("runs", SLOW),
     Part("planted-faults", RELEASE, "planted_faults"),
+    Part("tutorial", RELEASE, "tutorial"),
     Part("release", RELEASE),
 )
 
