@@ -18,7 +18,7 @@ from quorum.errors import DataError
 from quorum.types import prompt_id_of
 
 from .columns import Row, row_key
-from .rows import read_rows, source_format
+from .rows import columns_of, read_rows, source_format
 
 METADATA_KEY = b"quorum.prepared"
 ID_COLUMN, PROMPT_COLUMN, ANSWER_COLUMN = "id", "prompt", "answer"
@@ -66,10 +66,15 @@ def resolved(source: DataSource) -> DataSource:
     """Fill in a data source's unset ID column and ground-truth file from the metadata of its prompt file.
 
     Only files written by `quorum data` have this metadata. A missing ground-truth file is not an error, because users
-    may copy the prompts without their answers.
+    may copy the prompts without their answers. Raises DataError if the file has lost its ID column.
     """
     note = read_note(source.path)
     if note is not None and source.columns.id is None:
+        if ID_COLUMN not in columns_of(source):
+            raise DataError(
+                f"{source.path}: `quorum data` wrote this file, but its column {ID_COLUMN!r} has been removed. Quorum "
+                "needs that column to identify the prompts. Restore it, or set columns.id=COLUMN."
+            )
         source = changed(source, {"columns.id": ID_COLUMN})
     if note is not None and note.references is not None and source.references is None:
         beside = Path(source.path).parent / note.references

@@ -134,6 +134,13 @@ def test_prompts_without_their_references_file_train_unlabelled(tmp_path):
     assert len(load(DataSource(path=str(path)))) == 3
 
 
+def test_a_prepared_file_without_its_id_column_names_the_cause(tmp_path):
+    path = write_set(tmp_path / "sums.parquet", TEXTS, ["2", "4", "2"])
+    pq.write_table(pq.read_table(path).drop_columns("id"), path)
+    with pytest.raises(DataError, match="`quorum data` wrote this file, but its column 'id' has been removed"):
+        load(DataSource(path=str(path)))
+
+
 def test_a_configured_references_file_wins_and_must_be_there(tmp_path):
     path = write_set(tmp_path / "sums.parquet", TEXTS, ["2", "4", "2"])
     keys = content_keys(TEXTS)
