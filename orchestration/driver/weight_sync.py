@@ -41,7 +41,7 @@ _POLL_SECONDS = 0.5
 def transfer_advice(backend: str) -> str:
     """Return a sentence that names the setting to change if transfers with `backend` keep failing."""
     if backend == "gloo":
-        return "Raise deadlines.sync_seconds, or set sync.port to a port that the samplers can reach."
+        return "If transfers time out, raise deadlines.sync_seconds, or set sync.port to a reachable port."
     return f"To send the weights through the CPU instead of with {backend.upper()}, set sync.backend=gloo."
 
 
