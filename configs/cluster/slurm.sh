@@ -86,6 +86,9 @@ trap finish EXIT
 export RAY_START_HOOK="${RAY_START_HOOK:-quorum.telemetry.disable_in_ray}"
 # Ray's default of 15 starves workers on a busy node.
 export RAY_worker_niceness="${RAY_worker_niceness:-0}"
+# Nodes that share Ray's temporary folder delete each other's copy of the upload. Ray's sockets also need a short path.
+temp_dir=${TMPDIR:-/tmp}
+if ((${#temp_dir} > 39)) || ! df --local "$temp_dir" &> /dev/null; then export RAY_TMPDIR="${RAY_TMPDIR:-/tmp}"; fi
 address="http://$head_ip:$dashboard_port"
 no_proxy=${no_proxy:-${NO_PROXY:-localhost}}
 [[ $no_proxy == "*" ]] || export no_proxy="$no_proxy,$head_ip"

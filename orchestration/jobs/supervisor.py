@@ -22,6 +22,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from quorum.utils.machine import SUBMITTED_AS
@@ -105,6 +106,7 @@ class Supervisor:
         self._overrides, self._name = tuple(overrides), name
         self._fetch_command = tuple(fetch_command)
         self._stopped = False
+        self._working_dir = Path.cwd()
         # Record the ancestors now. The stop signal may also end the shell between Ray and this process.
         self._ancestors = frozenset(ancestors(os.getpid()))
 
@@ -129,7 +131,10 @@ class Supervisor:
                 [*self._command, *self._train_arguments(arguments, kept, resume or again or not is_first)]
             )
             had_resources = was_started or not is_first or self._has_generated()
-            if code == 0 or self._stopped or not should_retry(code, had_resources):
+            if code == 0 or self._stopped:
+                return exit_code(code)
+            was_replaced = self._enter_replaced_working_dir()
+            if not was_replaced and not should_retry(code, had_resources):
                 return exit_code(code)
             if (now := self._latest_checkpoint()) != reached:  # A new checkpoint resets the retry count.
                 attempt, reached = 0, now
@@ -168,6 +173,24 @@ class Supervisor:
             _log(f"Fetching the run's copy failed; retry {attempt} of {self._retries} in {LONGEST_WAIT_SECONDS:g} s.")
             if self._wait(LONGEST_WAIT_SECONDS):
                 return 128 + signal.SIGTERM
+
+    def _enter_replaced_working_dir(self) -> bool:
+        """Enter the new copy of the working directory if Ray has replaced it, and return whether it has.
+
+        Before a node unpacks the job's upload, it deletes any copy at that path. If nodes share Ray's temporary folder,
+        that is the copy in which the driver runs. Each node unpacks the upload only once, so a retry can succeed.
+        """
+        if not self._working_dir.is_dir():
+            return False
+        with suppress(OSError):  # NFS reports an error for a directory that another node has deleted.
+            if self._working_dir.samefile(os.curdir):
+                return False
+        os.chdir(self._working_dir)
+        _log(
+            f"Another Ray node replaced the job's working directory, {self._working_dir}, because the nodes share that "
+            "folder. To prevent this, give each node its own folder with `ray start --temp-dir FOLDER`."
+        )
+        return True
 
     def _resume_command(self) -> str:
         return f"`quorum resume {self._name}`" if self._name else f"`quorum train --resume {shell_quote(self._run)}`"

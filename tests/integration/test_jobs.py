@@ -98,6 +98,17 @@ def test_plain_ray_job_runs_on_the_cluster_and_refuses_a_relative_run_dir(cluste
     assert refused.returncode != 0 and "Ray's temporary copy" in refused.stdout, refused.stdout[-2000:]
 
 
+@pytest.mark.all
+def test_a_run_finishes_on_nodes_that_share_rays_folder(tmp_path: Path) -> None:
+    """The worker replaces the upload in which the driver runs, as when both nodes are started on one machine."""
+    with job_cluster(0) as shared:
+        shared.add_node(8, shares_folder=True)
+        done = shared.quorum(*submit(tmp_path / "run", *SIMULATED))
+    assert done.code == 0, done.output[-3000:]
+    assert "ray start --temp-dir" in done.output
+    assert len(history(tmp_path / "run").ledger) == STEPS * PROMPTS
+
+
 def begin(cluster: JobCluster, run: Path, *words: str) -> None:
     """Submit a long run without waiting for it."""
     begun = cluster.quorum(*submit(run, "run.num_steps=400", "--no-wait", *words))

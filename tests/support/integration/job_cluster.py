@@ -43,12 +43,12 @@ class JobCluster:
     def url(self) -> str:
         return f"http://127.0.0.1:{self.dashboard_port}"
 
-    def add_node(self, num_cpus: int) -> int:
-        """Start another node and return its index. The head node has index 0."""
+    def add_node(self, num_cpus: int, *, shares_folder: bool = False) -> int:
+        """Start another node and return its index. The head node has index 0, and the node may share its folder."""
         index = self.num_nodes
         self.num_nodes += 1
         mark = self.marks[index] = watchdog.new_mark(f"node{index}")
-        folder = self.folder / f"n{index}"
+        folder = self.folder / ("n0" if shares_folder else f"n{index}")
         where = (
             ["--head", f"--port={self.port}", "--dashboard-host=127.0.0.1", f"--dashboard-port={self.dashboard_port}"]
             + [f"--ray-client-server-port={free_port()}"]

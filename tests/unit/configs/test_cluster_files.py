@@ -187,6 +187,7 @@ def stand_ins(tmp_path):
     record = f'#!/bin/bash\necho "$(basename "$0") $*" >> {log}\n'
     scripts = {
         "scontrol": record + f"[[ $2 == hostnames ]] && tr , '\\n' <<< $3 || cat {tmp_path}/job\n",
+        "df": "#!/bin/bash\n[[ $2 != /shared* ]]\n",
         "sleep": "#!/bin/bash\nexec /bin/sleep 0.1\n",
         # Reports the number of started nodes as alive, up to the limit in the file `nodes`.
         "python": f"#!/bin/bash\nstarted=$(grep -c 'ray start' {log})\necho joined $started >> {log}\n"
@@ -195,6 +196,7 @@ def stand_ins(tmp_path):
         "srun": record
         + f'echo "${{SRUN_CPUS_PER_TASK:-none}}" >> {tmp_path}/cpus; umask >> {tmp_path}/masks\n'
         + f'[[ $* == *--head* ]] && echo "$$ $RAY_worker_niceness $no_proxy" > {tmp_path}/head\n'
+        + f'echo "${{RAY_TMPDIR:-unset}}" > {tmp_path}/ray_folder\n'
         + 'case "$*" in *hostname*) echo 10.0.0.1;; *) exec /bin/sleep "${RAY_SECONDS:-30}";; esac\n',
         "quorum": record
         + f'umask >> {tmp_path}/masks; stat -c %a "$RAY_AUTH_TOKEN_PATH" > {tmp_path}/token_mode\n'
@@ -281,6 +283,21 @@ def test_slurm_script_adds_no_gpu_count_to_the_users_or_on_cpus(stand_ins, tmp_p
 def test_slurm_script_sets_the_niceness_and_reaches_the_head_without_a_proxy(stand_ins, tmp_path):
     slurm(stand_ins | {"no_proxy": "mine"}, "my.yaml", "run.dir=/shared/a")
     assert (tmp_path / "head").read_text().split()[1:] == ["0", "mine,10.0.0.1"]
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({"TMPDIR": "/local"}, "unset"),
+        ({"TMPDIR": "/shared/tmp"}, "/tmp"),
+        ({"TMPDIR": "/" + "x" * 39}, "/tmp"),
+        ({"TMPDIR": "/shared/tmp", "RAY_TMPDIR": "/mine"}, "/mine"),
+    ],
+)
+def test_slurm_script_keeps_ray_out_of_a_shared_or_long_tmpdir(stand_ins, tmp_path, variables, expected):
+    stand_ins.pop("RAY_TMPDIR", None)
+    slurm(stand_ins | variables, "my.yaml", "run.dir=/shared/a")
+    assert (tmp_path / "ray_folder").read_text().strip() == expected
 
 
 def test_slurm_script_exits_when_the_head_does_not_start(stand_ins, tmp_path):

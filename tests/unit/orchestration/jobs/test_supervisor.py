@@ -49,6 +49,17 @@ if codes[0] == "kill":
 sys.exit(int(codes[0]))
 """
 
+DRIVER_WHOSE_UPLOAD_IS_REPLACED = """
+import shutil, sys
+from pathlib import Path
+upload = Path(sys.argv[1])
+if not (upload / "my.yaml").exists():
+    shutil.rmtree(upload)
+    upload.mkdir()
+    (upload / "my.yaml").touch()
+sys.exit(0 if Path("my.yaml").exists() else 2)
+"""
+
 
 @pytest.fixture
 def driver(tmp_path: Path) -> list[str]:
@@ -57,13 +68,13 @@ def driver(tmp_path: Path) -> list[str]:
     return [sys.executable, str(tmp_path / "driver.py"), str(tmp_path)]
 
 
-def supervise(run: Path, driver: list[str], *words: str) -> subprocess.Popen[str]:
+def supervise(run: Path, driver: list[str], *words: str, cwd: Path = ROOT) -> subprocess.Popen[str]:
     code = (
         "import sys; from quorum.orchestration.jobs import supervisor as s; "
         f"s.FIRST_WAIT_SECONDS = s.LONGEST_WAIT_SECONDS = 0.05; sys.exit(s.main(sys.argv[1:], {driver!r}))"
     )
     return subprocess.Popen(
-        [sys.executable, "-c", code, "--run", str(run), *words], cwd=ROOT, stderr=subprocess.PIPE, text=True
+        [sys.executable, "-c", code, "--run", str(run), *words], cwd=cwd, stderr=subprocess.PIPE, text=True
     )
 
 
@@ -95,6 +106,16 @@ def test_permanent_exit_codes_are_not_retried(tmp_path: Path, driver: list[str],
     process = supervise(tmp_path, driver, "--retries", "3", "--", "my.yaml")
     process.communicate(timeout=SECONDS)
     assert (process.returncode, len(attempts(tmp_path))) == (code, 1)
+
+
+def test_a_driver_is_restarted_in_the_new_copy_of_a_replaced_upload(tmp_path: Path) -> None:
+    upload = tmp_path / "upload"
+    upload.mkdir()
+    driver = [sys.executable, "-c", DRIVER_WHOSE_UPLOAD_IS_REPLACED, str(upload)]
+    process = supervise(tmp_path, driver, "--retries", "1", "--", "my.yaml", cwd=upload)
+    _, log = process.communicate(timeout=SECONDS)
+    assert process.returncode == 0, log
+    assert "ray start --temp-dir" in log
 
 
 @pytest.mark.parametrize(("codes", "code"), [("5 kill 1", 5), ("kill 1 5", 1)])
