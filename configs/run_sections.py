@@ -15,7 +15,7 @@ class RunSection(Section):
     """General settings of the run."""
 
     dir: UserPath
-    """Local directory for the run's output. It must not exist yet, unless the run is resumed."""
+    """Local directory for the run's output. It must be empty or missing, unless the run is resumed."""
     mode: Literal["train", "rollout_only", "train_only"] = "train"
     """The parts of training that the run performs. `train` generates completions, votes and updates the weights.
     `rollout_only` only generates and votes, and records each prompt's outcome as `dropped:vote_only`. `train_only`

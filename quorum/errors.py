@@ -158,7 +158,7 @@ class DataError(QuorumError):
 
 
 class NothingToLearn(DataError):
-    """The run stopped early because almost no answers could be extracted from the model's first completions."""
+    """The run stopped early because the model's first completions have too few answers or majorities to train on."""
 
 
 class ResourceError(QuorumError):
