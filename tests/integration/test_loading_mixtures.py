@@ -80,37 +80,43 @@ class PlainAveragingRank(AveragingRank, PlainRank):
     """Keeps a moving average, and loads each model whole."""
 
 
-def private_bytes(pids: list[int]) -> int:
-    """Return the processes' resident memory that no file backs."""
-    lines = [line for pid in pids for line in Path(f"/proc/{pid}/status").read_text().splitlines()]
+def private_bytes(pid: int) -> int:
+    """Return a process's resident memory that no file backs."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return 1024 * sum(int(line.split()[1]) for line in lines if line.startswith(("RssAnon", "RssShmem")))
 
 
 @contextmanager
-def sampling_growth(pids: list[int]) -> Iterator[list[int]]:
-    """Provide a list that receives the growth of the processes' private memory at short intervals."""
-    before, samples, done = private_bytes(pids), [], threading.Event()
+def sampling_growth(pids: list[int]) -> Iterator[dict[int, int]]:
+    """Provide a dictionary that receives the peak growth of each process's private memory."""
+    before = {pid: private_bytes(pid) for pid in pids}
+    peaks = dict.fromkeys(pids, 0)
+    done = threading.Event()
 
     def sample() -> None:
         while not done.wait(SAMPLE_SECONDS):
-            samples.append(private_bytes(pids) - before)
+            for pid in pids:
+                peaks[pid] = max(peaks[pid], private_bytes(pid) - before[pid])
 
     thread = threading.Thread(target=sample)
     thread.start()
     try:
-        yield samples
+        yield peaks
     finally:
         done.set()
         thread.join(10)
 
 
 def start_and_measure(config: Any, kind: type[Rank]) -> tuple[int, list[Any]]:
-    """Return the peak growth of the ranks' private memory during their start, and each rank's checksums."""
+    """Return the sum of the ranks' peak growth in private memory during their start, and each rank's checksums.
+
+    The plan also adds up these peaks. Whether they coincide depends on the scheduler.
+    """
     ranks = Ranks(config, kind)
     try:
-        with sampling_growth(ranks.all("pid")) as samples:
+        with sampling_growth(ranks.all("pid")) as peaks:
             ranks.__enter__()
-        return max(samples), ranks.all("shard_checksums")
+        return sum(peaks.values()), ranks.all("shard_checksums")
     finally:
         ranks.__exit__()
 
