@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 from itertools import takewhile
@@ -54,6 +55,7 @@ _CARD = """\
 {base_field}tags: [quorum, self-rewarded-training]
 ---
 Quorum trained this model from {base}{method}.
+Run the examples in the folder that contains this directory.
 {format}
 
 ```
@@ -99,7 +101,7 @@ def write_prompt_format(
     Args:
         directory: The directory that holds the exported model now.
         config: The configuration of the run that trained the model.
-        path: The model's final location, which the model card shows. None uses `directory`.
+        path: The model's final location, whose last part the model card shows. None uses `directory`.
         extractor: Name of the run's answer extractor. If given, the template avoids asking for a second answer format
             in a prompt that already asks for one.
         method: The words with which the model card says how the model was trained, such as "on ground-truth answers".
@@ -114,7 +116,7 @@ def write_prompt_format(
         for file in directory.glob("additional_chat_templates/*.jinja"):  # such as tool_use, for requests with tools
             named = _build_export_template(tokenizer, config.data, extractor, file.read_text(encoding="utf-8"))
             file.write_text(named or template, encoding="utf-8")
-    (directory / "README.md").write_text(_build_card(config, str(path or directory), method), encoding="utf-8")
+    (directory / "README.md").write_text(_build_card(config, (path or directory).name, method), encoding="utf-8")
     ends = Renderer(tokenizer, config.data, config.rollout.stop).end_token_ids
     file = directory / "generation_config.json"
     if not ends:
@@ -126,10 +128,19 @@ def write_prompt_format(
     file.write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
+def public_name(model_or_file: str) -> str:
+    """Return a Hub name unchanged, and only the last part of a local path, which a published card must not reveal."""
+    return model_or_file if _is_hub_name(model_or_file) else Path(os.path.abspath(model_or_file)).name
+
+
+def _is_hub_name(model: str) -> bool:
+    return bool(re.fullmatch(r"\w[\w.-]*(/[\w.-]+)?", model)) and not Path(model).exists()
+
+
 def _build_card(config: RunConfig, path: str, method: str) -> str:
     """Return the model card, whose examples use the run's temperature, length limit and stop strings."""
     model, rollout = config.model, config.rollout
-    is_hub_name = re.fullmatch(r"\w[\w.-]*(/[\w.-]+)?", model.path) and not Path(model.path).exists()
+    is_hub_name = _is_hub_name(model.path)
     messages = [{"role": "user", "content": "..."}]
     request: dict[str, Any] = {"messages": messages, "temperature": rollout.temperature}
     options: dict[str, Any] = {"do_sample": rollout.temperature > 0, "temperature": rollout.temperature}
@@ -141,7 +152,7 @@ def _build_card(config: RunConfig, path: str, method: str) -> str:
         serve = f"VLLM_MAX_STOP_STRINGS={len(rollout.stop)} {serve}"
     return _CARD.format(
         base_field=f"base_model: {model.path}\n" if is_hub_name else "",  # The Hub rejects a local path here.
-        base=f"{model.path} (revision {model.revision})" if is_hub_name and model.revision else model.path,
+        base=f"{model.path} (revision {model.revision})" if is_hub_name and model.revision else public_name(model.path),
         method=f" {method}".rstrip(),
         format=_describe_format(config.data),
         serve=serve + " --trust-remote-code" * model.trust_remote_code,

@@ -13,7 +13,7 @@ from quorum.orchestration.cluster.actors import OpenActors, open_run_actors
 from quorum.orchestration.driver.callbacks import Callbacks, Step
 from quorum.orchestration.driver.training import run_training
 from quorum.orchestration.records.copy_process import PENDING_FILE, background_copy
-from quorum.orchestration.records.remote_copy import check_copy_to
+from quorum.orchestration.records.remote_fetch import check_copy_to
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.start_times import StartTimes
 from quorum.orchestration.setup.finished_run import finished_config

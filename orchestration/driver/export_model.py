@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,12 +10,12 @@ from pathlib import Path
 from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import changed
-from quorum.data.exported_format import write_prompt_format
+from quorum.data.exported_format import public_name, write_prompt_format
 from quorum.data.model_files import check_model_dir
 from quorum.errors import ConfigError, DataError
 from quorum.learner.rank_group import LearnerRanks
 from quorum.utils.signals import StopSignals
-from quorum.utils.storage import fsync_dir, remove_directory, storage_errors
+from quorum.utils.storage import fsync_dir, remove_directory, staging_beside, storage_errors
 
 from ..cluster.actors import reserve_learner_only
 from ..cluster.resources import resolve_device
@@ -24,7 +23,9 @@ from ..cluster.stored_address import with_reachable_cluster
 from ..config_loader import registries
 from ..guard.selection import Candidates
 from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
+from ..records.checkpoint_files import being_read
 from ..records.guard_record import GuardRecord
+from ..records.model_folder import FOLDER, has_model, install_model
 from ..records.run_config import stored_config, suffix_reader
 from ..records.run_dir import resolve_run
 from ..records.selection_record import Selection, read_selection
@@ -53,33 +54,56 @@ def select_model(run_path: Path, config: RunConfig, exported: int = 0) -> Select
 def exported_step(run_path: Path) -> int:
     """Return the selected step whose weights `model/` holds, or 0 if there is none."""
     selection = read_selection(run_path)
-    if selection is None or not (run_path / "model").is_dir():
+    if selection is None or not has_model(run_path):
         return 0
     # A rollback to an earlier step may have given this step other weights since the export.
     targets = [row.rollback_to for row in GuardRecord(run_path).rows if row.rollback_to is not None]
     return selection.step if all(target >= selection.step for target in targets) else 0
 
 
-def write_model(learner: LearnerRanks, final: Path, config: RunConfig, selection: Selection | None = None) -> None:
-    """Write the policy to a temporary directory, then move it to `final`, replacing any existing directory.
+def write_model(learner: LearnerRanks, run_path: Path, config: RunConfig, selection: Selection | None = None) -> None:
+    """Write the policy to the run's `model/`, in place of any earlier export.
 
     Raises:
         LearnerError, StorageError: the model could not be written.
     """
-    beside = final.with_name(f".{final.name}.tmp")
+    final, staged = run_path / FOLDER, run_path / f".{FOLDER}.tmp"
     with storage_errors(final):
-        remove_directory(beside)
-    learner.export(str(beside))
-    with storage_errors(final):
-        write_prompt_format(beside, config, final, suffix_reader(config), describe_run(config.run_path, config))
-        with open(beside / "README.md", "a", encoding="utf-8") as card:
-            card.write(describe_rewards(config.voting))
-            if selection is not None:
-                weights = f"the weights of step {selection.step}" if selection.step else "the untrained base model"
-                card.write(f"\n## Selection\n\nThis directory holds {weights}, the best candidate of the run.\n")
-        remove_directory(final)
-        os.replace(beside, final)
+        remove_directory(staged)
+        _write_files(learner, staged, final, config, selection)
+        install_model(staged, run_path)
+
+
+def _write_new_directory(learner: LearnerRanks, final: Path, config: RunConfig, selection: Selection | None) -> None:
+    """Write the policy to `final`. Raise ConfigError if another program has filled that path meanwhile."""
+    with storage_errors(final), staging_beside(final) as staging:
+        staged = staging / final.name
+        _write_files(learner, staged, final, config, selection)
+        try:
+            staged.rename(final)  # A rename replaces neither a file nor a directory that has entries.
+        except OSError:
+            _refuse_existing(final)
+            raise
         fsync_dir(final.parent)
+
+
+def _refuse_existing(final: Path) -> None:
+    if final.exists():
+        raise ConfigError(f"{final} already exists. Choose a new output directory.")
+
+
+def _write_files(
+    learner: LearnerRanks, staged: Path, final: Path, config: RunConfig, selection: Selection | None
+) -> None:
+    """Write the weights, the prompt format and the model card to `staged`, for a model that will be at `final`."""
+    learner.export(str(staged))
+    method = describe_run(config.run_path, config, name_of=public_name)
+    write_prompt_format(staged, config, final, suffix_reader(config), method)
+    with open(staged / "README.md", "a", encoding="utf-8") as card:
+        card.write(describe_rewards(config.voting))
+        if selection is not None:
+            weights = f"the weights of step {selection.step}" if selection.step else "the untrained base model"
+            card.write(f"\n## Selection\n\nThis directory holds {weights}, the best candidate of the run.\n")
 
 
 def describe_rewards(section: VotingSection) -> str:
@@ -112,8 +136,7 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     """
     path, final = resolve_run(run), Path(out).absolute()
     config = changed(stored_config(path, overrides, registries()), {"run.dir": str(path)})
-    if final.exists():
-        raise ConfigError(f"{final} already exists. Choose a new output directory.")
+    _refuse_existing(final)
     selection = select_model(path, config) if step is None and checkpoint_steps(path) else None
     if selection is not None:
         _warn_of_newer_checkpoint(path, selection)
@@ -124,20 +147,25 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
     if found is None:
         raise DataError(f"Run {path} has no checkpoint yet. Wait for the first one (see checkpoint.every_steps).")
     checkpoint, state = found
+    with being_read(checkpoint):
+        _check_base(config, path, is_exported=is_base)
+        with storage_errors(final):
+            final.parent.mkdir(parents=True, exist_ok=True)
+        config = _fitted_to_machine(config, overrides)
+        with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:
+            if not is_base:
+                learner.load(str(checkpoint))
+            _write_new_directory(learner, final, config, selection)
+    return replace(state, step=0, next_group_id=0, version=0, num_updates=0) if is_base else state
+
+
+def _check_base(config: RunConfig, run_path: Path, *, is_exported: bool) -> None:
     try:
         check_model_dir(config.model)
-        if is_base:
-            check_base_model(config, path)
+        if is_exported:
+            check_base_model(config, run_path)
     except DataError as error:
-        raise DataError(f"Cannot export a checkpoint without the base model of run {path}. {error}") from error
-    with storage_errors(final):
-        final.parent.mkdir(parents=True, exist_ok=True)
-    config = _fitted_to_machine(config, overrides)
-    with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:
-        if not is_base:
-            learner.load(str(checkpoint))
-        write_model(learner, final, config, selection)
-    return replace(state, step=0, next_group_id=0, version=0, num_updates=0) if is_base else state
+        raise DataError(f"Cannot export a checkpoint without the base model of run {run_path}. {error}") from error
 
 
 def _warn_of_newer_checkpoint(run_path: Path, selection: Selection) -> None:

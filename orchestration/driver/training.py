@@ -196,6 +196,6 @@ def _export(attempts: Attempts, loop: TrainingLoop) -> None:
         attempts.load_for_export(loop, selection.step)
     assert loop.actors.learner is not None
     with attempts.signals.ignored():
-        write_model(loop.actors.learner, path / "model", loop.config, selection)
+        write_model(loop.actors.learner, path, loop.config, selection)
         write_selection(path, selection and replace(selection, stop_reason=loop.stop_reason))
         loop.evaluator.share(loop.state.step, path / "model")

@@ -20,7 +20,8 @@ from quorum.utils.storage import storage_errors
 from ..config_loader import load_run_config
 from ..records.checkpoint import checkpoint_steps
 from ..records.copy_process import PENDING_FILE
-from ..records.remote_copy import fetch_run, holds_run
+from ..records.model_folder import has_model
+from ..records.remote_fetch import fetch_run, holds_run
 from ..records.run_config import stored_config
 from ..records.run_dir import read_info
 from ..records.selection_record import read_selection
@@ -59,7 +60,7 @@ def _mark_if_finished(run: Path) -> None:
     last_step = settings.num_steps if selection is None else selection.candidates[-1]
     has_last_checkpoint = last_step in checkpoint_steps(run)
     # The results of a rollout-only run are its groups, which are uploaded before the checkpoint that follows them.
-    has_results = has_last_checkpoint if settings.mode == "rollout_only" else (run / "model/config.json").is_file()
+    has_results = has_last_checkpoint if settings.mode == "rollout_only" else has_model(run)
     if not has_results:
         return
     if not has_last_checkpoint:

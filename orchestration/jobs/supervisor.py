@@ -150,6 +150,8 @@ class Supervisor:
             _log(f"The driver {how}; {which} in {seconds:g} s, from the last checkpoint in {self._run}.")
             if self._wait(seconds):
                 return 128 + signal.SIGTERM
+            if code := self._fetch_copy(arguments):  # The run directory may have been lost.
+                return code
             attempt, is_first = attempt + (not is_waiting), False
 
     def _fetch_copy(self, arguments: Sequence[str]) -> int:

@@ -1,26 +1,20 @@
-"""Checks before a run starts that it has enough disk space and memory."""
+"""Checks before a run starts that it has enough memory."""
 
 from __future__ import annotations
 
 import math
-import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from statistics import fmean
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
 from quorum.errors import DataError, ResourceError
-from quorum.types import Role
 from quorum.utils.machine import memory_bytes
-from quorum.utils.storage import nearest_folder
 
 from ..cluster.gpus import BFLOAT16_CAPABILITY, Gpu
 from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher
-from ..records.group_table import GroupFile, closed_files
-from ..records.run_dir import is_vacant
 from .estimate import Planner, faster_layout, fp8_note
 from .fit_suggestions import (
     GB,
@@ -51,136 +45,11 @@ from .memory import (
     GIB,
     HALF,
     MicroBatchSize,
-    checkpoint_bytes,
     learner_memory,
     long_prompt_micro_batch,
-    max_checkpoints_on_disk,
     untraced_note,
 )
-from .routes import RouteBytes, route_bytes
 from .shape import ModelShape, known_device, read_shape
-
-# ---- Disk space
-
-STORED_TOKEN_BYTES = 8
-"""The approximate size of one token in `groups/`, which holds its ID, log-probability and text in compressed form."""
-RECENT_FILES = 10
-"""The number of latest group files from which a resumed run estimates the size of the next ones."""
-
-
-def check_disk_space(config: RunConfig, model: ModelFacts | None, num_evaluation_prompts: int = 0) -> list[str]:
-    """Check that the run directory's disk has space for the checkpoints of `model` and for the run's completions.
-
-    Returns:
-        A warning if there is not enough space for all checkpoints, the merged model that a LoRA run exports, or
-            `groups/`. Only `groups/` is counted if no model is trained or if its size is unknown.
-
-    Raises:
-        ResourceError: a new run has no space for even one checkpoint.
-    """
-    sizes = None if model is None or config.run.mode == "rollout_only" else _sizes_on_disk(config, model)
-    path = config.run_path.absolute()
-    there = nearest_folder(path)
-    # Unfinished checkpoints count as free space, because they are deleted before the next one is written.
-    left = [file for file in path.glob("checkpoints/.step-*.tmp/**/*") if file.is_file()]
-    free = shutil.disk_usage(there).free + sum(file.stat().st_size for file in left)
-    (one, exported), most = sizes or (0, 0), max_checkpoints_on_disk(config)
-    lie_there = len(list(path.glob("checkpoints/step-*")))
-    if free < one and is_vacant(path):  # A resumed run may not need to write another checkpoint.
-        raise ResourceError(
-            f"run.dir: {there} has {free / GB:.1f} GB free, but one checkpoint of this model takes about "
-            f"{_format_size(one)}. Free some space, or choose a directory on a larger disk."
-        )
-    if free < (most - lie_there) * one:
-        return [
-            f"The run keeps up to {most} checkpoints of about {_format_size(one)} each, but {there} has only "
-            f"{free / GB:.1f} GB free. Lower checkpoint.keep or checkpoint.keep_best, or free some space."
-        ]
-    if config.learner.lora.rank and free < max(0, most - 1 - lie_there) * one + exported:
-        return [
-            f"The run ends by exporting a merged model of about {_format_size(exported)} beside its checkpoints, but "
-            f"{there} has only {free / GB:.1f} GB free. Free some space, or choose a directory on a larger disk."
-        ]
-    weights = max((most - lie_there) * one, max(0, most - 1 - lie_there) * one + exported)
-    if free < weights + (groups := _remaining_group_bytes(config, num_evaluation_prompts)):
-        return [
-            f"The run may add {_format_size(groups)} of completions to groups/ and {_format_size(weights)} of weights, "
-            f"but {there} has only {free / GB:.1f} GB free. Free some space, lower run.num_steps, or choose a "
-            "directory on a larger disk."
-        ]
-    if free < weights + groups + (routes := _planned_routes(config).on_disk):
-        return [
-            f"learner.replay_routing keeps up to {_format_size(routes)} of routes between checkpoints, but {there} has "
-            f"only {_format_size(free - weights - groups)} left for them. Lower checkpoint.every_steps, or free some "
-            "space."
-        ]
-    return []
-
-
-def _planned_routes(config: RunConfig) -> RouteBytes:
-    """Return the size of the run's routes. The model's dimensions are read only with routing replay."""
-    return route_bytes(config, read_shape(config.model)) if config.replays_routing else RouteBytes()
-
-
-def _remaining_group_bytes(config: RunConfig, num_evaluation_prompts: int) -> float:
-    """Estimate the bytes that the remaining steps and evaluations add to `groups/`.
-
-    The estimate uses the sizes of the run's latest files. Without such files, every completion counts at full length.
-    """
-    rollout, evaluation = config.rollout, config.evaluation
-    trained, evaluated = closed_files(config.run_path), closed_files(config.run_path, Role.EVAL)
-    num_steps = max(0, config.run.num_steps - len(trained))
-    num_evaluations = math.ceil(num_steps / evaluation.every_steps) if evaluation.every_steps else 1
-    if not evaluated:  # The base model is evaluated too.
-        num_evaluations += 1
-
-    def file_bytes(files: Mapping[int, GroupFile], num_completions: int, length: int) -> float:
-        sizes = [file.path.stat().st_size for file in list(files.values())[-RECENT_FILES:]]
-        return fmean(sizes) if sizes else num_completions * length * STORED_TOKEN_BYTES
-
-    per_step = rollout.prompts_per_step * rollout.completions_per_prompt
-    per_evaluation = num_evaluation_prompts * evaluation.completions_per_prompt
-    step_bytes = file_bytes(trained, per_step, rollout.max_completion_tokens)
-    evaluation_bytes = file_bytes(evaluated, per_evaluation, config.evaluation_completion_tokens)
-    return num_steps * step_bytes + num_evaluations * evaluation_bytes
-
-
-def disk_lines(config: RunConfig, model: ModelFacts) -> list[str]:
-    """Return lines for the user about the size and number of checkpoints, the free disk space and any routes.
-
-    The list is empty if the run trains nothing or the model's size is unknown.
-    """
-    sizes = None if config.run.mode == "rollout_only" else _sizes_on_disk(config, model)
-    if sizes is None:
-        return []
-    there = nearest_folder(config.run_path.absolute())
-    one, free = _format_size(sizes[0]), shutil.disk_usage(there).free / GB
-    lines = [f"checkpoints of {one}, up to {max_checkpoints_on_disk(config)} at once; {free:.1f} GB free in {there}"]
-    routes = _planned_routes(config)
-    if routes.per_step:
-        per_step, on_disk = map(_format_size, routes)
-        lines.append(f"routes of up to {per_step} per step, {on_disk} between checkpoints")
-    return lines
-
-
-def _sizes_on_disk(config: RunConfig, model: ModelFacts) -> tuple[float, float] | None:
-    """Estimate the bytes of one checkpoint and of the exported model. Return None if the model's size is unknown."""
-    num_parameters = num_trained = model.num_parameters or 0
-    if config.learner.lora.rank or not num_parameters:
-        try:
-            shape = read_shape(config.model)
-        except DataError:
-            return None
-        num_parameters, num_trained = shape.num_parameters, shape.num_trained(config.learner.lora)
-    width = FLOAT if config.rollout.dtype == "float32" else HALF
-    return checkpoint_bytes(config, num_parameters, num_trained), width * num_parameters
-
-
-def _format_size(num_bytes: float) -> str:
-    return f"{num_bytes / GB:.1f} GB" if num_bytes >= GB else f"{num_bytes / 1e6:.1f} MB"
-
-
-# ---- Memory
 
 SMALL_MODEL = 50e6
 """The memory estimate ignores the model if it has at most this many parameters.

@@ -170,7 +170,7 @@ def sample_run(run: RunReader, steps: range | None = None) -> MeasuredSteps | No
     The sample spans the run, because lengths change during training. It omits the first step after each start, steps
     with failures, profiling or unreadable groups, and steps with another number of samplers than the last one.
     """
-    files, rollout = run.files(), run.config.rollout
+    files, rollout = run.example_files(), run.config.rollout
     names = [name for name in run.metrics.column_names if "/" not in name or name.startswith(("time/", "rollout/"))]
     rows = [
         row

@@ -431,11 +431,3 @@ def checkpoint_bytes(config: RunConfig, num_parameters: int, num_trained: int) -
 def checkpoint_shard_bytes(config: RunConfig, shape: ModelShape) -> float:
     """Return the bytes of policy weights and optimizer state that one rank reads when it loads a checkpoint."""
     return sum(part.num_bytes for part in sharded_policy(config.learner, shape).state() if "gradients" not in part.name)
-
-
-def max_checkpoints_on_disk(config: RunConfig) -> int:
-    """Return the largest number of checkpoints that can be on disk at the same time.
-
-    This is one more than the run keeps, because a new checkpoint is written before an old one is deleted.
-    """
-    return config.checkpoint.keep + config.checkpoint.keep_best + 1

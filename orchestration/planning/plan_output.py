@@ -9,10 +9,10 @@ from typing import Any
 
 from quorum.utils.terminal import counted
 
+from .disk import planned_need
 from .estimate import Estimate, Step
 from .fit_suggestions import GB, format_overrides
 from .gpu_budget import HEADROOM, learner_gpu_bytes
-from .memory import checkpoint_bytes, max_checkpoints_on_disk
 from .operations import recomputed_layers
 from .routes import route_bytes
 from .tradeoffs import tradeoff_lines
@@ -21,7 +21,7 @@ from .whole_run import run_seconds
 
 def render(plan: Estimate) -> str:
     """Format the plan for a terminal. One GB is 10^9 bytes."""
-    lines = [*_model(plan), "", *_learner(plan), "", *_sampler(plan), "", *_steps(plan)]
+    lines = [*_model(plan), "", *_learner(plan), "", *_sampler(plan), "", *_disk(plan), "", *_steps(plan)]
     if plan.config.run.mode == "train":
         lines += ["", *_whole_run(plan)]
     if plan.advice:
@@ -76,12 +76,21 @@ def _learner(plan: Estimate) -> Iterator[str]:
         yield _size("offloaded while samplers generate", plan.offloaded_bytes)
     yield _size("peak on the host, for a whole node", plan.host_bytes_per_node)
     yield _size("sent to other ranks in each step", plan.zero_bytes)
-    one = checkpoint_bytes(plan.config, plan.shape.num_parameters, plan.shape.num_trained(section.lora))
-    yield _size("a checkpoint on disk", one, f"up to {max_checkpoints_on_disk(plan.config)} on disk at once")
     routes = route_bytes(plan.config, plan.shape)
     if routes.per_step:
         yield _size("routes of a step, at most", routes.per_step, "in Ray's object store")
-        yield _size("routes on disk, at most", routes.on_disk, "deleted after each checkpoint")
+
+
+def _disk(plan: Estimate) -> Iterator[str]:
+    need = planned_need(plan.config, plan.shape)
+    yield "disk of the run directory"
+    if need.num_checkpoints:
+        yield _size("a checkpoint on disk", need.checkpoint, f"up to {need.num_checkpoints} on disk at once")
+        yield _size("exported model", need.export)
+    yield _size("completions, at most", need.groups, "if all reach the length limit")
+    if need.routes:
+        yield _size("routes on disk, at most", need.routes, "deleted after each checkpoint")
+    yield _size("whole run, at most", need.total)
 
 
 def _sampler(plan: Estimate) -> Iterator[str]:
@@ -180,6 +189,7 @@ def as_json(plan: Estimate) -> dict[str, Any]:
             **{name: getattr(sampler, name) for name in counts},
         },
         "route_bytes": route_bytes(plan.config, plan.shape)._asdict(),
+        "disk_bytes": round(planned_need(plan.config, plan.shape).total),
         "simulated": True,
         "rates": plan.rates.model_dump(),
         "configured": _step_json(plan, plan.configured),

@@ -1,7 +1,8 @@
 """Saving, pruning and reading a run's checkpoints.
 
 A checkpoint is written to a temporary directory, hashed, fsynced and renamed. Old checkpoints are deleted only after
-that. The file `checkpoints/latest` holds the name of the newest complete checkpoint.
+that. The file `checkpoints/latest` holds the name of the checkpoint to resume from. Without that file, the newest
+complete checkpoint is used.
 """
 
 from __future__ import annotations
@@ -19,16 +20,19 @@ from quorum.configs.schema import CheckpointSection
 from quorum.errors import DataError, QuorumError
 from quorum.learner.checkpoint import DIRECTORY, MANIFEST, OLDER, hash_file
 from quorum.learner.rank_group import LearnerRanks, PendingSave
+from quorum.types import Role
 from quorum.utils.signals import signals_postponed
 from quorum.utils.storage import cleaning_up, fsync_dir, remove_directory, storage_errors, write_atomic
 from quorum.utils.terminal import counted
 
+from .checkpoint_files import STATE_FILE, has_all_files, is_being_read
 from .evaluation_identity import current_evaluation_hash
 from .jsonl import as_fields
+from .retired import reinstate, retire
+from .rollbacks import Rollbacks
 from .route_files import RouteFiles
 
 FILE_NAME = "best"
-STATE_FILE = "state.json"
 LABELS_FILE = "labels.json"
 HASHED = (STATE_FILE, LABELS_FILE, f"{DIRECTORY}/{MANIFEST}")
 """The checkpoint files whose hashes are stored in the checkpoint's manifest, so that damage can be detected.
@@ -132,7 +136,7 @@ class Checkpoints:
         """
         self.finish_pending()
         final = self._folder / f"step-{state.step:06d}"
-        if final.exists() and _latest_name(self._folder) == final.name:
+        if final.exists() and latest_name(self._folder.parent) == final.name:
             self._best.note(final.name, values.get(self._section.best_metric))
             return
         # Free the disk space of partial checkpoints that a killed driver or a failed deletion left behind.
@@ -143,7 +147,8 @@ class Checkpoints:
         with signals_postponed(), _removed_on_failure(staging_path):
             with storage_errors(staging_path):
                 remove_directory(staging_path)
-                staging_path.mkdir(parents=True)
+                self._folder.mkdir(exist_ok=True)  # A run directory that has vanished must not reappear.
+                staging_path.mkdir()
             write_atomic(staging_path / STATE_FILE, json.dumps(asdict(state), indent=2) + "\n")
             write_atomic(staging_path / LABELS_FILE, json.dumps(labels) + "\n")
             saving = None
@@ -185,6 +190,7 @@ class Checkpoints:
                 name: hash_file(made.staging_path / name) for name in HASHED if (made.staging_path / name).exists()
             }
             write_atomic(made.staging_path / MANIFEST, json.dumps(hashes, indent=1) + "\n")
+            reinstate(self._folder.parent, [made.final])
             with storage_errors(made.final):
                 # A crash after the rename, but before `latest` was updated, may have left a directory here.
                 remove_directory(made.final)
@@ -199,16 +205,21 @@ class Checkpoints:
         """Delete all checkpoints except the most recent ones, the best ones and those protected from pruning.
 
         The file `checkpoints/latest` names the checkpoint from which the run would resume. Checkpoints of later steps
-        are leftovers and are always deleted. A deletion that fails is repeated at the next save.
+        are leftovers and are deleted. A checkpoint that is being exported, or whose deletion fails, is deleted at the
+        next save.
         """
-        latest = _latest_name(self._folder) or ""
+        latest = _pointer(self._folder)
         with storage_errors(self._folder):
-            whole = sorted(path.name for path in self._folder.glob("step-*"))
-            past = [name for name in whole if name <= latest]
+            saved = [path.name for path in _by_step(self._folder).values()]
+            past = [name for name in saved if name <= latest]
             best = self._best.names() if self._section.keep_best else []
-            for name in set(whole) - set(past[-self._section.keep :]) - (set(past) & {*best, *self._protected}):
-                with cleaning_up(self._folder / name):
-                    remove_directory(self._folder / name)
+            kept = {*past[-self._section.keep :], *(set(past) & {*best, *self._protected})}
+            replaced = [self._folder / name for name in saved if name not in kept]
+            unread = [path for path in replaced if not is_being_read(path)]
+            retire(self._folder.parent, unread)
+            for path in unread:
+                with cleaning_up(path):
+                    remove_directory(path)
 
 
 @contextlib.contextmanager
@@ -225,10 +236,38 @@ def latest_checkpoint(run_path: Path) -> tuple[Path, LoopState] | None:
     """Return the path and loop state of the newest complete checkpoint, or None if the run has none.
 
     Raises:
-        DataError: the checkpoint named by `checkpoints/latest` is missing or damaged.
+        DataError: the checkpoint named by `checkpoints/latest` is missing or damaged. It is also raised if that file
+            is missing and all checkpoints are damaged.
     """
-    name = _latest_name(run_path / "checkpoints")
-    return None if name is None else read_checkpoint(run_path, name)
+    name = latest_name(run_path)
+    return read_checkpoint(run_path, name) if name else None
+
+
+def latest_name(run_path: Path) -> str:
+    """Return the name of the checkpoint from which the run would resume, or "" if it has none.
+
+    Without `checkpoints/latest`, this is the newest complete checkpoint that no rollback has discarded. If all are
+    damaged, it is the newest of those, so that a resume reports the damage instead of starting from the base model.
+    """
+    folder = run_path / "checkpoints"
+    if name := _pointer(folder):
+        return name
+    rollbacks, damaged = Rollbacks(run_path), []
+    for step, path in reversed(_by_step(folder).items()):
+        if not rollbacks.keep(step, _branch_of(path), Role.EVAL):
+            continue
+        if _is_complete(path):
+            return path.name
+        damaged.append(path.name)
+    return max(damaged, default="")
+
+
+def _is_complete(checkpoint: Path) -> bool:
+    try:
+        read_checkpoint(checkpoint.parents[1], checkpoint.name)
+    except DataError:
+        return False
+    return has_all_files(checkpoint)
 
 
 def checkpoint_of_step(run_path: Path, step: int) -> tuple[Path, LoopState]:
@@ -269,13 +308,14 @@ def checkpoint_steps(run_path: Path) -> list[int]:
 
     Leftover checkpoints that are newer than the one named in the file `checkpoints/latest` are omitted.
     """
-    folder = run_path / "checkpoints"
-    latest = _latest_name(folder) or ""
-    return [step for step, path in _by_step(folder).items() if path.name <= latest]
+    latest = latest_name(run_path)
+    return [step for step, path in _by_step(run_path / "checkpoints").items() if path.name <= latest]
 
 
 def _by_step(folder: Path) -> dict[int, Path]:
-    return {int(path.name.removeprefix("step-")): path for path in sorted(folder.glob("step-*"))}
+    """Return the checkpoints in step order. Other entries, such as a user's `step-000100.bak`, are left out."""
+    numbers = {path: path.name.removeprefix("step-") for path in sorted(folder.glob("step-??????*"))}
+    return {int(number): path for path, number in numbers.items() if number.isdecimal()}
 
 
 def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
@@ -298,23 +338,21 @@ def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
             write_atomic(folder / "latest", f"step-{step:06d}\n")
         else:
             with storage_errors(folder):
-                (folder / "latest").unlink()
+                (folder / "latest").unlink(missing_ok=True)
                 fsync_dir(folder)
     with storage_errors(folder):
-        for done, path in _by_step(folder).items():
-            if done > step and _is_from_older_branch(path, branch):
-                remove_directory(path)
+        discarded = [path for done, path in _by_step(folder).items() if done > step and _branch_of(path) < branch]
+        retire(run_path, discarded)
+        for path in discarded:
+            remove_directory(path)
 
 
-def _is_from_older_branch(checkpoint: Path, branch: int) -> bool:
-    """Return whether a checkpoint predates the run's latest rollback. `branch` is the number of rollbacks so far.
-
-    The result is also True for a checkpoint that is already partly deleted.
-    """
+def _branch_of(checkpoint: Path) -> int:
+    """Return the number of rollbacks before a checkpoint was saved, or 0 if its state is missing or damaged."""
     try:
-        return _read_state(checkpoint).branch < branch
+        return _read_state(checkpoint).branch
     except (FileNotFoundError, ValueError, TypeError):
-        return True
+        return 0
 
 
 def read_labels(checkpoint: Path) -> dict[str, Any]:
@@ -329,9 +367,10 @@ def read_labels(checkpoint: Path) -> dict[str, Any]:
         raise DataError(f"Checkpoint file {path} is not readable ({exc}). {OLDER}") from exc
 
 
-def _latest_name(folder: Path) -> str | None:
+def _pointer(folder: Path) -> str:
+    """Return the name in `checkpoints/latest`, or "" if that file is missing or empty."""
     pointer = folder / "latest"
-    return pointer.read_text(encoding="utf-8").strip() if pointer.exists() else None
+    return pointer.read_text(encoding="utf-8").strip() if pointer.exists() else ""
 
 
 def _verify(checkpoint: Path) -> None:

@@ -28,7 +28,8 @@ from quorum.utils.signals import signals_blocked_in_children
 from quorum.utils.storage import cleaning_up, storage_errors
 from quorum.utils.terminal import shell_quote
 
-from .remote_copy import RemoteCopy, Store
+from .remote_copy import RemoteCopy
+from .store import Store
 
 _LOG = logging.getLogger(__name__)
 
@@ -215,7 +216,10 @@ def background_copy(config: RunConfig, run: Path, phase: Callable[[str, str], No
     try:
         yield
     except BaseException:
-        if not finish():
+        is_complete = finish()
+        if not (run / "run.json").exists():
+            _LOG.warning(f"{run} has been lost. Continue from its copy with `quorum train --resume {url}`.")
+        elif not is_complete:
             _LOG.warning(f"{problem} Then upload the rest with `{COMMAND} {shell_quote(run)} {url}`.")
         raise
     if not finish():
@@ -232,7 +236,7 @@ def follow(mirror: RemoteCopy, url: str, finish: threading.Event) -> None:
     while True:
         is_last = finish.is_set()
         try:
-            mirror.copy()
+            is_complete = mirror.copy(is_last=is_last)
         except Exception as error:  # noqa: BLE001 - Storage libraries raise arbitrary exception types.
             if not is_failing:
                 _send_to_driver(f"Copying to {url} failed and will be retried: {first_line(error)}")
@@ -243,9 +247,10 @@ def follow(mirror: RemoteCopy, url: str, finish: threading.Event) -> None:
         if is_failing:
             _send_to_driver(f"Copying to {url} works again.")
         wait, is_failing = RETRY_SECONDS, False
-        if is_last:
+        if is_complete and is_last:
             return
-        finish.wait(timeout=ROUND_SECONDS)
+        if is_complete:
+            finish.wait(timeout=ROUND_SECONDS)
 
 
 def _send_to_driver(text: str) -> None:
@@ -285,7 +290,9 @@ def main(arguments: list[str]) -> int:
         return 2
     run, store = Path(words[0]).absolute(), Store(words[1])
     if not flags:
-        RemoteCopy(run, store).copy()
+        mirror = RemoteCopy(run, store)
+        while not mirror.copy(is_last=True):
+            continue
         (run / PENDING_FILE).unlink(missing_ok=True)
         return 0
     mirror, finish = RemoteCopy(run, store, _ProgressReporter().add), threading.Event()

@@ -6,7 +6,6 @@ Tokens and log-probabilities round-trip bit for bit. This module needs only pyar
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -37,6 +36,7 @@ from quorum.types import (
 
 from .jsonl import as_fields
 from .observation_column import OBSERVATION, read_observation, stored_observations, stored_values
+from .remote_groups import group_file_names, open_group_file
 from .rollbacks import Rollbacks
 
 ARROW_BYTES = (1 << 31) - 1
@@ -178,15 +178,16 @@ def file_stem(step: int, branch: int, incarnation: int, role: Role) -> str:
 def list_group_files(run_dir: str | Path, role: Role | None = None) -> list[GroupFile]:
     """List the files in which a run stores its completions, sorted by step.
 
-    Both Parquet files and write-ahead logs are listed. `role` limits the list to one kind of completions, such as
-    training or evaluation.
+    Both Parquet files and write-ahead logs are listed, including those that only the remote copy holds. `role` limits
+    the list to one kind of completions, such as training or evaluation.
     """
     folder = Path(run_dir) / "groups"
-    files = map(_parse_file_name, folder.iterdir() if folder.is_dir() else ())
+    files = (parse_file_name(folder / name) for name in group_file_names(Path(run_dir)))
     return sorted(file for file in files if file is not None and (role is None or file.role is role))
 
 
-def _parse_file_name(path: Path) -> GroupFile | None:
+def parse_file_name(path: Path) -> GroupFile | None:
+    """Return the details that a group file's name encodes, or None for any other name."""
     match = _FILE_NAME.fullmatch(path.name)
     if match is None or (match["role"] and match["role"] not in set(Role)):
         return None
@@ -205,10 +206,10 @@ class ClosedFiles:
 
     def find_new(self) -> list[GroupFile]:
         """Return the files that have appeared since the previous call, in sorted order."""
-        names = os.listdir(self._folder) if self._folder.is_dir() else []
+        names = group_file_names(self._folder.parent)
         new = [name for name in names if name not in self._seen and name.endswith(".parquet")]
         self._seen.update(new)
-        found = sorted(file for name in new if (file := _parse_file_name(self._folder / name)) is not None)
+        found = sorted(file for name in new if (file := parse_file_name(self._folder / name)) is not None)
         for file in found:
             begins = self._begins.setdefault(file.role, {})
             begins[file.branch] = min(file.step, begins.get(file.branch, file.step))
@@ -248,7 +249,7 @@ def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) 
     """
     names = list(dict.fromkeys(name.partition(".")[0] for name in columns)) or GROUP_SCHEMA.names
     try:
-        with pq.ParquetFile(path) as file:
+        with open_group_file(path) as source, pq.ParquetFile(source) as file:
             there = set(file.schema_arrow.names)
             if "completions" in names and "completions" not in there:
                 raise KeyError("it has no completions")
@@ -266,6 +267,11 @@ def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) 
         raise DataError(
             f"{path} cannot be read as a group file ({error}). Check the path, or restore the file."
         ) from error
+
+
+def count_groups(path: Path) -> int:
+    """Return the number of groups in a step's Parquet file. Raise DataError if it cannot be read."""
+    return sum(map(len, row_groups(path, ["group_id"])))
 
 
 def with_columns(rows: Any, names: Sequence[str]) -> Any:

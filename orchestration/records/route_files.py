@@ -79,9 +79,15 @@ class RouteFiles:
     def prune(self, branch: int, next_group_id: int, ended_ahead: Collection[int]) -> None:
         """Delete the routes that no resume from a checkpoint needs. The arguments are fields of its `LoopState`."""
         for path in self._folder.glob("group-*.npz"):
-            if (name := _FILE_NAME.fullmatch(path.name)) is None:
-                continue
-            group_id = int(name["group_id"])
-            if int(name["branch"]) < branch or group_id < next_group_id or group_id in ended_ahead:
+            if is_obsolete(path.name, branch, next_group_id, ended_ahead):
                 with cleaning_up(path):
                     path.unlink(missing_ok=True)
+
+
+def is_obsolete(file_name: str, branch: int, next_group_id: int, ended_ahead: Collection[int]) -> bool:
+    """Return whether a checkpoint with these fields of `LoopState` has replaced the route file `file_name`."""
+    if (name := _FILE_NAME.fullmatch(file_name)) is None:
+        return False
+    group_id, own_branch = int(name["group_id"]), int(name["branch"])
+    is_trained = group_id < next_group_id or group_id in ended_ahead
+    return own_branch < branch or (own_branch == branch and is_trained)

@@ -37,6 +37,7 @@ from quorum.utils.terminal import shell_quote
 
 from .code_record import record_code
 from .jsonl import as_fields
+from .remote_logs import FOLDER as PARTS
 
 COMMIT = "QUORUM_COMMIT"
 """The environment variable that tells a submitted Ray job the Git commit of its source code.
@@ -329,6 +330,11 @@ def resolve_run(run: str) -> Path:
     Raises DataError if there is no such run.
     """
     for candidate in (Path(run), Path("runs") / run):
+        if (candidate / PARTS).is_dir():
+            raise DataError(
+                f"{candidate} is the remote copy of a run that has not ended, so its records are stored in parts. "
+                f"Give its URL to `quorum train --resume` or `quorum report`: {candidate.absolute().as_uri()}"
+            )
         if (candidate / "run.json").is_file():
             return candidate.absolute()
     known = sorted(p.parent.name for p in Path("runs").glob("*/run.json"))

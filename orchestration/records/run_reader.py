@@ -18,6 +18,7 @@ from quorum.types import Role
 from .evaluation_identity import attempts_with_other_prompts, attempts_with_other_sampling
 from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
+from .remote_groups import has_group_file
 from .rollbacks import Rollbacks
 from .run_config import stored_config
 from .selection_record import Selection, read_selection
@@ -71,6 +72,11 @@ class RunReader:
         """
         return closed_files(self.path, role)
 
+    def example_files(self) -> dict[int, GroupFile]:
+        """Return the training steps from which to take examples: those on this disk, or all if none is."""
+        files = self.files()
+        return {step: file for step, file in files.items() if file.path.is_file()} or files
+
     @cached_property
     def evaluation_files(self) -> dict[int, GroupFile]:
         """The file of completions of each evaluation on the current prompts, by step in ascending order."""
@@ -83,7 +89,8 @@ class RunReader:
         `evaluation` is the file of the evaluation's main pass. It is returned itself if that pass was greedy.
         """
         stem = file_stem(evaluation.step, evaluation.branch, evaluation.incarnation, Role.GREEDY)
-        if (path := evaluation.path.with_name(f"{stem}.parquet")).is_file():
+        path = evaluation.path.with_name(f"{stem}.parquet")
+        if has_group_file(path):
             return evaluation._replace(role=Role.GREEDY, path=path)
         # The stored configuration does not describe an attempt whose settings were changed on a later resume.
         is_described = evaluation.incarnation not in attempts_with_other_sampling(self.path)

@@ -8,6 +8,7 @@ from pathlib import Path
 from quorum.utils.storage import storage_errors
 
 from .record_file import read_record, write_record
+from .retired import reinstate, retire
 
 FILE_NAME = "selection.json"
 ACCURACY = "accuracy"
@@ -34,9 +35,12 @@ def write_selection(run_path: Path, selection: Selection | None) -> None:
     """Record the selection that `model/` holds. None records that it holds the last weights."""
     path = run_path / FILE_NAME
     if selection is None:
-        with storage_errors(path):
-            path.unlink(missing_ok=True)
+        if path.exists():
+            retire(run_path, [path])
+            with storage_errors(path):
+                path.unlink()
     else:
+        reinstate(run_path, [path])
         write_record(path, selection)
 
 

@@ -12,7 +12,7 @@ from quorum.utils.machine import gc_reduced
 
 from ..records.input_record import BASE_MODEL, InputRecord
 from ..records.layout_record import LayoutRecord
-from ..records.remote_copy import check_copy_to
+from ..records.remote_fetch import check_copy_to
 from .changed_data import held_out_notes, label_hashes, label_notes
 from .machine import Machine
 from .model_versions import commit_choices, model_versions

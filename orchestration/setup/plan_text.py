@@ -9,9 +9,10 @@ from quorum.configs.schema import RunConfig, is_commit
 from quorum.data.prompts.preview import PromptSample, describe_requested_format, format_stop_conditions, format_tokens
 from quorum.utils.terminal import counted, escape_control_characters
 
-from ..planning.capacity import disk_lines
+from ..planning.disk import disk_lines
 from .checks.reward_trial import trial_notes
 from .data_summary import data_lines
+from .evaluation_passes import evaluated_prompts
 from .preflight import Preflight
 from .reward_text import describe_run
 
@@ -21,7 +22,7 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     yield from checked.plan.describe()
     for index, line in enumerate(checked.memory):
         yield f"{'' if index else 'memory':<16} {line}"
-    for line in disk_lines(config, checked.model):
+    for line in disk_lines(config, checked.model, len(evaluated_prompts(config, checked.evaluation))):
         yield f"disk             {line}"
     yield f"prompts          {len(checked.train.prompts):,} to train on"
     if checked.sample is not None:

@@ -31,12 +31,12 @@ from ..cluster.resources import ResourcePlan, Teacher
 from ..guard.guard import make_detectors
 from ..monitoring.trackers.registry import SINKS, temporary_store_problems
 from ..planning.capacity import (
-    check_disk_space,
     check_gpu_dtypes,
     check_memory,
     supported_dtypes,
     with_gpu_budget,
 )
+from ..planning.disk import check_disk_space
 from ..records.run_config import stored_config
 from ..records.run_dir import already_exists_error, cannot_create_error, is_vacant
 from .checks.adaptive_checks import adaptive_problems

@@ -17,6 +17,7 @@ from quorum.voting.rewards.function_loader import with_absolute_function_paths, 
 
 from ..config_loader import load_run_config
 from ..records.layout_record import LayoutRecord
+from .choosers.disk import choose_kept_checkpoints
 from .choosers.draft import Draft
 from .choosers.evaluation_schedule import choose_evaluation
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
@@ -70,6 +71,7 @@ CHOOSERS = (
     (choose_voting_workers, AUTO),
     (choose_sync_buckets, AUTO),
     (choose_kl_sample_limit, AUTO),
+    (choose_kept_checkpoints, ALL),
 )
 """The choosers of a new run, each with the values of `run.auto` to which it applies. Each sees the earlier choices."""
 RESUME_CHOOSERS = ((choose_checkpointing, NOT_AUTO),)

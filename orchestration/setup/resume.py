@@ -26,9 +26,10 @@ from quorum.voting.rewards.function_loader import with_absolute_function_paths, 
 from ..config_loader import registries
 from ..records.checkpoint import latest_checkpoint
 from ..records.code_record import code_changes
-from ..records.remote_copy import fetch_run, is_url
+from ..records.remote_fetch import fetch_run
 from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
 from ..records.run_dir import read_info, resolve_run, run_behavior
+from ..records.store import is_url
 from .checks.model_checks import check_same_rope
 from .choosers.hardware import HARDWARE_SETTINGS
 from .model_versions import renamed_models

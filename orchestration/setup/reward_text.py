@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from quorum.configs.schema import RunConfig, VotingSection
@@ -17,29 +18,32 @@ _OWN_VOTE = "majority vote over its own answers"
 _CONTROLS = {"random": "random rewards", "format_only": "rewards for the answer format alone"}
 
 
-def describe_run(path: Path, config: RunConfig) -> str:
-    """Return the words that complete "The model was trained ...", such as "on ground-truth answers"."""
+def describe_run(path: Path, config: RunConfig, name_of: Callable[[str], str] = str) -> str:
+    """Return the words that complete "The model was trained ...", such as "on ground-truth answers".
+
+    `name_of` formats the path of a label table or a teacher.
+    """
     if not GuardRecord(path).is_vote_switched:
-        return _describe_rewards(config.voting)
+        return _describe_rewards(config.voting, name_of)
     first = stored_config(path).voting  # `config` may already have the labels to which the guard has switched.
     later = changed(first, {"labels": config.guard.safe_labels})
-    return f"{_describe_rewards(first)}, and after a rollback {_describe_rewards(later)}"
+    return f"{_describe_rewards(first, name_of)}, and after a rollback {_describe_rewards(later, name_of)}"
 
 
-def _describe_rewards(section: VotingSection) -> str:
+def _describe_rewards(section: VotingSection, name_of: Callable[[str], str]) -> str:
     terms = [term.key for term in section.rewards if term.weight]
     others = ", ".join(key for key in terms if key != "vote")
     if others and "vote" not in terms:
         text = f"with rewards from {others}"
         # A reward function can receive the label.
-        return text if section.uses_own_vote else f"{text}, given {_describe_labels(section.labels)}"
-    text = _describe_vote(section)
+        return text if section.uses_own_vote else f"{text}, given {_describe_labels(section.labels, name_of)}"
+    text = _describe_vote(section, name_of)
     return f"{text}, and with rewards from {others}" if others else text
 
 
-def _describe_vote(section: VotingSection) -> str:
+def _describe_vote(section: VotingSection, name_of: Callable[[str], str]) -> str:
     rule = built_in_name("rule", section.rule.name)
-    labels = _OWN_VOTE if section.uses_own_vote else _describe_labels(section.labels)
+    labels = _OWN_VOTE if section.uses_own_vote else _describe_labels(section.labels, name_of)
     if rule in _CONTROLS:
         return f"as a control, with {_CONTROLS[rule]}"
     if rule == "inverted":
@@ -47,7 +51,7 @@ def _describe_vote(section: VotingSection) -> str:
     return f"without labels, by {labels}" if section.uses_own_vote else f"on {labels}"
 
 
-def _describe_labels(labels: Plugin) -> str:
+def _describe_labels(labels: Plugin, name_of: Callable[[str], str]) -> str:
     """Describe the labels of a source other than the plain vote."""
     setting = f"voting.labels={labels.name}"
     try:
@@ -58,9 +62,10 @@ def _describe_labels(labels: Plugin) -> str:
         is_partial = options.share.least < 1 or bool(options.data_sources)
         text = "ground-truth answers for some prompts" if is_partial else "ground-truth answers"
     elif isinstance(options, TableOptions):
-        text = f"the labels in {options.path}"
+        text = f"the labels in {name_of(options.path)}"
     elif source.supply == "teacher":
-        teacher = getattr(options, "model", None) or "a copy of itself"
+        model = getattr(options, "model", None)
+        teacher = name_of(model) if model else "a copy of itself"
         text = f"votes by {teacher}" if source.electorate == "jury" else f"votes by itself and {teacher}"
     else:
         text = "votes over its own answers"

@@ -29,7 +29,7 @@ def report(
     RUN can also be the URL of a run's copy (run.copy_to). The report is then written to the working directory.
     """
     from quorum.orchestration.jobs.client import run_directory
-    from quorum.orchestration.records.remote_copy import is_url
+    from quorum.orchestration.records.store import is_url
 
     from ..analysis.report.report import story, write_remote_report, write_report
 
@@ -104,11 +104,12 @@ def trust(run: Run) -> None:
     later, run the command again.
     """
     from quorum.configs import trust
+    from quorum.orchestration.records.remote_groups import reading_approvals
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import resolve_run
 
     path = resolve_run(run)
-    needs = trust.needs(stored_config(path), path)
+    needs = [*trust.needs(stored_config(path), path), *reading_approvals(path)]
     wanted = trust.missing(needs)
     trust.renew([need for need in needs if need not in wanted])
     if not wanted:

@@ -106,9 +106,9 @@ def _finish_upload(config: str | None, overrides: list[str], resume: str) -> Run
         StorageError: The upload is still incomplete.
     """
     from quorum.orchestration.records.copy_process import PENDING_FILE
-    from quorum.orchestration.records.remote_copy import is_url
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
+    from quorum.orchestration.records.store import is_url
     from quorum.orchestration.setup.resume import resumed_config
 
     from ..api import finished_result
@@ -140,9 +140,9 @@ def _job_overrides(resume: str, *, has_config: bool) -> list[str]:
     """
     if not is_ray_job():
         return []
-    from quorum.orchestration.records.remote_copy import is_url
     from quorum.orchestration.records.run_config import stored_config
     from quorum.orchestration.records.run_dir import read_info, resolve_run
+    from quorum.orchestration.records.store import is_url
 
     if not is_url(resume):
         path = resolve_run(resume)

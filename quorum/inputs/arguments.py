@@ -18,9 +18,9 @@ from quorum.configs.dictionaries import Overrides, Setting, Source, as_override,
 from quorum.configs.load import given_value, own_source_options
 from quorum.configs.saved_functions import INPUTS_FOLDER
 from quorum.configs.schema import RunConfig
-from quorum.orchestration.records.remote_copy import is_url
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_vacant, resolve_run
+from quorum.orchestration.records.store import is_url
 from quorum.rollout.tools.schemas import describe_tool
 from quorum.voting.rewards.reward_functions import name_callables
 

@@ -25,7 +25,8 @@ from quorum.data.sources.questions import read_whole_question, whole_question_co
 from quorum.data.sources.rows import columns_of, content_fingerprint, read_rows, source_format
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.config_loader import registries
-from quorum.orchestration.records.checkpoint import STATE_FILE, checkpoint_of_step, checkpoint_steps
+from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps
+from quorum.orchestration.records.checkpoint_files import STATE_FILE
 from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.run_config import stored_config

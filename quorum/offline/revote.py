@@ -36,6 +36,7 @@ from quorum.orchestration.records.group_table import (
     GROUP_SCHEMA,
     StepRecord,
     closed_files,
+    count_groups,
     groups_of,
     row_groups,
     to_batch,
@@ -141,8 +142,8 @@ class StoredRollouts:
             return sum(1 for _ in read_rows(_table_source(self.paths[0]), frozenset()))
         count = 0
         for path in self.paths:
-            with suppress(OSError, pa.ArrowException):
-                count += pq.read_metadata(path).num_rows
+            with suppress(DataError):
+                count += count_groups(path)
         return count
 
     def parts(

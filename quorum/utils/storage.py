@@ -8,6 +8,7 @@ import logging
 import os
 import secrets
 import shutil
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from io import FileIO
@@ -30,6 +31,11 @@ def storage_errors(path: Path) -> Iterator[None]:
             raise StorageError(
                 f"disk full while writing {path}: free some space, then continue with `quorum train --resume RUN`; "
                 "everything written before is kept"
+            ) from error
+        if error.errno == errno.ENOENT and not path.parent.exists():
+            raise StorageError(
+                f"cannot write {path}: the directory {path.parent} does not exist. Check the path, and that its "
+                "volume is mounted."
             ) from error
         raise StorageError(
             f"cannot write {path}: {error.strerror or error}; everything written before is kept. Check that the "
@@ -115,6 +121,22 @@ def remove_directory(path: Path) -> None:
             remains.unlink()
         elif remains.exists():
             shutil.rmtree(remains)
+
+
+@contextmanager
+def staging_beside(path: Path) -> Iterator[Path]:
+    """Yield a temporary directory beside `path`, and remove those that killed processes of this host have left."""
+    prefix = f".{path.name}.{socket.gethostname()}."
+    for left in path.parent.glob(f"{glob.escape(prefix)}*.tmp"):
+        pid = left.stem.removeprefix(prefix)
+        if pid.isdecimal() and not Path("/proc", pid).exists():
+            shutil.rmtree(left, ignore_errors=True)
+    staging = path.with_name(f"{prefix}{os.getpid()}.tmp")
+    staging.mkdir(exist_ok=True)
+    try:
+        yield staging
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
 
 
 def nearest_folder(path: Path) -> Path:

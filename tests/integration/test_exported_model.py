@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import subprocess
 import sys
@@ -113,7 +114,8 @@ def test_export_gives_the_tokens_and_log_probabilities_of_training(layout, tmp_p
     assert QUESTION in tokenizer.decode(tokens)
     assert tokenizer.backend_tokenizer.to_str() == load_tokenizer(config.model).backend_tokenizer.to_str()
     assert_close(scores_of(AutoModelForCausalLM.from_pretrained(out), tokens), expected)
-    exec(re.search(r"```python\n(.*?)```", (out / "README.md").read_text(), re.DOTALL)[1], {})
+    with contextlib.chdir(tmp_path):
+        exec(re.search(r"```python\n(.*?)```", (out / "README.md").read_text(), re.DOTALL)[1], {})
 
     served, scores = asyncio.run(serve_export(out))
     assert served == tokens

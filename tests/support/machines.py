@@ -1,6 +1,7 @@
 """Machines that a run can detect, and models that have published sizes but no weights."""
 
 import json
+import math
 import shutil
 from dataclasses import astuple
 from functools import cache
@@ -30,7 +31,7 @@ def use_machine(monkeypatch, gpus=(), cores=2, has_bfloat16=False, host_bytes=24
         "setup.machine.has_bfloat16_units": lambda: has_bfloat16,
         "planning.capacity.memory_bytes": lambda: (host_bytes, host_bytes),
         "setup.preflight.blocking_problems": lambda *_: [],
-        "setup.preflight.check_disk_space": lambda *_: [],
+        "planning.disk.free_bytes": lambda _: math.inf,
         "setup.prompt_survey.load_tokenizer": cached_tokenizer,
         "planning.capacity.read_shape": cached_shape,
     }

@@ -20,7 +20,7 @@ from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, f
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, find_metric, format_value
 from quorum.orchestration.planning.measured_steps import run_tradeoffs
 from quorum.orchestration.records.jsonl import Row
-from quorum.orchestration.records.remote_copy import fetch_records
+from quorum.orchestration.records.remote_fetch import fetch_records
 from quorum.voting.extract import ChainOptions, first_answer, make_extractor
 
 from ...errors import ConfigError, DataError
@@ -427,7 +427,7 @@ _CHARACTERS = 120
 
 def _extraction_section(view: RunView) -> str:
     """Show how many answers each extractor found, with examples, for the first and the last finished step."""
-    steps = [*view.files()]
+    steps = [*view.example_files()]
     rows = [row for step in dict.fromkeys((*steps[:1], *steps[-1:])) for row in _extractor_rows(view, step)]
     note = (
         "For a chain of extractors, each row names the member that found the answer. Many completions without an "

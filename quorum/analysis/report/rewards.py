@@ -42,7 +42,8 @@ def label_warnings(view: RunView) -> list[str]:
     if not view.config.voting.functions:
         return []
     check = LabelCheck(view.config.voting)
-    for part in view.groups(("terms", "cluster", "label_cluster"), steps=range(STEPS_CHECKED)):
+    first = min(view.example_files(), default=0)
+    for part in view.groups(("terms", "cluster", "label_cluster"), steps=range(first, first + STEPS_CHECKED)):
         for row in part.to_pylist():
             if row["terms"] and row["label_cluster"] is not None:
                 check.add((TermValues(**term) for term in row["terms"]), row["cluster"], row["label_cluster"])

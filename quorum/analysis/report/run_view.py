@@ -199,7 +199,7 @@ class RunView(RunReader):
         step are used. The gain is measured in accuracy if there is ground truth, and in agreement otherwise.
         """
         count, files = self.config.report.num_sample_prompts, self.evaluation_files
-        files = files if len(files) > 1 else self.files(Role.TRAIN) or files
+        files = files if len(files) > 1 else self.example_files() or files
         if not files or count == 0:
             return []
         first, last = (files[step] for step in self.compared_steps(sorted(files)))

@@ -13,7 +13,7 @@ from quorum.orchestration.driver.export_model import describe_rewards
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
-from quorum.orchestration.records.remote_copy import fetch_records
+from quorum.orchestration.records.remote_fetch import fetch_records
 from quorum.types import EndState, Role, TermValues
 from tests.support.run_builder import group_on, make_run, make_tally
 from tests.support.votes import decide

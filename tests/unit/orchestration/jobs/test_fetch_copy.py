@@ -13,8 +13,9 @@ from quorum.cli.train import _finish_upload
 from quorum.configs.trust import EVERYTHING, TRUSTED
 from quorum.orchestration.jobs import fetch_copy
 from quorum.orchestration.records.copy_process import PENDING_FILE
-from quorum.orchestration.records.remote_copy import RemoteCopy, Store
+from quorum.orchestration.records.remote_copy import RemoteCopy
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.records.store import Store
 from quorum.types import Role
 from tests.support.builders import run_config
 from tests.support.run_builder import close_step, make_run

@@ -14,8 +14,9 @@ import pytest
 from quorum.configs.load import load_config
 from quorum.orchestration.jobs import prestop, supervisor
 from quorum.orchestration.jobs.supervisor import ancestors
-from quorum.orchestration.records.remote_copy import RemoteCopy, Store
+from quorum.orchestration.records.remote_copy import RemoteCopy
 from quorum.orchestration.records.run_dir import RunDir, read_info
+from quorum.orchestration.records.store import Store
 from tests.support.worker_processes import left_after
 
 ROOT = Path(__file__).parents[4]

@@ -1,9 +1,8 @@
-"""Tests of the disk and memory checks before a run."""
+"""Tests of the memory checks before a run."""
 
 from __future__ import annotations
 
 import json
-from collections import namedtuple
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +15,8 @@ from quorum.errors import ResourceError
 from quorum.orchestration.cluster.gpus import Gpu, cluster_gpus, cuda_devices
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.planning.capacity import (
-    check_disk_space,
     check_gpu_dtypes,
     check_memory,
-    disk_lines,
     estimate_process_memory,
     total_bytes,
 )
@@ -43,70 +40,6 @@ def model(num_parameters: int | None) -> ModelFacts:
     return ModelFacts(
         path="m", max_positions=None, vocab_size=1000, num_attention_heads=None, num_parameters=num_parameters
     )
-
-
-@pytest.fixture
-def free(monkeypatch: pytest.MonkeyPatch) -> dict[str, float]:
-    """Patch the free disk space. Tests set it in GB through the returned dictionary."""
-    there = {"gb": 1000.0}
-    usage = namedtuple("usage", "free")
-    monkeypatch.setattr(
-        "quorum.orchestration.planning.capacity.shutil.disk_usage", lambda path: usage(there["gb"] * 1e9)
-    )
-    return there
-
-
-def test_low_disk_space_warns_and_existing_checkpoints_are_counted(tmp_path: Path, free: dict[str, float]) -> None:
-    free["gb"] = 300
-    [note] = check_disk_space(config_of(tmp_path), model(SEVEN))
-    assert "up to 5 checkpoints of about 106.4 GB each" in note and f"{tmp_path} has only 300.0 GB free" in note
-    for step in (10, 20, 30):
-        (tmp_path / "runs" / "new" / "checkpoints" / f"step-{step:06d}").mkdir(parents=True)
-    assert check_disk_space(config_of(tmp_path), model(SEVEN)) == []
-
-
-def test_disk_without_space_for_one_checkpoint_is_refused(tmp_path: Path, free: dict[str, float]) -> None:
-    free["gb"] = 100
-    with pytest.raises(ResourceError, match=r"100\.0 GB free, but one checkpoint of this model takes about 106\.4"):
-        check_disk_space(config_of(tmp_path), model(SEVEN))
-    (tmp_path / "runs" / "new").mkdir(parents=True)
-    with pytest.raises(ResourceError, match="one checkpoint"):
-        check_disk_space(config_of(tmp_path), model(SEVEN))
-    (tmp_path / "runs" / "new" / "run.json").touch()
-    assert len(check_disk_space(config_of(tmp_path), model(SEVEN))) == 1, "a resumed run may be nearly finished"
-    assert check_disk_space(config_of(tmp_path), None) == check_disk_space(config_of(tmp_path), model(None)) == []
-
-
-def test_disk_check_counts_the_completions_of_the_remaining_steps(tmp_path: Path, free: dict[str, float]) -> None:
-    rollout = {"prompts_per_step": 100, "completions_per_prompt": 10, "max_completion_tokens": 1000}
-    config = changed(config_of(tmp_path, rollout=rollout), {"run.num_steps": 1000})
-    free["gb"] = 535  # The checkpoints take 532 GB.
-    assert "8.0 GB of completions" in check_disk_space(config, model(SEVEN))[0]
-    config = changed(config, {"run.mode": "rollout_only", "evaluation.completions_per_prompt": 10})
-    free["gb"] = 9
-    assert check_disk_space(config, model(SEVEN)) == []
-    assert "16.1 GB of completions" in check_disk_space(config, model(SEVEN), 1000)[0]
-    (config.run_path / "groups").mkdir(parents=True)
-    (config.run_path / "groups/step-000000.b00.i00.parquet").write_bytes(bytes(100_000))
-    free["gb"] = 0.05
-    assert "99.9 MB of completions" in check_disk_space(config, model(SEVEN))[0]
-
-
-def test_lora_run_needs_space_for_its_adapters_and_its_merged_export(tmp_path: Path, free: dict[str, float]) -> None:
-    """Rank 16 gives Qwen2.5-7B 40,370,176 adapter parameters, and a checkpoint has 14 bytes for each."""
-    (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
-    learner = {"zero_stage": 2, "num_ranks": 8, "precision": "bfloat16", "lora": {"rank": 16}}
-    config = config_of(tmp_path, learner=learner, model={"path": str(tmp_path)})
-    config = changed(config, {"rollout.dtype": "bfloat16"})
-    assert disk_lines(config, model(SEVEN))[0].startswith("checkpoints of 565.2 MB, up to 5")
-    assert disk_lines(config_of(tmp_path), model(SEVEN))[0].startswith("checkpoints of 106.4 GB")
-    free["gb"] = 20
-    assert check_disk_space(config, model(SEVEN)) == []
-    free["gb"] = 10
-    assert "merged model of about 15.2 GB" in check_disk_space(config, model(SEVEN))[0]
-    free["gb"] = 0.5
-    with pytest.raises(ResourceError, match=r"one checkpoint of this model takes about 565\.2 MB"):
-        check_disk_space(config, model(SEVEN))
 
 
 def test_more_samplers_than_the_memory_can_hold_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,11 +49,11 @@ def test_store_outage_is_logged_once_and_the_upload_catches_up(
     with caplog.at_level(logging.INFO, "quorum"):
         process = CopyProcess(run, url)
         wait_until(lambda: "will be retried" in caplog.text)
-        (run / "metrics.jsonl").write_text("meanwhile")
+        (run / "metrics.jsonl").write_text("meanwhile\n")
         time.sleep(3)  # Further attempts fail during this time.
         store.unlink()
         assert process.stop(SECONDS)
-    assert (store / "a" / "metrics.jsonl").read_text() == "meanwhile"
+    assert (store / "a" / "metrics.jsonl").read_text() == "meanwhile\n"
     assert [record.getMessage().split()[3] for record in caplog.records] == ["failed", "works"]
 
 
@@ -63,6 +63,7 @@ def test_interrupted_run_keeps_its_error_and_warns_of_an_incomplete_upload(
     run, store, url = make_run(tmp_path)
     store.write_text("no folder")
     began = time.monotonic()
+    (run / "run.json").write_text("{}")
     config = run_config(run, run={"copy_to": url}, deadlines={"save_seconds": 1})
     with pytest.raises(Interrupted), background_copy(config, run, lambda name, detail: None):
         raise Interrupted(signal.SIGTERM)
@@ -101,7 +102,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 class Slow(MemoryFileSystem):
     def put_file(self, lpath, rpath, callback, **options):
         open(lpath + ".begun", "w").close()
-        for _ in range(40 if lpath.endswith("ledger.jsonl") else 0):
+        for _ in range(40 if lpath.endswith("report.html") else 0):
             time.sleep(0.1)
             callback.relative_update(1)
 
@@ -114,8 +115,9 @@ def test_final_upload_outlasts_the_timeout_while_bytes_move(tmp_path: Path, monk
     run, _, _ = make_run(tmp_path)
     (tmp_path / "sitecustomize.py").write_text(SLOW_STORE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    (run / "report.html").touch()
     process = CopyProcess(run, "slow://bucket/a")
-    wait_until((run / "ledger.jsonl.begun").exists)
+    wait_until((run / "report.html.begun").exists)
     assert process.stop(2.0), "the one file takes 4 s"
 
 

@@ -5,8 +5,10 @@ import shutil
 import pytest
 
 from quorum.errors import ConfigError, ResourceError, StorageError
-from quorum.orchestration.records.remote_copy import RemoteCopy, Store, fetch_run
+from quorum.orchestration.records.remote_copy import RemoteCopy
+from quorum.orchestration.records.remote_fetch import fetch_run
 from quorum.orchestration.records.run_dir import TRACKERS_FILE, RunDir, is_locked, is_vacant, read_info
+from quorum.orchestration.records.store import Store
 from quorum.orchestration.setup.inputs import _prompt_cache
 from quorum.orchestration.setup.preflight import _check_run_dir
 from tests.support.builders import run_config

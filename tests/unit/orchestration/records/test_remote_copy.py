@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,8 +18,11 @@ from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.orchestration.records import remote_copy as mirror_module
 from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.remote_copy import MAX_FAILED_UPLOADS, RemoteCopy, Store, check_copy_to, fetch_run
+from quorum.orchestration.records.remote_copy import MAX_FAILED_UPLOADS, RemoteCopy
+from quorum.orchestration.records.remote_fetch import check_copy_to, fetch_run
+from quorum.orchestration.records.retired import retire
 from quorum.orchestration.records.run_dir import RunDir, read_info
+from quorum.orchestration.records.store import Store
 
 URL = "goes://bucket/runs/a"
 
@@ -80,21 +84,25 @@ def do_step(run: Path, step: int, branch: int = 0) -> None:
         ledger.write(f"{step}\n")
     save(run, step, branch)
     for older in sorted(run.glob("checkpoints/step-*"))[:-1]:
+        retire(run, [older])
         shutil.rmtree(older)
 
 
 def save(run: Path, step: int, branch: int = 0) -> None:
     folder = run / "checkpoints" / f"step-{step:06d}"
     (folder / "learner").mkdir(parents=True)
-    for name in ("state.json", "learner/rank0", "learner/manifest.json", "manifest.json"):
-        (folder / name).write_text(f"{step}.{branch}")
+    mark = f"{step}.{branch}"
+    for name in ("state.json", "learner/rank0"):
+        (folder / name).write_text(json.dumps({"mark": mark}))
+    (folder / "learner/manifest.json").write_text(json.dumps({"files": {"rank0": mark}}))
+    (folder / "manifest.json").write_text(json.dumps({"state.json": mark}))
     (run / "checkpoints" / "latest").write_text(folder.name + "\n")
 
 
 def newest_in(run: Path) -> str:
     """Return the content of the newest checkpoint, asserting that all four of its files agree."""
     folder = run / "checkpoints" / (run / "checkpoints" / "latest").read_text().strip()
-    [content] = {file.read_text() for file in folder.rglob("*") if file.is_file()}
+    [content] = {re.search(r"\d\.\d", file.read_text())[0] for file in folder.rglob("*") if file.is_file()}
     assert len([file for file in folder.rglob("*") if file.is_file()]) == 4
     return content
 
@@ -219,7 +227,7 @@ def test_file_that_keeps_failing_midway_stops_counting_as_progress(
 
 
 def test_file_store_reports_progress_within_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror_module, "_CHUNK_BYTES", 4)
+    monkeypatch.setattr("quorum.orchestration.records.store._CHUNK_BYTES", 4)
     (tmp_path / "big").write_bytes(b"0123456789")
     progress: list[int] = []
     Store(f"file://{tmp_path}/store").put(tmp_path / "big", "deep/big", progress.append)
@@ -269,7 +277,7 @@ def test_failed_fetch_leaves_no_directory(tmp_path: Path, monkeypatch: pytest.Mo
     Store(URL).put(b"step-000009\n", "checkpoints/latest")
     with pytest.raises(DataError, match="incomplete checkpoint"):
         fetch_run(URL, [])
-    assert not [path for path in (tmp_path / "runs").iterdir()]
+    assert not list(tmp_path.glob("runs/*"))
     monkeypatch.setattr(FlakyStore, "cat_file", lambda self, path, **_: self._change())
     FlakyStore.changes_left = 0
     with pytest.raises(ResourceError, match="ConnectionError"):

@@ -158,7 +158,7 @@ def use_gpu(monkeypatch, mib: int, host_gb: int, capability: float = 9.0) -> str
         lambda: [Gpu("gpu", "", f"{mib} MiB", capability, host_gb * 1e9, 1)],
     )
     monkeypatch.setattr(preflight, "blocking_problems", lambda *_: [])
-    monkeypatch.setattr(preflight, "check_disk_space", lambda *_: [])
+    monkeypatch.setattr("quorum.orchestration.planning.disk.free_bytes", lambda _: 1e15)
     return "cluster.device=cuda"
 
 
@@ -243,7 +243,7 @@ def test_a_driver_without_gpus_takes_the_layout_from_the_nodes(tmp_path, monkeyp
             rows += [astuple(replace(gpu, host_bytes=10**12, has_rdma=True)) for gpu in cuda_devices()]
     monkeypatch.setattr("quorum.orchestration.cluster.running_cluster.ask_cluster", lambda *_: nodes)
     monkeypatch.setattr("quorum.orchestration.cluster.gpus.ask_cluster", lambda *_: rows)
-    monkeypatch.setattr(preflight, "check_disk_space", lambda *_: [])
+    monkeypatch.setattr("quorum.orchestration.planning.disk.free_bytes", lambda _: 1e15)
     words = [*published(tmp_path, "Qwen/Qwen2.5-Math-7B"), "cluster.device=auto", "cluster.address=auto"]
     words.append("rollout.max_completion_tokens=3072")
     run = check_run("auto", words, None)

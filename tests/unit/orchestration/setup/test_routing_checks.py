@@ -9,7 +9,7 @@ from quorum.configs.load import load_config
 from quorum.data.model_files import check_model_dir
 from quorum.errors import ConfigError
 from quorum.orchestration.monitoring.alarms import RunAlarms
-from quorum.orchestration.planning.capacity import check_disk_space, disk_lines
+from quorum.orchestration.planning.disk import check_disk_space, disk_lines
 from quorum.orchestration.planning.routes import route_bytes
 from quorum.orchestration.planning.shape import read_shape
 from quorum.orchestration.setup.checks.routing_checks import check_routing
@@ -72,7 +72,7 @@ def test_the_plan_counts_the_routes_until_the_next_checkpoint(config_of):
     assert route_bytes(config, shape) == (per_step, 5 * per_step)
     assert route_bytes(config_of("glm4_moe", ON, *sizes), shape).on_disk == 20 * per_step
     assert route_bytes(config_of("glm4_moe", *sizes), shape) == (0, 0)
-    [_, line] = disk_lines(config, check_model_dir(config.model))
+    [*_, line] = disk_lines(config, check_model_dir(config.model))
     assert line == "routes of up to 0.5 MB per step, 2.6 MB between checkpoints"
 
 

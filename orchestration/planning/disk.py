@@ -1,0 +1,219 @@
+"""Estimates the disk space that a run needs, and checks it before the run starts."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean
+
+from quorum.configs.schema import RunConfig
+from quorum.data.model_files import ModelFacts
+from quorum.errors import DataError, ResourceError
+from quorum.types import Role
+from quorum.utils.storage import nearest_folder
+from quorum.utils.terminal import counted
+
+from ..records.checkpoint import checkpoint_steps
+from ..records.group_table import GroupFile, closed_files
+from .fit_suggestions import GB
+from .memory import FLOAT, HALF, checkpoint_bytes
+from .routes import route_bytes
+from .shape import ModelShape, read_shape
+from .whole_run import HELD_OUT_PROMPTS
+
+STORED_TOKEN_BYTES = 8
+"""The approximate size of one token in `groups/`, which holds its ID, log-probability and text in compressed form."""
+RECENT_FILES = 10
+"""The number of latest group files from which a resumed run estimates the size of the next ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class DiskNeed:
+    """The bytes that a run will add to its directory."""
+
+    groups: float
+    routes: float = 0.0
+    checkpoint: float = 0.0
+    """The size of one checkpoint."""
+    export: float = 0.0
+    num_checkpoints: int = 0
+    """The most checkpoints that are on the disk at once."""
+    num_final: int = 0
+    """The number of checkpoints beside which the model is exported."""
+    num_stored: int = 0
+    """The number of checkpoints that a resumed run already has."""
+
+    @property
+    def weights(self) -> float:
+        """The peak of the new checkpoints and the exported model."""
+        while_saving = (self.num_checkpoints - self.num_stored) * self.checkpoint
+        at_the_end = (self.num_final - self.num_stored) * self.checkpoint + self.export
+        return max(while_saving, at_the_end)
+
+    @property
+    def total(self) -> float:
+        return self.weights + self.groups + self.routes
+
+
+def planned_need(config: RunConfig, shape: ModelShape) -> DiskNeed:
+    """Estimate the need of a new run from its settings alone."""
+    num_prompts = len(config.evaluation.data) * (config.evaluation.max_prompts or HELD_OUT_PROMPTS)
+    need = DiskNeed(_group_bytes(config, num_prompts, {}, {}), route_bytes(config, shape).on_disk)
+    return _with_weights(need, config, shape.num_parameters, shape.num_trained(config.learner.lora), [])
+
+
+def remaining_need(config: RunConfig, model: ModelFacts | None, num_evaluation_prompts: int = 0) -> DiskNeed:
+    """Estimate what a new or resumed run still needs. The weights of a model of unknown size are not counted."""
+    path = config.run_path
+    groups = _group_bytes(config, num_evaluation_prompts, closed_files(path), closed_files(path, Role.EVAL))
+    routes = route_bytes(config, read_shape(config.model)).on_disk if config.replays_routing else 0.0
+    need = DiskNeed(groups, routes)
+    if model is None:
+        return need
+    num_parameters = num_trained = model.num_parameters or 0
+    if config.learner.lora.rank or not num_parameters:
+        try:
+            shape = read_shape(config.model)
+        except DataError:
+            return need
+        num_parameters, num_trained = shape.num_parameters, shape.num_trained(config.learner.lora)
+    return _with_weights(need, config, num_parameters, num_trained, checkpoint_steps(path))
+
+
+def _with_weights(
+    need: DiskNeed, config: RunConfig, num_parameters: int, num_trained: int, stored: list[int]
+) -> DiskNeed:
+    """Add the checkpoints and the export to `need`. `stored` has the steps of the run's existing checkpoints."""
+    if config.run.mode == "rollout_only":
+        return need
+    section = config.checkpoint
+    num_saves = _num_saves(config, max(stored, default=0))
+    num_made, num_kept = len(stored) + num_saves, section.keep + section.keep_best
+    # A new checkpoint is written before an old one is deleted. A slow upload holds on to another.
+    num_at_once = max(num_kept, len(stored)) + 1 + bool(config.run.copy_to)
+    width = FLOAT if config.rollout.dtype == "float32" else HALF
+    return replace(
+        need,
+        checkpoint=checkpoint_bytes(config, num_parameters, num_trained),
+        export=width * num_parameters,
+        num_checkpoints=min(num_made, num_at_once),
+        num_final=min(num_made, num_kept) if num_saves else len(stored),
+        num_stored=len(stored),
+    )
+
+
+def _num_saves(config: RunConfig, first_step: int) -> int:
+    """Return the most checkpoints that the run saves after `first_step`, if nothing interrupts it."""
+    last_step, section = config.run.num_steps, config.checkpoint
+    if first_step >= last_step:
+        return 0
+    if section.keep_best:  # The guard can ask for an evaluation after any step, and its model may be the best.
+        return last_step - first_step
+    interval = section.every_steps or last_step
+    return math.ceil(last_step / interval) - first_step // interval
+
+
+def _group_bytes(
+    config: RunConfig, num_evaluation_prompts: int, trained: Mapping[int, GroupFile], evaluated: Mapping[int, GroupFile]
+) -> float:
+    """Estimate the bytes that the remaining steps and evaluations add to `groups/`.
+
+    The estimate uses the sizes of the run's latest files. Without such files, every completion counts at full length.
+    """
+    rollout, evaluation = config.rollout, config.evaluation
+    num_steps = max(0, config.run.num_steps - len(trained))
+    num_evaluations = math.ceil(num_steps / evaluation.every_steps) if evaluation.every_steps else 1
+    if not evaluated:  # The base model is evaluated too.
+        num_evaluations += 1
+
+    def file_bytes(files: Mapping[int, GroupFile], num_completions: int, length: int) -> float:
+        recent = [file.path for file in files.values()][-RECENT_FILES:]
+        sizes = [path.stat().st_size for path in recent if path.is_file()]
+        return fmean(sizes) if sizes else num_completions * length * STORED_TOKEN_BYTES
+
+    per_step = rollout.prompts_per_step * rollout.completions_per_prompt
+    per_evaluation = num_evaluation_prompts * evaluation.completions_per_prompt
+    step_bytes = file_bytes(trained, per_step, rollout.max_completion_tokens)
+    evaluation_bytes = file_bytes(evaluated, per_evaluation, config.evaluation_completion_tokens)
+    return num_steps * step_bytes + num_evaluations * evaluation_bytes
+
+
+def free_bytes(run: Path) -> float:
+    """Return the space for a run. Its unfinished checkpoints count as free, because the next save deletes them."""
+    unfinished = [file for file in run.glob("checkpoints/.step-*.tmp/**/*") if file.is_file()]
+    return shutil.disk_usage(nearest_folder(run.absolute())).free + sum(file.stat().st_size for file in unfinished)
+
+
+def needs_fewer_checkpoints(config: RunConfig, fewer: RunConfig, model: ModelFacts) -> bool:
+    """Return whether the run fits its disk better with the settings `fewer`."""
+    need, lower = remaining_need(config, model), remaining_need(fewer, model)
+    free = free_bytes(config.run_path)
+    return lower.weights < need.weights and (need.weights > free or need.total > free >= lower.total)
+
+
+def check_disk_space(config: RunConfig, model: ModelFacts | None, num_evaluation_prompts: int = 0) -> list[str]:
+    """Check that the run directory's disk has space for the run.
+
+    Returns:
+        A warning if the completions or routes may not fit. Their size is only an upper bound.
+
+    Raises:
+        ResourceError: the checkpoints and the exported model do not fit.
+    """
+    need, free = remaining_need(config, model, num_evaluation_prompts), free_bytes(config.run_path)
+    has_only = f"{nearest_folder(config.run_path.absolute())} has only {free / GB:.1f} GB free"
+    if free < need.weights:
+        raise ResourceError(
+            f"run.dir: the run needs {format_size(need.weights)} for {_describe_weights(need)}, but {has_only}. "
+            f"{_ways_to_fit(config)}"
+        )
+    if free < need.weights + need.groups:
+        return [
+            f"The run may add {format_size(need.groups)} of completions to groups/ and {format_size(need.weights)} of "
+            f"weights, but {has_only}. Free some space, lower run.num_steps, or choose a directory on a larger disk."
+        ]
+    if free < need.total:
+        return [
+            f"learner.replay_routing keeps up to {format_size(need.routes)} of routes between checkpoints, beside "
+            f"{format_size(need.total - need.routes)} of other files, but {has_only}. Lower checkpoint.every_steps, or "
+            "free some space."
+        ]
+    return []
+
+
+def _describe_weights(need: DiskNeed) -> str:
+    stored = f", of which it has {need.num_stored}," if need.num_stored else ""
+    checkpoints = f"up to {counted(need.num_checkpoints, 'checkpoint')} of {format_size(need.checkpoint)}{stored}"
+    return f"{checkpoints} and an exported model of {format_size(need.export)}"
+
+
+def _ways_to_fit(config: RunConfig) -> str:
+    section = config.checkpoint
+    ways = ["Free some space", "choose a directory on a larger disk"]
+    if section.keep > 1:
+        ways.append("lower checkpoint.keep")
+    if section.keep_best > 1:
+        ways.append("lower checkpoint.keep_best")
+    if not config.learner.lora.rank:
+        ways.append("start a run with learner.lora.rank=32, whose checkpoints are small")
+    return ", or ".join(ways) + "."
+
+
+def disk_lines(config: RunConfig, model: ModelFacts, num_evaluation_prompts: int = 0) -> list[str]:
+    """Describe the space that the run needs, and the space that is free."""
+    need = remaining_need(config, model, num_evaluation_prompts)
+    free = f"{free_bytes(config.run_path) / GB:.1f} GB free in {nearest_folder(config.run_path.absolute())}"
+    lines = [f"up to {format_size(need.total)} in all, with up to {format_size(need.groups)} of completions; {free}"]
+    if need.num_checkpoints:
+        lines.append(f"checkpoints of {format_size(need.checkpoint)}, up to {need.num_checkpoints} at once")
+    if need.routes:
+        per_step, on_disk = map(format_size, route_bytes(config, read_shape(config.model)))
+        lines.append(f"routes of up to {per_step} per step, {on_disk} between checkpoints")
+    return lines
+
+
+def format_size(num_bytes: float) -> str:
+    return f"{num_bytes / GB:.1f} GB" if num_bytes >= GB else f"{num_bytes / 1e6:.1f} MB"
