@@ -50,7 +50,7 @@ def test_sigterm_to_all_processes_leaves_a_checkpoint(resumed: tuple[Path, dict[
 
 
 @pytest.mark.all
-def test_resume_from_a_remote_copy_gives_the_weights_of_a_fault_free_run(undisturbed: Path, tmp_path: Path) -> None:
+def test_run_that_loses_its_directory_resumes_from_its_copy_exactly(undisturbed: Path, tmp_path: Path) -> None:
     run, back, url = tmp_path / "run", tmp_path / "back", f"file://{tmp_path / 'store'}"
     process, began = start(*plain_arguments(run, f"run.copy_to={url}", "rollout.num_samplers=1")), time.monotonic()
 
@@ -62,9 +62,11 @@ def test_resume_from_a_remote_copy_gives_the_weights_of_a_fault_free_run(undistu
     wait_for_checkpoint(run)
     os.kill(process.pid, signal.SIGSTOP)  # The upload continues in another process, so the run cannot finish first.
     wait_for_checkpoint(tmp_path / "store")
-    os.kill(process.pid, signal.SIGKILL)
-    finish(process, began)
     shutil.rmtree(run)
+    os.kill(process.pid, signal.SIGCONT)
+    lost = finish(process, began)
+    assert lost.code != 0 and f"quorum train --resume {url}" in lost.output, lost.output[-3000:]
+    assert "is kept" not in lost.output
     resumed = quorum("train", "--resume", url, f"run.dir={back}")
     assert resumed.code == 0, resumed.output[-3000:]
     assert read_info(back).incarnation == 1
