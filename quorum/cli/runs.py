@@ -51,8 +51,8 @@ def inspect(
 ) -> None:
     """Browse a run's prompts, completions and votes in a local web page.
 
-    The server listens only on 127.0.0.1 and runs until you press Ctrl-C. If the run is still training, reload the page
-    to see new steps. This command does not need Ray, torch or vLLM.
+    The server listens only on 127.0.0.1, needs the random token in the printed link, and runs until you press Ctrl-C.
+    If the run is still training, reload the page to see new steps. This command does not need Ray, torch or vLLM.
     """
     from quorum.orchestration.jobs.client import run_directory
 

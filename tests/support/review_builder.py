@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from quorum.analysis.inspect.server import LocalServer
 from quorum.analysis.review.items import Item
 from quorum.analysis.review.page import ReviewServer
 from quorum.analysis.review.session import Review
@@ -16,6 +17,7 @@ from quorum.types import Role
 from tests.support.run_builder import Answers, close_step, make_run
 
 RIGHT = "7"
+Server = TypeVar("Server", bound=LocalServer)
 
 
 def greedy_run(folder: Path, answers: Mapping[int, Answers], **changes: Any) -> Path:
@@ -44,10 +46,15 @@ def texts(item: Item) -> list[str]:
     return [spellings[0].text for spellings in item.answers]
 
 
-@contextmanager
-def serving(opened: Review) -> Iterator[ReviewServer]:
+def serving(opened: Review) -> AbstractContextManager[ReviewServer]:
     """Serve a review's page in a thread."""
-    with ReviewServer(opened) as server:
+    return running(ReviewServer(opened))
+
+
+@contextmanager
+def running(server: Server) -> Iterator[Server]:
+    """Answer a server's requests in a thread."""
+    with server:
         thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
         thread.start()
         try:

@@ -139,7 +139,7 @@ def group_url(role: Role, row: Mapping[str, Any], **more: int) -> str:
 
     `row` supplies the `step` and `group_id`. Keyword arguments become additional query parameters.
     """
-    return "/group?" + urlencode({"role": role.value, "step": row["step"], "group": row["group_id"], **more})
+    return "group?" + urlencode({"role": role.value, "step": row["step"], "group": row["group_id"], **more})
 
 
 def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tuple[str, str]:

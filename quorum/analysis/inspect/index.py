@@ -311,7 +311,7 @@ class Selection(BaseModel):
         Fields with default values are omitted from the URL.
         """
         query = urlencode(self.model_copy(update=changes).model_dump(mode="json", exclude_defaults=True))
-        return f"/?{query}" if query else "/"
+        return f"./?{query}" if query else "./"
 
     def places(self, index: RoleIndex) -> np.ndarray:
         """Apply the filters and the sort order to `index.table`, and return the numbers of the matching rows.

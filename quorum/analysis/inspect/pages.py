@@ -25,14 +25,14 @@ from .group_view import group_part, group_url, share
 from .index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
 from .step_numbers import FORM_MARK, shown_steps
 
-STYLE_URL = "/style.css"
+STYLE_URL = "style.css"
 _VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}
 _LIST_COLUMNS = (
     *("step", "group", "prompt", "source", "agreement", "margin", "label", "final state", "majority", "label flip"),
     *("answers", "tokens"),
 )
 _COMPARE_COLUMNS = ("prompt", "label", "agreement", "mean tokens", "majority", "")
-_ALL_GROUPS_LINK = '<a href="/">All groups</a>'
+_ALL_GROUPS_LINK = '<a href="./">All groups</a>'
 _FIELD_LABELS = {
     "low": "min. agreement (%)",
     "high": "max. agreement (%)",
@@ -84,7 +84,7 @@ def _group_identifier(number: int, role: Role, row: Row) -> str:
 
 
 def _side_by_side_link(a: str, b: str) -> str:
-    return _link("/pair?" + urlencode({"a": a, "b": b}), "side by side")
+    return _link("pair?" + urlencode({"a": a, "b": b}), "side by side")
 
 
 def _tokens(index: RoleIndex, row: Row) -> str:
@@ -107,7 +107,7 @@ def list_page(run: RunIndex, selection: Selection) -> str:
     body = (
         f'<h1>{escape(run.run.name)}</h1><p class="sub" id="count">{len(places):,} of {len(index.table):,} groups '
         f"in {counted(len(index.files), 'step')}</p>{notes}"
-        f'<p><a href="/compare?role={selection.role.value}">Compare two steps or runs</a></p>'
+        f'<p><a href="compare?role={selection.role.value}">Compare two steps or runs</a></p>'
         f"{_filters(run, selection, index)}"
         f"{html_table(_LIST_COLUMNS, _group_rows(index, places[start : start + PAGE_SIZE]))}"
         f"{_pagination_links(selection.page, len(places), lambda number: selection.url(page=number))}"
@@ -141,7 +141,7 @@ def _group_rows(index: RoleIndex, places: np.ndarray) -> Iterable[tuple[str, ...
 def _filters(run: RunIndex, chosen: Selection, index: RoleIndex) -> str:
     sources = sorted(set(index.table["data_source"].unique().to_pylist()) - {None})
     return (
-        '<form method="get" action="/">'
+        '<form method="get" action="./">'
         + FORM_MARK
         + _select("role", [role.value for role in run.roles] or ["train"], chosen.role.value)
         + _field("steps", 7, shown_steps(chosen.steps, chosen.role))
@@ -173,7 +173,7 @@ def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, f
     for name, beside in (("previous prompt", place - 1), ("next prompt", place + 1)):
         if 0 <= beside < len(index.table):
             links.append(_link(group_url(role, index.table.slice(beside, 1).to_pylist()[0]), name))
-    links.append(_link(group_url(role, here).replace("/group?", "/group.json?"), "JSON"))
+    links.append(_link(group_url(role, here).replace("group?", "group.json?"), "JSON"))
     visits = "".join(
         _render_occurrences(run.of(role), number, prompt_id, _group_identifier(0, role, here))
         for number, run in enumerate(runs)
@@ -250,7 +250,7 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
         return before["label"] == after["label"], -abs((after["agreement"] or 0) - (before["agreement"] or 0))
 
     def url(number: int) -> str:
-        return "/compare?" + urlencode({"role": chosen.role.value, **named, "page": number})
+        return "compare?" + urlencode({"role": chosen.role.value, **named, "page": number})
 
     both = sorted((prompt_id for prompt_id in left.rows if prompt_id in right.rows), key=change)
     start = (chosen.page - 1) * PAGE_SIZE
@@ -262,7 +262,7 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
     body = (
         f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>"
         f"{_summary(left, right, both)}"
-        f'<form method="get" action="/compare">{FORM_MARK}{fields}'
+        f'<form method="get" action="compare">{FORM_MARK}{fields}'
         f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>"
         '<p class="note">Enter each side as RUN:STEPS, such as 0:7 or 0:10..20 (steps 10 to 19). '
         f"Run numbers: {runs_named}.</p>"

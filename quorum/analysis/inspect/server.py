@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import sys
 import threading
 import webbrowser
@@ -24,6 +25,7 @@ from .step_numbers import with_stored_steps
 
 _WAIT_SECONDS = 120.0
 """The longest time that a request waits while another page is being rendered."""
+_TOKEN_BYTES = 16
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; "
     "frame-ancestors 'none'",
@@ -32,17 +34,27 @@ HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
-_BACK = '<p><a href="/">back</a></p>'
+_NO_TOKEN = (
+    "This link lacks the server's token, so nothing was shown or saved. Open the whole link that the command printed. "
+    "It changes at every start."
+)
+_BACK = '<p><a href="./">back</a></p>'
 
 
 class LocalServer(ThreadingHTTPServer, ABC):
-    """Serves pages on 127.0.0.1. Port 0 selects a free port. Raises ResourceError if the port cannot be used."""
+    """Serves pages on 127.0.0.1. Port 0 selects a free port. Raises ResourceError if the port cannot be used.
+
+    Every path starts with a random token, which keeps out other users of the machine and other websites. Pages must
+    therefore use relative links. A cookie would not do, because browsers send it to every port of a host.
+    """
 
     daemon_threads = True
     headers = HEADERS
 
     def __init__(self, port: int, handler: type[LocalHandler]) -> None:
         self.render_lock = threading.Lock()
+        self.token = secrets.token_hex(_TOKEN_BYTES)
+        self._unused_links: dict[str, str] = {}
         try:
             super().__init__(("127.0.0.1", port), handler)
         except OSError as error:
@@ -57,8 +69,18 @@ class LocalServer(ThreadingHTTPServer, ABC):
 
     @property
     def url(self) -> str:
-        """The URL of the start page."""
-        return f"http://127.0.0.1:{self.server_address[1]}/"
+        """The URL of the start page, with the token."""
+        return f"http://127.0.0.1:{self.server_address[1]}/{self.token}/"
+
+    def single_use_url(self) -> str:
+        """Return a URL that redirects to the start page once. Other users can read a browser's command line."""
+        code = secrets.token_hex(_TOKEN_BYTES)
+        self._unused_links[code] = f"/{self.token}/"
+        return self.url.replace(self.token, code)
+
+    def redeem(self, code: str) -> str | None:
+        """Return the start page's path if `code` is from a single-use URL that has not been used yet."""
+        return self._unused_links.pop(code, None)
 
     @abstractmethod
     def answer(self, target: str) -> str | None:
@@ -70,7 +92,7 @@ def serve(server: LocalServer, *, open_browser: bool) -> None:
     try:
         print_escaped(f"{server.url} (press Ctrl-C to stop)", flush=True)
         if open_browser:
-            webbrowser.open(server.url)
+            webbrowser.open(server.single_use_url())
         server.serve_forever()
     except KeyboardInterrupt:
         print_escaped("Server stopped.")
@@ -126,10 +148,25 @@ class LocalHandler(BaseHTTPRequestHandler):
         """Whether the request is addressed to localhost. Other host names indicate a DNS rebinding attack."""
         return self.headers.get("Host", "").rsplit(":", 1)[0] in ("127.0.0.1", "localhost", "[::1]")
 
-    def do_GET(self) -> None:
+    def parse_request(self) -> bool:
+        """Refuse a request of any method that lacks the token. Otherwise remove the token from `path`."""
+        if not super().parse_request():
+            return False
+        given, slash, target = self.path.removeprefix("/").partition("/")
+        has_token = secrets.compare_digest(given.encode(), self.server.token.encode())
         if not self.is_local:
-            self.send(403, document("Refused", "<p>This server accepts only requests addressed to localhost.</p>"))
-        elif self.path == STYLE_URL:
+            self.send(403, "This server accepts only requests addressed to localhost.", "text/plain")
+        elif has_token and slash:
+            self.path = f"/{target}"
+            return True
+        elif start := f"/{given}/" if has_token else self.server.redeem(given):
+            self.send(303, "", location=start)
+        else:
+            self.send(403, _NO_TOKEN, "text/plain")
+        return False
+
+    def do_GET(self) -> None:
+        if self.path == f"/{STYLE_URL}":
             self.send(200, style(), "text/css")
         else:
             code, text = self.locked(lambda: self.server.answer(self.path))

@@ -5,7 +5,6 @@ The page shows only extracted answers. Whole completions could reveal the model 
 
 from __future__ import annotations
 
-import secrets
 import threading
 from html import escape
 from pathlib import Path
@@ -24,7 +23,7 @@ from .result import TABLE_HEAD
 from .session import Review
 
 _ASSETS = {"/review.js": "text/javascript", "/review.css": "text/css"}
-_ASSET_TAGS = '<link rel="stylesheet" href="/review.css"><script src="/review.js" defer></script>'
+_ASSET_TAGS = '<link rel="stylesheet" href="review.css"><script src="review.js" defer></script>'
 _MAX_FORM_BYTES = 1 << 16
 _CLOSE_SECONDS = 1.0
 """The time that the browser gets to load the last page's style sheets before the server stops."""
@@ -37,8 +36,6 @@ class ReviewServer(LocalServer):
 
     def __init__(self, review: Review, port: int = 0) -> None:
         self.review = review
-        # Other websites cannot read this secret, so they cannot submit a form in the user's name.
-        self.token = secrets.token_urlsafe(16)
         self._shared_ends = shared_ends([readable_prompt(item.prompt.text) for item in review.items])
         super().__init__(port, _Handler)
 
@@ -51,11 +48,11 @@ class ReviewServer(LocalServer):
             if pending := self.review.pending:
                 return self._prompt_page(selected.index(pending[0]))
             return self._result_page(is_closed=path == "/closed")
-        index = {f"/prompt/{number + 1}": number for number in range(len(selected))}.get(path)
+        index = {f"/prompt-{number + 1}": number for number in range(len(selected))}.get(path)
         return None if index is None else self._prompt_page(index)
 
     def submit(self, form: dict[str, list[str]]) -> str:
-        """Carry out a submitted form, and return the URL path of the page to show next.
+        """Carry out a submitted form, and return the relative URL of the page to show next.
 
         Raises:
             DataError: the form is invalid.
@@ -64,7 +61,7 @@ class ReviewServer(LocalServer):
         [action, *_], ticked = form.get("action", [""]), set(form.get("correct", []))
         if action == "close":
             threading.Timer(_CLOSE_SECONDS, self.shutdown).start()
-            return "/closed"
+            return "closed"
         item = next((item for item in self.review.selected if [item.key] == form.get("prompt")), None)
         if item is None or action not in ("save", "none", "skip"):
             raise DataError("The form does not belong to this review. Go back and reload the page.")
@@ -76,21 +73,18 @@ class ReviewServer(LocalServer):
             indices = [index for index in indices if not judgements.find(item, index)]
         marks = (Mark(item, i, None if action == "skip" else action == "save" and str(i) in ticked) for i in indices)
         judgements.add(marks)
-        return "/"
-
-    def _form(self, content: str) -> str:
-        return f'<form method="post" action="/"><input type="hidden" name="token" value="{self.token}">{content}</form>'
+        return "./"
 
     def _prompt_page(self, index: int) -> str:
         review = self.review
         item, total = review.selected[index], len(review.selected)
         done, (start, end), text = total - len(review.pending), self._shared_ends, readable_prompt(item.prompt.text)
         parts = [_visible(part) for part in (text[:start], text[start : len(text) - end], text[len(text) - end :])]
-        links = f'<a href="/prompt/{index}" data-key="arrowleft"><kbd>&larr;</kbd> Previous</a>' if index else ""
+        links = f'<a href="prompt-{index}" data-key="arrowleft"><kbd>&larr;</kbd> Previous</a>' if index else ""
         if review.judgements.has_all(item):
-            following = f"/prompt/{index + 2}" if index + 1 < total else "/"
+            following = f"prompt-{index + 2}" if index + 1 < total else "./"
             links += f'<a href="{following}" data-key="arrowright">Next <kbd>&rarr;</kbd></a>'
-        form = self._form(
+        form = _form(
             f'<input type="hidden" name="prompt" value="{item.key}">'
             f"<fieldset><legend>Tick every correct answer</legend>{self._choices(item)}</fieldset>"
             '<div class="actions"><button name="action" value="save" data-key="enter">Save <kbd>Enter</kbd></button>'
@@ -122,8 +116,8 @@ class ReviewServer(LocalServer):
         result = self.review.compare()
         rows = [map(escape, row) for row in result.table_rows()]
         notes = "".join(f"<li>{escape(note)}</li>" for note in (*self.review.notes, *result.notes()))
-        back = f'<a href="/prompt/{result.num_selected}" data-key="arrowleft"><kbd>&larr;</kbd> Change a judgement</a>'
-        actions = self._form(
+        back = f'<a href="prompt-{result.num_selected}" data-key="arrowleft"><kbd>&larr;</kbd> Change a judgement</a>'
+        actions = _form(
             '<div class="actions"><button name="action" value="close">Close the review</button>'
             f"<nav>{back if result.num_selected else ''}</nav></div>"
         )
@@ -141,6 +135,10 @@ class ReviewServer(LocalServer):
             f"{'<p>The review is closed. The result is also in your terminal.</p>' if is_closed else actions}"
         )
         return document(f"Review: {title}", body)
+
+
+def _form(content: str) -> str:
+    return f'<form method="post" action="./">{content}</form>'
 
 
 def _visible(text: str) -> str:
@@ -169,11 +167,6 @@ class _Handler(LocalHandler):
         length = self.headers.get("Content-Length", "")
         size = int(length) if length.isdecimal() and len(length) < 10 else 0
         form = parse_qs(self.rfile.read(min(size, _MAX_FORM_BYTES)).decode("ascii", "replace"))
-        has_token = secrets.compare_digest(form.get("token", [""])[0].encode(), self.server.token.encode())
-        if not (self.is_local and has_token):
-            text = '<p>This form is not from the running review, so nothing was saved. <a href="/">Continue</a></p>'
-            self.send(403, document("Refused", text))
-            return
         try:
             code, text = self.locked(lambda: self.server.submit(form))
         except StorageError as error:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import urllib.request
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -29,7 +30,7 @@ def test_inspect_serves_until_ctrl_c_and_reports_a_port_in_use(tmp_path: Path) -
             assert url.startswith("http://127.0.0.1:")
             with urllib.request.urlopen(url, timeout=30) as page:
                 assert "1 of 1 groups" in page.read().decode()
-            taken = url.rstrip("/").rsplit(":", 1)[1]
+            taken = str(urlsplit(url).port)
             second = subprocess.run(
                 [*COMMAND, str(run), "--no-browser", "--port", taken], capture_output=True, text=True, timeout=60
             )

@@ -38,7 +38,7 @@ def server(tmp_path: Path) -> Iterator[InspectServer]:
 
 def ask(server: InspectServer, path: str, method: str = "GET", host: str | None = None) -> tuple[int, str]:
     connection = http.client.HTTPConnection("127.0.0.1", server.server_address[1], timeout=30)
-    connection.request(method, path, headers={"Host": host} if host else {})
+    connection.request(method, f"/{server.token}{path}", headers={"Host": host} if host else {})
     answer = connection.getresponse()
     text = answer.read().decode()
     connection.close()
@@ -111,7 +111,7 @@ def test_step_comparison_lists_changed_labels_first(server: InspectServer) -> No
     changed, kept = text.split("<tbody>")[2].split("</tr>")[:2]
     assert "<code>7</code> &rarr; <code>3</code>" in changed and "right</b> &rarr; <b" in changed
     assert "<code>1</code></td>" in kept and "75.0% &rarr; 100.0%" in kept
-    assert "/pair?a=0%3Atrain%3A0%3A0&amp;b=0%3Atrain%3A1%3A0" in changed
+    assert "pair?a=0%3Atrain%3A0%3A0&amp;b=0%3Atrain%3A1%3A0" in changed
     assert "<td>50.0%</td>" in text and "<td>0.0%</td>" in text, "majority accuracy before and after"
 
 
@@ -145,7 +145,7 @@ def served(path: Path, answers: dict[int, list[str | None]], target: str, role: 
 
 def test_start_page_shows_evaluations_if_the_run_has_no_training_groups(tmp_path: Path) -> None:
     page = served(tmp_path / "run", {0: ["7", "7", "3", None]}, "/", Role.EVAL)
-    assert "1 of 1 groups" in page and "/compare?role=eval" in page
+    assert "1 of 1 groups" in page and "compare?role=eval" in page
 
 
 def test_identical_completions_are_shown_once_with_a_count(tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ def test_malicious_formula_cannot_inject_html(latex: str) -> None:
 def test_pagination_links_keep_the_filters(server: InspectServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.analysis.inspect.pages.PAGE_SIZE", 1)
     _, text = ask(server, "/?verdict=wrong&page=2")
-    assert 'href="/?verdict=wrong">previous' in text and 'href="/?verdict=wrong&amp;page=3">next' in text
+    assert 'href="./?verdict=wrong">previous' in text and 'href="./?verdict=wrong&amp;page=3">next' in text
 
 
 def test_pages_and_forms_count_training_steps_from_one(server: InspectServer) -> None:

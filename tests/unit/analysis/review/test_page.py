@@ -17,7 +17,9 @@ from tests.support.review_builder import RIGHT, changes, greedy_run, serving
 
 def request(server: ReviewServer, path: str, form: dict | None = None, host: str = "localhost") -> tuple[int, str]:
     connection = HTTPConnection(*server.server_address, timeout=30)
-    connection.request("GET" if form is None else "POST", path, urlencode(form or {}), {"Host": host})
+    connection.request(
+        "GET" if form is None else "POST", f"/{server.token}{path}", urlencode(form or {}), {"Host": host}
+    )
     response = connection.getresponse()
     return response.status, response.read().decode()
 
@@ -25,12 +27,11 @@ def request(server: ReviewServer, path: str, form: dict | None = None, host: str
 def test_foreign_and_invalid_forms_store_nothing(tmp_path: Path) -> None:
     opened = quorum.review(greedy_run(tmp_path, changes(gained=2)))
     with serving(opened) as server:
-        form = {"token": server.token, "prompt": opened.selected[0].key, "action": "save", "correct": 0}
-        assert request(server, "/", form | {"token": "é"})[0] == request(server, "/", {"action": "close"})[0] == 403
+        form = {"prompt": opened.selected[0].key, "action": "save", "correct": 0}
         assert request(server, "/", form, host="other.test")[0] == request(server, "/", host="other.test")[0] == 403
         for wrong in ({"correct": ""}, {"correct": 2}, {"prompt": "other"}, {"action": "other"}):
             assert request(server, "/", form | wrong)[0] == 400
-        assert request(server, "/prompt/3")[0] == 404 and not (opened.path / "review").exists()
+        assert request(server, "/prompt-3")[0] == 404 and not (opened.path / "review").exists()
         assert request(server, "/", form)[0] == 303 and "Prompt 2 of 2" in request(server, "/")[1]
 
 
@@ -57,7 +58,7 @@ def test_page_is_the_same_whichever_model_gave_which_answer(tmp_path: Path) -> N
     pages = []
     for name in ("gained", "lost"):
         with serving(quorum.review(greedy_run(tmp_path / name, changes(**{name: 3})))) as server:
-            pages.append([request(server, f"/prompt/{n}")[1].replace(server.token, "") for n in (1, 2, 3)])
+            pages.append([request(server, f"/prompt-{n}")[1] for n in (1, 2, 3)])
     assert pages[0] == pages[1] and "Tick every correct answer" in pages[0][0]
 
 
