@@ -14,9 +14,19 @@ from quorum.errors import ConfigError
 from quorum.registry import Registry
 
 from .aliases import canonical_name
-from .load import find_file, load_config, preset_names, read_tree
+from .load import find_file, load_config, preset_names, read_tree, refuse_secret_overrides
 from .schema import DataSource, RunConfig
-from .sections import EvalTemperature, NonNegativeInt, Plugin, PositiveFloat, PositiveInt, Section, StepInterval
+from .secrets import refuse_secrets
+from .sections import (
+    EvalTemperature,
+    NonNegativeInt,
+    Plugin,
+    PositiveFloat,
+    PositiveInt,
+    Section,
+    StepInterval,
+    flattened,
+)
 from .validation import check_plugin, describe
 
 EXPERIMENT_DIR = Path(__file__).parent / "experiments"
@@ -279,6 +289,9 @@ def load_experiment(
     tree, malformed = read_tree(path)
     if malformed:
         raise ConfigError(malformed)
+    in_file = [value for name, value in flattened(tree) if "overrides" in name.split(".") and isinstance(value, str)]
+    refuse_secret_overrides([*in_file, *overrides])
+    refuse_secrets(tree)
     try:
         found = ExperimentConfig.model_validate(tree)
         base = {"preset": found.base.preset, "overrides": [*found.base.overrides, *overrides]}

@@ -27,6 +27,7 @@ from .aliases import canonical_name, canonicalize_names
 from .auto_holdout import with_auto_holdout
 from .places import Places
 from .schema import Plugin, RunConfig, is_commit
+from .secrets import hide_secrets, refuse_secrets
 from .sections import flattened, merged
 from .validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
 
@@ -185,11 +186,16 @@ def load_config(
         The immutable configuration.
 
     Raises:
-        ConfigError: The file is unreadable or malformed, a setting is unknown or invalid, settings conflict, or a
-            stored run needs approval (see `configs.trust`). The error lists all problems found. Plug-in names and
-            options are checked only after the other settings are valid.
+        ConfigError: The file is unreadable or malformed, a setting is unknown or invalid, settings conflict, a
+            value is a secret, or a stored run needs approval (see `configs.trust`). The error lists all problems
+            found. Plug-in names and options are checked only after the other settings are valid.
     """
     tree, problems = _read_source(source) if source is not None else ({"run": {}, "model": {}, "data": {}}, [])
+    home = stored[0] if stored else trust.run_of_config(source)
+    held = stored_values(home)
+    refuse_secret_overrides(overrides, held)  # This comes first, because other errors repeat the values.
+    if not isinstance(source, RunConfig):  # A loaded configuration may be that of a stored run.
+        refuse_secrets(tree, stored=held)
     base = deepcopy(tree)
     if trust.run_of_config(source) and not problems:
         _drop_commit_of_other_model(tree, overrides)
@@ -200,7 +206,7 @@ def load_config(
     problems.extend(found)
     if config is not None:
         config = with_auto_holdout(config)
-        if home := stored[0] if stored else trust.run_of_config(source):
+        if home:
             config = read_places(home).with_moved_paths(home, config, overrides)
         if stored:
             trust.ask_about_stored(stored[0], config, _with_placeholders(base, overrides), overrides)
@@ -220,6 +226,11 @@ def _drop_commit_of_other_model(tree: dict[str, Any], overrides: Sequence[str]) 
     is_other = isinstance(path, str) and path != model.get("path") and not os.path.isdir(path)
     if is_other and is_commit(model.get("revision")):
         del model["revision"]
+
+
+def stored_values(home: Path | None) -> list[Any]:
+    """Return the values of all settings that the run in the directory `home` has stored. None stands for a new run."""
+    return [] if home is None else [value for _, value in flattened(read_tree(home / "config.yaml")[0])]
 
 
 def read_places(home: Path) -> Places:
@@ -299,6 +310,11 @@ def source_like(source: str | Path, path: str, *, is_evaluated: bool = False) ->
 def dump_config(config: RunConfig) -> str:
     """Serialize the full configuration as YAML that `load_config` reads back to an equal object."""
     return write_yaml(config.model_dump(mode="json"))
+
+
+def show_config(config: RunConfig) -> str:
+    """Serialize the full configuration as YAML for display, without the secrets that an earlier release stored."""
+    return write_yaml(hide_secrets(config.model_dump(mode="json")))
 
 
 def plugin_fields(config: BaseModel, prefix: str = "") -> Iterator[tuple[str, Plugin]]:
@@ -531,6 +547,7 @@ def check_overrides(overrides: Sequence[str]) -> None:
     - whether settings conflict with each other;
     - whether a resumed run may change the setting.
     """
+    refuse_secret_overrides(overrides)
     problems: list[str] = []
     for override in overrides:
         keys = tuple(canonical_name(override.partition("=")[0].strip()).split("."))
@@ -546,6 +563,34 @@ def check_overrides(overrides: Sequence[str]) -> None:
             problems += describe(error, only=partial(_concerns_setting, keys))
     if problems:
         raise ConfigError(problems)
+
+
+def refuse_secret_overrides(overrides: Sequence[str], stored: Sequence[Any] = ()) -> None:
+    """Raise ConfigError if an override holds a secret, even one that a later override replaces. A run stores both."""
+    for override in overrides:
+        refuse_secrets(override_values([override]), stored=stored)
+
+
+def override_values(overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the unvalidated value of each override by its dotted name. A malformed value is returned as text."""
+    values = {}
+    for override in overrides:
+        name, equals, text = override.partition("=")
+        if not equals or not re.fullmatch(r"[\w.+ -]+", name):
+            name, text = "An argument", override
+        try:
+            values[name.strip()] = _override_value(name, text)
+        except YamlError:
+            values[name.strip()] = text
+    return values
+
+
+def _override_value(name: str, text: str) -> Any:
+    # A "#" starts a comment in a YAML file, but on the command line it is part of the value.
+    has_hash = _COMMENT.search(text) and text[0] not in "\"'[{"
+    # YAML would read a template such as {question} as a mapping.
+    is_template = name.strip().rpartition(".")[2] == "prompt_template" and "{" in text and text[0] not in "\"'"
+    return text if has_hash or is_template or not text else read_yaml(text)
 
 
 def _concerns_setting(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
@@ -584,12 +629,7 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
     if not equals or not all(keys):
         return [f"override {override!r}: expected section.field=value"]
     try:
-        # A "#" starts a comment in a YAML file, but on the command line it is part of the value.
-        has_hash = _COMMENT.search(text) and text[0] not in "\"'[{"
-        # YAML would read a template such as {question} as a mapping.
-        is_template = keys[-1] == "prompt_template" and "{" in text and text[0] not in "\"'"
-        value = text if has_hash or is_template or not text else read_yaml(text)
-        _put(tree, keys, 0, value)
+        _put(tree, keys, 0, _override_value(keys[-1], text))
     except YamlError as error:
         return [f"override {override!r}: {problem}; quote the value" for problem in error.problems]
     except LookupError as error:

@@ -16,17 +16,20 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from quorum.configs.secrets import refuse_secrets
 from quorum.errors import ConfigError, DataError, ResourceError, first_line
 from quorum.utils.deadline import run_within
+from quorum.utils.terminal import print_status
 
 from ..records.run_dir import COMMIT, commit, resolve_run
 from .runtime_env import merge_runtime_envs
 from .supervisor import resume_overrides
-from .upload_checks import HOW_TO_EXCLUDE, NOT_UPLOADED, check_upload
+from .upload import select_upload
+from .upload_checks import HOW_TO_EXCLUDE, check_upload
 
 T = TypeVar("T")
 CALL_SECONDS, SUBMIT_SECONDS = 30.0, 600.0
@@ -45,6 +48,8 @@ RUNTIME_ENV = "quorum_runtime_env"
 """The key in a Ray job's metadata that holds the user's runtime environment as JSON, for `quorum resume` to reuse."""
 UPLOADED_FROM = "quorum_uploaded_from"
 """The key in a Ray job's metadata that holds `Job.uploaded_from` as JSON."""
+NAMED_PATHS = "quorum_named_paths"
+"""The key in a Ray job's metadata that holds `Submission.named_paths` as JSON."""
 ENDED = ("succeeded", "failed", "stopped")
 SUPERVISOR = ("python", "-m", "quorum.orchestration.jobs.supervisor")
 _LOST = ("JOB_SUPERVISOR_ACTOR_DIED", "JOB_SUPERVISOR_ACTOR_UNKNOWN_FAILURE")
@@ -92,6 +97,8 @@ class Submission:
     """
     runtime_env: Mapping[str, Any] = field(default_factory=dict)
     """The Ray runtime environment that the user gave. Its environment variables take precedence over Quorum's."""
+    named_paths: tuple[str, ...] = ()
+    """The paths in `working_dir` that the settings name. They are uploaded even if they are hidden."""
 
     @property
     def changes(self) -> tuple[str, ...]:
@@ -141,6 +148,8 @@ class Job:
     """The Ray runtime environment that the user gave for this submission."""
     uploaded_from: str | None = None
     """The absolute path that the uploaded directory has on the submitting machine, if it is known."""
+    named_paths: tuple[str, ...] = ()
+    """See `Submission.named_paths`."""
 
     @property
     def working_dir(self) -> str | None:
@@ -195,6 +204,7 @@ class Jobs:
             ResourceError: Ray is not installed, the server is unreachable, or Ray's token is missing or wrong.
         """
         self.address = _resolve_address(address)
+        self._printed_notes: set[str] = set()
         require_ray()
         with _hide_address_variables(address is not None):
             self._client = self._request(lambda: _client(self.address))
@@ -211,6 +221,7 @@ class Jobs:
         metadata[RUNTIME_ENV] = json.dumps(dict(wanted.runtime_env))
         if wanted.working_dir is not None:
             metadata[UPLOADED_FROM] = json.dumps(str(Path(wanted.working_dir).resolve()))
+            metadata[NAMED_PATHS] = json.dumps(wanted.named_paths)
         return self._send(
             f"quorum-{wanted.name}-{number}",  # IDs are unique, so only one of two simultaneous clients succeeds.
             wanted.entrypoint,
@@ -218,6 +229,7 @@ class Jobs:
             working_dir=wanted.working_dir,
             runtime_env=merge_runtime_envs({"env_vars": wanted.env} if wanted.env else {}, wanted.runtime_env),
             cpus=wanted.driver_cpus,
+            named_paths=wanted.named_paths,
         )
 
     def require_ended(self, job: Job) -> None:
@@ -240,11 +252,16 @@ class Jobs:
         return replace(sent, name=job.name, run=job.run)
 
     def submit_command(
-        self, words: Sequence[str], label: str, working_dir: Path | None, runtime_env: Mapping[str, Any]
+        self,
+        words: Sequence[str],
+        label: str,
+        working_dir: Path | None,
+        runtime_env: Mapping[str, Any],
+        named_paths: Sequence[str] = (),
     ) -> Job:
         """Start a `quorum` command with the arguments `words` as a Ray job whose ID contains `label`.
 
-        The job is not retried, and `quorum status` does not list it.
+        The job is not retried, and `quorum status` does not list it. See `Submission` for `named_paths`.
         """
         refuse_secrets({"command line": list(words)})
         return self._send(
@@ -254,6 +271,7 @@ class Jobs:
             working_dir=None if working_dir is None else str(working_dir),
             runtime_env=merge_runtime_envs({"env_vars": job_variables({}, working_dir)}, runtime_env),
             cpus=0,
+            named_paths=named_paths,
         )
 
     def _send(
@@ -265,25 +283,47 @@ class Jobs:
         working_dir: str | None,
         runtime_env: Mapping[str, Any],
         cpus: float,
+        named_paths: Sequence[str] = (),
     ) -> Job:
         environment = {name: value for name, value in runtime_env.items() if name != "working_dir"}
-        if working_dir is not None:
-            environment["working_dir"] = working_dir
-            if "://" not in working_dir:
-                excludes = runtime_env.get("excludes", [])
-                environment["excludes"] = [*NOT_UPLOADED, *excludes]
-                run_within(SUBMIT_SECONDS, lambda: check_upload(Path(working_dir), excludes), f"reading {working_dir}")
-        self._request(
-            lambda: self._client.submit_job(
-                entrypoint=entrypoint,
-                submission_id=new_id,
-                runtime_env=environment,
-                metadata=metadata,
-                entrypoint_num_cpus=cpus or None,
-            ),
-            SUBMIT_SECONDS,
-        )
+        excludes = runtime_env.get("excludes", [])
+        with TemporaryDirectory(prefix="quorum-upload-") as scratch:
+            if working_dir is not None:
+                environment["working_dir"] = self._stage(working_dir, Path(scratch, "work"), excludes, named_paths)
+            if modules := environment.get("py_modules"):
+                environment["py_modules"] = [
+                    self._stage(module, Path(scratch, str(index)), excludes) for index, module in enumerate(modules)
+                ]
+            self._request(
+                lambda: self._client.submit_job(
+                    entrypoint=entrypoint,
+                    submission_id=new_id,
+                    runtime_env=environment,
+                    metadata=metadata,
+                    entrypoint_num_cpus=cpus or None,
+                ),
+                SUBMIT_SECONDS,
+            )
         return self.job(new_id)
+
+    def _stage(self, source: str, scratch: Path, excludes: Sequence[str], named_paths: Sequence[str] = ()) -> str:
+        """Return a folder in `scratch` with the files of the directory `source` that may be uploaded.
+
+        A URI or a single file is returned unchanged.
+        """
+        if not os.path.isdir(source):
+            return source
+        upload = run_within(
+            SUBMIT_SECONDS, lambda: select_upload(Path(source), excludes, named_paths), f"reading {source}"
+        )
+        check_upload(upload)
+        for note in upload.notes():
+            if note not in self._printed_notes:  # An experiment uploads the same directory for each run.
+                self._printed_notes.add(note)
+                print_status(note)
+        staged = scratch / upload.top.name  # A package is imported by the name of its folder.
+        upload.link_into(staged)
+        return str(staged)
 
     def all(self) -> list[Job]:
         """Return the Ray jobs of all submitted Quorum runs, oldest first. Other jobs on the cluster are omitted."""
@@ -447,6 +487,7 @@ def _parse_job(details: Any) -> Job:
         changes=tuple(json.loads(metadata.get(CHANGES, "[]"))),
         runtime_env=json.loads(metadata.get(RUNTIME_ENV, "{}")),
         uploaded_from=json.loads(metadata.get(UPLOADED_FROM, "null")),
+        named_paths=tuple(json.loads(metadata.get(NAMED_PATHS, "[]"))),
     )
 
 

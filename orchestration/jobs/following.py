@@ -85,13 +85,14 @@ def run_command_as_job(
     label: str,
     working_dir: Path | None,
     runtime_env: Mapping[str, Any] | None = None,
+    named_paths: Sequence[str] = (),
 ) -> Job:
     """Run a `quorum` command with the arguments `words` as a Ray job, and return the finished job.
 
     The job's log is passed to `write` as it grows. Ctrl-C stops the job, because the job has no run name by which the
     user could stop it later.
     """
-    job = jobs.submit_command(words, label, working_dir, runtime_env or {})
+    job = jobs.submit_command(words, label, working_dir, runtime_env or {}, named_paths)
     try:
         return follow(jobs, job, write)
     except KeyboardInterrupt:

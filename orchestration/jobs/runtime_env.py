@@ -10,14 +10,10 @@ from typing import Any
 
 from quorum.configs.load import YamlError, read_yaml
 from quorum.configs.secrets import refuse_secrets
-from quorum.configs.sections import flattened
 from quorum.errors import ConfigError, nearest, one_line
 from quorum.utils.text_files import read_text
 
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-# Matches a password in a URL that is only a reference to a variable, as in user:${TOKEN}@host. Such a URL reveals no
-# secret, because pip expands the variable on the node.
-_PASSWORD_VARIABLE = re.compile(r":\$\{[A-Z0-9_]+\}@")
 
 
 def user_runtime_env(source: str | None, variables: Sequence[str] = ()) -> dict[str, Any]:
@@ -52,13 +48,8 @@ def check_runtime_env(runtime_env: Mapping[str, Any]) -> None:
 
 
 def _refuse_secrets_in(runtime_env: Mapping[str, Any]) -> None:
-    texts = {
-        name: _PASSWORD_VARIABLE.sub("@", value)
-        for name, value in flattened(runtime_env, "runtime_env")
-        if isinstance(value, str)
-    }
     for environment in (os.environ, runtime_env.get("env_vars", {})):
-        refuse_secrets(texts, environment)
+        refuse_secrets({"runtime_env": runtime_env}, environment)
 
 
 def merge_runtime_envs(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.load import apply_override, check_overrides, preset_names
+from quorum.configs.load import apply_override, check_overrides, override_values, preset_names
 from quorum.configs.schema import DeadlineSection, RunConfig
-from quorum.configs.secrets import refuse_secrets
+from quorum.configs.secrets import HIDDEN, find_secrets, refuse_secrets
 from quorum.configs.trust import EVERYTHING, TRUSTED, consents
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.utils.deadline import run_within
@@ -17,7 +17,7 @@ from quorum.utils.deadline import run_within
 from ..config_loader import load_run_config
 from .client import SUBMIT_SECONDS, Job, Submission, job_variables, require_ray
 from .runtime_env import check_runtime_env, merge_runtime_envs
-from .upload_checks import check_needed_files
+from .upload_checks import check_needed_files, named_paths, paths_among
 
 _ALLOWED = re.compile(r"[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?")
 
@@ -86,6 +86,7 @@ def submission_from_config(
         working_dir=None if working_dir is None else str(working_dir),
         env=job_variables(deadlines, working_dir) | {TRUSTED: consents() if resume else EVERYTHING},
         runtime_env=runtime_env or {},
+        named_paths=() if working_dir is None else tuple(named_paths(resolved, words[0], working_dir)),
         deadlines=deadlines,
         driver_cpus=driver_cpus,
     )
@@ -108,24 +109,30 @@ def submission_from_job(
     """
     if not job.node or job.code in (DataError.exit_code, ResourceError.exit_code):
         overrides = [*job.changes, *overrides]  # The earlier driver ended before storing its overrides.
-    refuse_secrets({"command line": list(overrides)})
     check_overrides(overrides)
     merged_env = merge_runtime_envs(job.runtime_env, runtime_env or {})
     check_runtime_env(merged_env)  # Ray reads the requirements files again, and they may have changed.
     deadlines = _deadlines_of_job(job, overrides)
+    newly_named = [] if working_dir is None else paths_among(override_values(overrides), working_dir)
     return Submission(
         name=job.name,
         run=job.run,
-        words=job.words,
+        words=tuple(map(_without_secret, job.words)),
         retries=retries,
         again=True,
         overrides=tuple(overrides),
         working_dir=None if working_dir is None else str(working_dir),
         env=job_variables(deadlines, working_dir) | {TRUSTED: EVERYTHING},  # An earlier job created this run.
         runtime_env=merged_env,
+        named_paths=tuple(sorted({*job.named_paths, *newly_named})),
         deadlines=deadlines,
         driver_cpus=driver_cpus,
     )
+
+
+def _without_secret(word: str) -> str:
+    """Hide a secret among the arguments that an earlier release submitted. The stored run does not need them."""
+    return f"{word.partition('=')[0]}={HIDDEN}" if find_secrets(override_values([word])) else word
 
 
 def directory_to_upload(job: Job) -> Path | None:

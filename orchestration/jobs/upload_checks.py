@@ -5,8 +5,6 @@ The upload must fit Ray's size limit, and it must contain every local file that 
 
 from __future__ import annotations
 
-import glob
-import logging
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,14 +16,13 @@ from quorum.configs.load import find_file, preset_names, read_tree
 from quorum.configs.reward_sections import is_file_source, source_of
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed, flattened
+from quorum.data.prepare.write import prepared_paths
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.errors import ConfigError, join_names
 
 from ..setup.checks.database_checks import database_paths
+from .upload import Upload, matching_files, select_upload
 
-NOT_UPLOADED = ("/runs/", "*.env", ".env.*", ".netrc", ".aws/", "*.pem", "*.key")
-"""Patterns that are never uploaded: run directories and files that usually hold secrets. Ray also leaves out whatever
-.gitignore and .rayignore list."""
 NUM_LARGEST = 3
 """How many of the largest files or folders to name in the error about a working directory that is too large."""
 HOW_TO_EXCLUDE = (
@@ -34,36 +31,9 @@ HOW_TO_EXCLUDE = (
 )
 # The directory of the demo data. It is installed with Quorum on every node, so a job need not upload it.
 _SHIPPED_DATA = "data/demo/"
-# Extensions of the files that a run may read from a model or data directory. Files with other extensions may be left
-# out of the upload to the cluster without causing an error.
-_READ_SUFFIXES = frozenset(
-    ".safetensors .bin .json .jsonl .parquet .arrow .csv .tsv .gz .model .tiktoken .txt .jinja .py .yaml".split()
-)
 
 
-def uploaded_files(working_dir: Path, excludes: Sequence[str] = ()) -> set[Path]:
-    """Return the files that Ray would upload, relative to `working_dir`.
-
-    Files that match a pattern in `excludes` or in `NOT_UPLOADED` are omitted.
-    """
-    from ray._private import ray_constants
-    from ray._private.runtime_env import packaging  # Ray has no public API for its exclusion rules.
-
-    top, files = working_dir.absolute(), set[Path]()
-    patterns = [*ray_constants.get_runtime_env_default_excludes(), *NOT_UPLOADED, *excludes]
-    reads_gitignore = os.environ.get(ray_constants.RAY_RUNTIME_ENV_IGNORE_GITIGNORE, "0") != "1"
-
-    def add(path: Path) -> None:
-        if path.is_file():
-            files.add(path.relative_to(top))
-
-    packaging._dir_travel(
-        top, [packaging._get_excludes(top, patterns)], add, reads_gitignore, logging.getLogger(__name__)
-    )
-    return files
-
-
-def check_upload(working_dir: Path, excludes: Sequence[str] = ()) -> None:
+def check_upload(upload: Upload) -> None:
     """Raise ConfigError if the files to upload exceed the size limit of Ray's job server.
 
     The check adds up file sizes, so the user does not have to wait for Ray to pack the directory first.
@@ -71,13 +41,13 @@ def check_upload(working_dir: Path, excludes: Sequence[str] = ()) -> None:
     from ray._private.ray_constants import DASHBOARD_CLIENT_MAX_SIZE
 
     sizes = Counter[str]()
-    for file in uploaded_files(working_dir, excludes):
-        sizes[file.parts[0]] += (working_dir / file).stat().st_size
+    for file in upload.files:
+        sizes[file.parts[0]] += (upload.top / file).stat().st_size
     if sizes.total() <= DASHBOARD_CLIENT_MAX_SIZE:
         return
     largest = ", ".join(f"{name} ({_format_mib(size)})" for name, size in sizes.most_common(NUM_LARGEST))
     raise ConfigError(
-        f"The working directory {working_dir.absolute()} has {_format_mib(sizes.total())} to upload, but Ray's job "
+        f"The working directory {upload.top} has {_format_mib(sizes.total())} to upload, but Ray's job "
         f"server accepts at most {_format_mib(DASHBOARD_CLIENT_MAX_SIZE)}. Its largest entries are {largest}. "
         f"{HOW_TO_EXCLUDE}"
     )
@@ -99,13 +69,14 @@ def check_needed_files(config: RunConfig, source: str, working_dir: Path, exclud
         working_dir: The directory to upload. It becomes the current directory of the job.
         excludes: Patterns that the user's runtime environment leaves out.
     """
-    uploaded, problems = uploaded_files(working_dir, excludes), []
+    uploaded = select_upload(working_dir, excludes, named_paths(config, source, working_dir)).files
+    problems = []
     for setting, path in [*_config_files(source, working_dir), *_input_paths(config, working_dir)]:
         if os.path.isabs(path) or os.path.normpath(path).startswith(_SHIPPED_DATA):
             continue
-        files = _matching_files(working_dir, path)
+        files = matching_files(working_dir, path)
         if os.path.normpath(path).startswith(f"..{os.sep}") or not files:
-            if files or _matching_files(Path(), path):
+            if files or matching_files(Path(), path):
                 problems.append(
                     f"{setting} needs {path}, which is outside the uploaded directory {working_dir.resolve()}. Move "
                     "it there, or give its absolute path on storage that the nodes share."
@@ -113,11 +84,27 @@ def check_needed_files(config: RunConfig, source: str, working_dir: Path, exclud
         elif missing := sorted(str(file) for file in files - uploaded):
             problems.append(
                 f"{setting} needs {join_names(missing, most=3)}, which the upload leaves out. The upload skips runs/, "
-                "files that usually hold secrets, and whatever .gitignore, .rayignore or the runtime environment's "
-                "excludes list. Move the file or remove that rule, or give an absolute path on shared storage."
+                "files that seem to hold credentials unless a setting names the file itself, and whatever .gitignore, "
+                ".rayignore or the runtime environment's excludes list. Move the file or remove that rule, or give an "
+                "absolute path on shared storage."
             )
     if problems:
         raise ConfigError(problems)
+
+
+def named_paths(config: RunConfig, source: str, working_dir: Path) -> list[str]:
+    """Return the relative paths and globs in `working_dir` that a configuration names, in any setting or option."""
+    inputs = [path for _, path in (*_config_files(source, working_dir), *_input_paths(config, working_dir))]
+    globs = [path for path in inputs if not os.path.isabs(path) and matching_files(working_dir, path)]
+    return sorted({*globs, *paths_among(config.model_dump(mode="json"), working_dir)})
+
+
+def paths_among(settings: Mapping[str, Any], working_dir: Path) -> list[str]:
+    """Return the values in the nested `settings` that are paths in `working_dir`, with a prepared set's other files."""
+    paths = [Path(value) for _, value in flattened(settings) if isinstance(value, str) and value]
+    paths += [beside for path in paths if path.suffix == ".parquet" for beside in prepared_paths(path)]
+    inside = [path for path in paths if not path.is_absolute() and path.parts and ".." not in path.parts]
+    return sorted({str(path) for path in inside if os.path.exists(working_dir / path)})
 
 
 def _config_files(source: str, working_dir: Path) -> Iterator[tuple[str, str]]:
@@ -160,7 +147,7 @@ def _local_prompt_columns(config: RunConfig, working_dir: Path) -> Iterator[Mapp
     Prompts whose data file is not on this machine are skipped.
     """
     sources = (*config.data.train, *config.evaluation.data)
-    for source in (one for one in sources if _matching_files(working_dir, one.path)):
+    for source in (one for one in sources if matching_files(working_dir, one.path)):
         local = changed(source, {"path": str(working_dir / source.path)})
         alone = changed(config, {"data.train": (local,), "evaluation.data": ()})
         yield from columns_by_prompt(alone).values()
@@ -171,16 +158,3 @@ def _is_keyword(setting: str, value: str) -> bool:
     if setting.endswith(".function") or setting.startswith("rollout.tools."):
         return True  # The file of a function is checked together with the modules.
     return setting == "learner.kl.reference" and value in ("base", "average")
-
-
-def _matching_files(folder: Path, pattern: str) -> set[Path]:
-    """Return the files that a file name, directory name or glob refers to, relative to `folder`."""
-    names = [pattern] if os.path.exists(folder / pattern) else glob.glob(pattern, root_dir=folder, recursive=True)
-    files = set()
-    for name in names:
-        if (folder / name).is_dir():
-            inside = glob.glob("**", root_dir=folder / name, recursive=True)  # Skips hidden files and folders.
-            files |= {Path(name, file) for file in inside if Path(file).suffix in _READ_SUFFIXES}
-        else:
-            files.add(Path(name))
-    return {Path(os.path.normpath(file)) for file in files if (folder / file).is_file()}

@@ -7,7 +7,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from quorum.configs.choices import Choice, with_choices
+from quorum.configs.load import stored_values
 from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import refuse_secrets
 from quorum.utils.machine import gc_reduced
 
 from ..records.input_record import BASE_MODEL, InputRecord
@@ -51,6 +53,7 @@ def check_run(
     with_pilot = with_pilot or purpose == "train"
     with gc_reduced():  # The checks import PyTorch and transformers.
         run = resolve(source, overrides, resume=resume, with_learner=purpose != "evaluate", with_pilot=with_pilot)
+        refuse_secrets(run.config.model_dump(mode="json"), stored=stored_values(run.resumed))
         checked = preflight(run, purpose)
     models, notes = model_versions(run.config, run.resumed) if purpose in ("train", "evaluate") else ({}, [])
     if models and (commit := commit_choices(run.config, models[BASE_MODEL])):

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from pathlib import Path
 
-from pydantic_core import to_json
+from pydantic_core import to_json, to_jsonable_python
 
 from quorum.configs.choices import Choice, with_choices
 from quorum.configs.identity import bit_differences, identity_differences
@@ -15,6 +15,7 @@ from quorum.configs.load import read_places, read_tree
 from quorum.configs.places import moved_paths
 from quorum.configs.saved_functions import without_copy_folders
 from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed, given_settings
 from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
@@ -180,7 +181,8 @@ def _describe_changes(path: Path, old: RunConfig, new: RunConfig) -> Iterator[st
     for change in setting_changes(old, new):
         before, after = to_json(change.old).decode(), to_json(change.new).decode()
         if change.name != "run.dir" and without_copy_folders(before) != without_copy_folders(after):
-            yield f"This resume changes {change.name} from {before} to {after}."
+            has_secret = find_secrets({change.name: to_jsonable_python([change.old, change.new])})
+            yield f"This resume changes {change.name}{'' if has_secret else f' from {before} to {after}'}."
 
 
 def _refuse_to_train_nothing(path: Path, step: int, num_steps: int) -> list[str]:

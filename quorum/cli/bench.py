@@ -332,18 +332,19 @@ def _tune_run(name: str, options: Mapping[str, Any], seed: int, keep: Path | Non
 
 def _run_as_job(options: Mapping[str, Any], flags: list[str], keep: Path | None, job: JobOptions) -> str:
     """Run the benchmark as a Ray job, print its log as it grows, and return the log. Exit if the job fails."""
-    from quorum.configs.secrets import refuse_secrets
     from quorum.orchestration.config_loader import load_run_config
     from quorum.orchestration.jobs.client import Jobs
     from quorum.orchestration.jobs.following import run_command_as_job
     from quorum.orchestration.jobs.submissions import arguments_on_cluster
+    from quorum.orchestration.jobs.upload_checks import named_paths
 
     config, overrides = options["config"], options["overrides"]
     working_dir, runtime_env = parse_job_options(job.working_dir or ".", job.runtime_env, job.env)
-    refuse_secrets({"command line": overrides})
     if keep is not None and not keep.is_absolute():
         raise ConfigError(f"With --address, --keep names a folder on the cluster. Give an absolute path, not {keep}.")
-    arguments = arguments_on_cluster(load_run_config(config, overrides), config, overrides, working_dir, runtime_env)
+    loaded = load_run_config(config, overrides)
+    arguments = arguments_on_cluster(loaded, config, overrides, working_dir, runtime_env)
+    named = [] if working_dir is None else named_paths(loaded, arguments[0], working_dir)
     words = ["bench", RUN, *arguments, "--chart", NO_CHART]
     words += ["--steps", str(options["steps"]), "--warm-up", str(options["warm_up"]), *flags]
     words += [] if keep is None else ["--keep", str(keep)]
@@ -354,7 +355,13 @@ def _run_as_job(options: Mapping[str, Any], flags: list[str], keep: Path | None,
         show(text)
 
     ended = run_command_as_job(
-        Jobs(job.address), words, write, label="bench", working_dir=working_dir, runtime_env=runtime_env
+        Jobs(job.address),
+        words,
+        write,
+        label="bench",
+        working_dir=working_dir,
+        runtime_env=runtime_env,
+        named_paths=named,
     )
     if ended.exit_code:
         print_status(f"the benchmark's job {ended.id} {ended.end} with exit code {ended.exit_code}")

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 
 from quorum.configs.choices import describe_choices
-from quorum.configs.load import dump_config
+from quorum.configs.load import show_config
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
 from quorum.orchestration.monitoring.audit.answer_count import few_answers_notes
@@ -32,7 +32,7 @@ def print_dry_run(config: str | None, overrides: list[str], resume: str | None, 
     if sys.stdout.isatty():
         print_escaped("# To see all settings, redirect this output, as in `--dry-run > settings.yaml`.")
     else:
-        print_escaped(dump_config(resolved if path is None else as_stored(path, resolved)))
+        print_escaped(show_config(resolved if path is None else as_stored(path, resolved)))
     automatic = [f"automatic        {line}" for line in describe_choices([*earlier, *run.choices])]
     if path is None and (advice := updates_advice(Draft(resolved, run.machine), len(checked.train.prompts))):
         automatic.append(f"faster           {advice}")

@@ -130,6 +130,7 @@ def _vote(
 ) -> None:
     from quorum.configs.load import import_plugins
     from quorum.configs.schema import Plugin
+    from quorum.configs.secrets import refuse_secrets
     from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
     from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
     from quorum.orchestration.monitoring.audit.grader import Grader
@@ -137,6 +138,7 @@ def _vote(
 
     from ..offline.revote import Votes, find_rollouts, needs_tokens, parse_rules
 
+    refuse_secrets({"--rule": list(rules)})  # Each rule is printed, and stored by --out.
     began = time.perf_counter()
     stored = find_rollouts(paths)
     _check_out_is_not_an_input(out, [*paths, *stored.paths, *([answers] if answers else [])])

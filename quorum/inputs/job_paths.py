@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from quorum.orchestration.jobs.upload_checks import uploaded_files
+from quorum.orchestration.jobs.upload import select_upload
 
 from ..errors import ConfigError
 from ..utils.terminal import print_status
@@ -25,7 +25,7 @@ def path_in_job(upload: Path | None, runtime_env: Mapping[str, Any], given: str)
     path = Path(os.path.expanduser(given))
     inside = None if upload is None else _relative_to(path, upload)
     if path.is_absolute():
-        if upload and inside and inside in uploaded_files(upload, runtime_env.get("excludes", [])):
+        if upload and inside and inside in select_upload(upload, runtime_env.get("excludes", []), [str(inside)]).files:
             return str(inside)
         print_status(f"The job reads {path} on the cluster, so that path must be on storage that the nodes share.")
         return str(path)

@@ -17,6 +17,7 @@ from typing import Any
 from quorum.configs.choices import describe_choices
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.ground_truth.references import load_references
@@ -91,7 +92,7 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         StageError: generation or voting failed.
     """
     with StopSignals() as signals, temporary_offline_mode(), ExitStack() as cleanup:
-        given = config
+        given = _without_training_secrets(config)
         run = check_run(given, purpose="evaluate")
         config, checked = run.config, run.checked
         run_dir = RunDir.create(config)
@@ -111,6 +112,14 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         yield ModelSession(
             run_dir.path, checked.evaluation.prompts, rollout, log, display, config if config.run.auto else given
         )
+
+
+def _without_training_secrets(config: RunConfig) -> RunConfig:
+    """Drop the settings that only training uses if they hold a secret, as those of an earlier release's run can."""
+    unused = {"voting.rewards": (), "voting.verifier": None, "report.sinks": ()}
+    with_secret = tuple(find_secrets(config.model_dump(mode="json")))
+    dropped = {name: empty for name, empty in unused.items() if any(one.startswith(name) for one in with_secret)}
+    return changed(config, dropped) if dropped else config
 
 
 # ---- The evaluation

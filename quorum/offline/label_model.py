@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import refuse_secrets
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
 from quorum.orchestration.setup.sampling import train_sampling
 from quorum.voting.balance import is_balanced
@@ -80,6 +81,7 @@ def label(
     # Labeling always uses the model's own vote over all completions, whatever the preset uses for training.
     here = ["voting.labels=vote", "voting.train={}", "rollout.stop_decided=false", "rollout.adaptive=null"]
     config = config_for(model, data, out, preset, [*words, *overrides, *here])
+    refuse_secrets(config.model_dump(mode="json", include={"voting": {"verifier"}}))  # A session would drop it.
     if needs_scores(config):
         raise ConfigError(
             f"voting.rule={config.voting.rule.name} needs scores from a learner (the policy's confidence in each "

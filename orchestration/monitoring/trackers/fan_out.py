@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import hide_secrets
 from quorum.errors import StorageError, first_line
 from quorum.registry import Registry
 from quorum.utils.storage import write_atomic
@@ -272,7 +273,9 @@ class MetricsWriter:
             own = SinkRun(self._run_dir / "tensorboard", run_id)  # The events go to RUN_DIR/tensorboard.
             sink = TensorBoardSink(own, TensorBoardOptions(log_dir=str(self._run_dir)))
             self._sink_threads.append(SinkThread("tensorboard", sink, self._path, Place({}, size)))
-        run = SinkRun(self._run_dir, run_id, config.model_dump(mode="json") if config.report.sinks else {})
+        run = SinkRun(
+            self._run_dir, run_id, hide_secrets(config.model_dump(mode="json")) if config.report.sinks else {}
+        )
         seen = Counter[str]()
         for plugin in active_sinks(config):
             seen[plugin.name] += 1

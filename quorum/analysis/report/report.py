@@ -11,7 +11,7 @@ from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from quorum.configs.load import dump_config
+from quorum.configs.load import show_config
 from quorum.configs.schema import Plugin
 from quorum.data.prompts.preview import describe_requested_format, format_stop_conditions, format_tokens
 from quorum.data.sources.identity import extractors_by_prompt
@@ -126,7 +126,7 @@ def write_remote_report(url: str, between: Between = None) -> tuple[str, Path]:
 def render(view: RunView, between: Between = None) -> str:
     """Return the complete report as an HTML document."""
     sources = ", ".join(source.path for source in view.config.data.train)
-    config = f"<pre>{escape(dump_config(view.config))}</pre>"
+    config = f"<pre>{escape(show_config(view.config))}</pre>"
     changed, found = _changed_sections(view, between), verdict(view, between)
     body = [
         f"<h1>{escape(view.path.name)}</h1>",

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
+from zipfile import ZipFile
 
 
 class FakeRay:
@@ -11,6 +15,8 @@ class FakeRay:
 
     def __init__(self) -> None:
         self.sent: list[dict[str, Any]] = []
+        self.packed: list[set[str]] = []
+        """The files of each submission's working directory and Python packages, as Ray's own code packs them."""
         self.jobs: dict[str, SimpleNamespace] = {}
         self.ends: list[tuple[str, str | None, int | None]] = []
         """The status, error type and exit code for each of the next submissions."""
@@ -28,6 +34,7 @@ class FakeRay:
         if sent["submission_id"] in self.jobs:
             raise RuntimeError("Request failed: Job with submission_id already exists.")
         self.sent.append(sent)
+        self.packed.append(pack(sent["runtime_env"]))
         status, error, code = self.ends.pop(0) if self.ends else ("RUNNING", None, None)
         self.jobs[sent["submission_id"]] = details(
             submission_id=sent["submission_id"],
@@ -55,6 +62,24 @@ class FakeRay:
 
     def end(self, job_id: str, status: str) -> None:
         self.jobs[job_id].status = SimpleNamespace(value=status)
+
+
+def pack(runtime_env: dict[str, Any]) -> set[str]:
+    """Return the files that Ray would upload, and replace the local folders with URIs as Ray does."""
+    from ray._private.runtime_env.packaging import create_package
+
+    names: set[str] = set()
+    modules = runtime_env.get("py_modules", [])
+    for folder in filter(os.path.isdir, [runtime_env.get("working_dir", ""), *modules]):
+        with TemporaryDirectory() as scratch:
+            package = Path(scratch, "package.zip")
+            options = {"include_parent_dir": folder in modules, "excludes": runtime_env.get("excludes")}
+            create_package(folder, package, include_gitignore=True, **options)
+            with ZipFile(package) as archive:
+                names.update(name for name in archive.namelist() if not name.endswith("/"))
+    if "working_dir" in runtime_env:
+        runtime_env["working_dir"] = "gcs://package.zip"
+    return names
 
 
 def details(**known: Any) -> SimpleNamespace:

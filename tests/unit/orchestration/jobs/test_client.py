@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import zipfile
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -16,6 +15,7 @@ from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.orchestration.jobs import client, following, submissions
 from quorum.orchestration.jobs.client import Jobs, Submission
 from quorum.orchestration.jobs.submissions import check_name, name_of_dir
+from quorum.orchestration.jobs.upload import select_upload
 from quorum.orchestration.jobs.upload_checks import check_upload
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 
@@ -163,20 +163,6 @@ def test_a_secret_in_an_override_is_refused(monkeypatch: pytest.MonkeyPatch) -> 
     assert "0123456789" not in str(caught.value)
 
 
-def test_files_that_hold_secrets_are_not_packed(tmp_path: Path) -> None:
-    """Use Ray's real packaging with Quorum's exclusion patterns."""
-    from ray._private.runtime_env.packaging import create_package
-
-    work, package = tmp_path / "work", tmp_path / "package.zip"
-    secret = ["secrets.env", ".env", ".env.local", "deep/prod.env", ".aws/credentials", ".netrc", "a.pem", "runs/a/x"]
-    for name in [*secret, "my.yaml", "deep/runs/code.py", "environment.py"]:
-        (work / name).parent.mkdir(parents=True, exist_ok=True)
-        (work / name).write_text("x")
-    create_package(str(work), package, include_gitignore=True, excludes=list(client.NOT_UPLOADED))
-    packed = [name for name in zipfile.ZipFile(package).namelist() if not name.endswith("/")]
-    assert sorted(packed) == ["deep/runs/code.py", "environment.py", "my.yaml"]
-
-
 @pytest.mark.parametrize(("run_dir", "name"), [("/nfs/runs/My Run", "my-run"), ("/runs/a.b_c/", "a.b_c")])
 def test_a_run_is_named_after_its_directory(run_dir: str, name: str) -> None:
     assert check_name(name_of_dir(run_dir)) == name
@@ -203,12 +189,12 @@ def write(folder: Path, sizes: dict[str, int]) -> Path:
 
 def test_oversized_upload_error_lists_the_largest_entries(tmp_path: Path) -> None:
     work = write(tmp_path, {"models/a.bin": 70 * MIB, "models/b.bin": 20 * MIB, "my.yaml": 10})
-    check_upload(work)
+    check_upload(select_upload(work))
     write(work, {"data.parquet": 10 * MIB})
     with pytest.raises(ConfigError, match=r"data.parquet.*\.rayignore"):
-        check_upload(work)
+        check_upload(select_upload(work))
     (work / ".rayignore").write_text("models/\n")
-    check_upload(work)
+    check_upload(select_upload(work))
 
 
 def test_proxy_size_limit_gives_the_same_advice(tmp_path: Path, ray: FakeRay, jobs: Jobs) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,6 +30,11 @@ def quorum(*words: str) -> Result:
     return CliRunner().invoke(app, [*words, ADDRESS])
 
 
+def uploaded_from(ray: FakeRay) -> Path:
+    assert "working_dir" in ray.sent[-1]["runtime_env"]
+    return Path(json.loads(ray.sent[-1]["metadata"]["quorum_uploaded_from"]))
+
+
 def ended(ray: FakeRay, jobs: Jobs, working_dir: str | None) -> Job:
     job = jobs.submit(replace(WANTED, working_dir=working_dir))
     ray.end(job.id, "FAILED")
@@ -50,7 +56,7 @@ def test_resume_uploads_the_current_directory_only_if_it_has_the_config(ray: Fak
     (folder / "my.yaml").write_text("")
     done = quorum("resume", "a", "--no-wait")
     assert done.exit_code == 0 and f"Uploading {folder}" in done.output.replace("\n", ""), done.output
-    assert ray.sent[1]["runtime_env"]["working_dir"] == "."
+    assert uploaded_from(ray) == Path.cwd()
 
 
 def test_run_of_a_preset_resumes_from_the_directory_that_it_uploaded(ray, jobs, folder, monkeypatch):
@@ -59,7 +65,7 @@ def test_run_of_a_preset_resumes_from_the_directory_that_it_uploaded(ray, jobs, 
     refused = quorum("resume", "a", "--no-wait")
     assert refused.exit_code == 2 and f"an upload of {folder}" in refused.output
     monkeypatch.chdir(folder)
-    assert quorum("resume", "a", "--no-wait").exit_code == 0 and ray.sent[-1]["runtime_env"]["working_dir"] == "."
+    assert quorum("resume", "a", "--no-wait").exit_code == 0 and uploaded_from(ray) == Path.cwd()
 
 
 def test_scaling_a_submitted_run_names_the_run(ray: FakeRay, jobs: Jobs) -> None:

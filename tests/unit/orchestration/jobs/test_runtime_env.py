@@ -10,7 +10,6 @@ from typer.testing import CliRunner, Result
 from quorum.cli.main import app
 from quorum.orchestration.jobs.client import Jobs
 from quorum.orchestration.jobs.following import run_command_as_job
-from quorum.orchestration.jobs.upload_checks import NOT_UPLOADED
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 
 CONFIG = "model: {path: org/model}\ndata: {train: [{path: prompts.jsonl}]}\nrun: {dir: /shared/a}\n"
@@ -36,11 +35,11 @@ def quorum(*words: str) -> Result:
 
 
 def test_variables_and_packages_reach_the_job_and_later_submissions(ray: FakeRay) -> None:
-    write({"env.yaml": "working_dir: ./\npip: [emoji]\nexcludes: [big/]\nenv_vars: {A: file, B: file}\n"})
+    write({"big/a": "", "env.yaml": "working_dir: ./\npip: [emoji]\nexcludes: [big/]\nenv_vars: {A: file, B: file}\n"})
     done = quorum("submit", "my.yaml", "--runtime-env=env.yaml", "--env", "B=x=y", "--env", "NCCL_DEBUG=INFO")
     assert done.exit_code == 0, done.output
     first = ray.sent[0]["runtime_env"]
-    assert first["pip"] == ["emoji"] and first["excludes"] == [*NOT_UPLOADED, "big/"] and first["working_dir"] == "."
+    assert first["pip"] == ["emoji"] and ray.packed[0] == {"my.yaml", "prompts.jsonl", "env.yaml"}
     assert first["env_vars"].items() >= {"A": "file", "B": "x=y", "NCCL_DEBUG": "INFO"}.items()
     assert "RAY_JOB_STOP_WAIT_TIME_S" in first["env_vars"]
     ray.end("quorum-a-1", "FAILED")
@@ -62,7 +61,7 @@ def test_variables_and_packages_reach_the_job_and_later_submissions(ray: FakeRay
         (["--runtime-env", '{"env_vars": {"A": 1}}'], "Quote numbers"),
         (["--runtime-env", '{"pip": 3}'], "Ray rejects"),
         (["--runtime-env", '{"working_dir": "."}', "--working-dir", "none"], "Remove one"),
-        (["--env", "WANDB_API_KEY=0123456789abcdef0123"], "$WANDB_API_KEY"),
+        (["--env", "WANDB_API_KEY=0123456789abcdef0123"], "WANDB_API_KEY holds a secret"),
     ],
 )
 def test_invalid_environment_is_refused_before_submitting(ray: FakeRay, words: list[str], message: str) -> None:
@@ -157,7 +156,11 @@ def test_benchmark_job_follows_working_dir_and_excludes_of_the_runtime_env(ray: 
     done = bench(ray, "my.yaml", "--runtime-env", '{"excludes": ["*.jsonl"]}')
     assert done.exit_code == 2 and "needs prompts.jsonl" in done.output and not ray.sent, done.output
     assert bench(ray, "sub/my.yaml", "--runtime-env", '{"working_dir": "sub"}').exit_code == 3
-    assert ray.sent[0]["runtime_env"]["working_dir"] == "sub" and " run my.yaml " in ray.sent[0]["entrypoint"]
+    assert (
+        "my.yaml" in ray.packed[0]
+        and "sub/my.yaml" not in ray.packed[0]
+        and " run my.yaml " in ray.sent[0]["entrypoint"]
+    )
 
 
 def test_tuning_job_gets_its_budget(ray: FakeRay) -> None:

@@ -1,0 +1,123 @@
+"""Tests that a job uploads no hidden file and no credentials, unless its settings name the file."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.sample_data import write_set
+from tests.unit.orchestration.jobs.fake_ray import FakeRay
+from tests.unit.orchestration.jobs.test_runtime_env import CONFIG, bench, quorum, work, write  # noqa: F401
+
+BASICS = {"my.yaml", "prompts.jsonl"}
+RANDOM = "0a1b2c3d" * 4
+PRIVATE_KEY = f"-----BEGIN OPENSSH PRIVATE KEY-----\n{RANDOM * 2}\n"
+HIDDEN = (".ssh/id_ed25519", ".git-credentials", ".envrc", ".pypirc", ".kube/config", "a/b/.env", "a/.aws/config")
+CREDENTIALS = {
+    **dict.fromkeys(("credentials.json", "a/b/secrets.yaml", "prod.env", "a.pem", "id_rsa", "kubeconfig"), "x"),
+    **dict.fromkeys(("secrets/database", "client_secret_1.json", "hf_token.txt", "me_accessKeys.csv"), "x"),
+    "deploy": PRIVATE_KEY,
+    "project-1.json": json.dumps({"private_key": PRIVATE_KEY}),
+    "notes.txt": "hf_" + RANDOM,
+    "start.sh": f"export JUDGE_API_KEY={RANDOM}",
+    "client.py": f'connect(api_key="{RANDOM}")',
+    "pip.conf": "index-url = https://me:pass@index.example/simple",
+}
+INNOCENT = {
+    "code/secrets.py": 'api_key = os.environ["API_KEY"]  # As in https://user:password@host',
+    "code/runs/tokens.py": "",
+    "environment.py": "",
+    "model/tokenizer.json": json.dumps({"eos_token": "<|reserved_special_token_100|>"}),
+    "rows.jsonl": json.dumps({"key": RANDOM, "prompt": "Guess the password: apple"}),
+    "odd [name] *.txt": "",
+}
+
+
+def submit(*words: str) -> str:
+    done = quorum("submit", *words)
+    assert done.exit_code == 0, done.output
+    return done.output
+
+
+def test_hidden_files_and_credentials_are_left_out_and_listed(ray: FakeRay) -> None:
+    write(dict.fromkeys([*HIDDEN, "runs/a/config.yaml"], "x") | CREDENTIALS | INNOCENT)
+    hidden, credentials, *_ = submit("my.yaml").splitlines()
+    assert ray.packed == [BASICS | set(INNOCENT)]
+    assert hidden.endswith(": .envrc, .git-credentials, .kube, .pypirc, .ssh, a/.aws, a/b/.env")
+    assert credentials.endswith(f": {', '.join(sorted(CREDENTIALS))}")
+
+
+def test_links_do_not_reveal_hidden_files_or_credentials(ray: FakeRay) -> None:
+    write({"../.kube/config": "x", "../credentials.json": "x", "../shared/code.py": "", "../shared/.env": ""})
+    links = {"kube": "../.kube", "config": "../.kube/config", "a.json": "../credentials.json", "shared": "../shared"}
+    for name, target in (links | {"broken": "nowhere"}).items():
+        Path(name).symlink_to(target)
+    submit("my.yaml")
+    assert ray.packed == [BASICS | {"shared/code.py"}]
+
+
+def test_project_inside_a_hidden_folder_is_uploaded(ray: FakeRay) -> None:
+    write({".projects/a/my.yaml": CONFIG, ".projects/a/prompts.jsonl": "{}"})
+    submit(".projects/a/my.yaml", "--working-dir=.projects/a")
+    assert ray.packed == [BASICS]
+
+
+def test_python_packages_are_filtered_even_without_a_working_directory(ray: FakeRay) -> None:
+    write({"../tools/__init__.py": "", "../tools/.env": "x", "../tools/credentials.json": "x"})
+    output = submit(str(Path("my.yaml").absolute()), "--working-dir=none", '--runtime-env={"py_modules": ["../tools"]}')
+    assert ray.packed == [{"tools/__init__.py"}] and ".env" in output and "credentials.json" in output
+
+
+def test_files_that_the_settings_name_arrive_without_their_neighbors_and_again_on_resume(ray: FakeRay) -> None:
+    reward = "{function: '.code/judge.py:judge', options: {rubric: .rubric, login: service-account.json}}"
+    named = {
+        ".config/run.yaml": f"extends: ../my.yaml\nvoting: {{rewards: [vote, {reward}]}}\nmodel: {{path: model}}",
+        ".code/judge.py": "def judge(completions, **_): ...",
+        ".rubric": "x",
+        "service-account.json": PRIVATE_KEY,
+    }
+    write(named | {".config/other": "x", ".code/.env": "x", "../.cache/blobs/1": "{}", "../.cache/model/.lock": ""})
+    Path("../.cache/model/config.json").symlink_to("../blobs/1")
+    Path("model").symlink_to("../.cache/model")
+    write_set(Path(".data/sums.parquet"), ["1 + 1"], ["2"])
+    output = submit(".config/run.yaml", "--data=.data/sums.parquet")
+    data = {f".data/sums.{ending}" for ending in ("parquet", "references.parquet", "manifest.json")}
+    assert ray.packed == [BASICS | set(named) | data | {"model/config.json"}]
+    assert "because the settings name them: service-account.json" in output
+    ray.end("quorum-a-1", "FAILED")
+    write({".test.jsonl": "{}"})
+    assert quorum("resume", "a", "evaluation.data.0.path=.test.jsonl").exit_code == 0
+    assert ray.packed[1] == ray.packed[0] | {".test.jsonl"}
+
+
+@pytest.mark.parametrize("path", ["data", "data/*.json"])
+def test_credentials_among_the_data_files_stop_the_submission(ray: FakeRay, path: str) -> None:
+    write({"data/a.json": "{}", "data/credentials.json": "{}"})
+    done = quorum("submit", "my.yaml", f"data.train.0.path={path}")
+    assert done.exit_code == 2 and "needs data/credentials.json" in done.output and not ray.sent
+
+
+def test_benchmark_job_uploads_the_same_files(ray: FakeRay) -> None:
+    write({".prompts.jsonl": "{}", ".envrc": "x", "secrets.yaml": "x"})
+    bench(ray, "my.yaml", "data.train.0.path=.prompts.jsonl")
+    assert ray.packed == [BASICS | {".prompts.jsonl"}]
+
+
+@pytest.mark.parametrize(
+    "word", ["--env=JUDGE_API_KEY=hunter2", "rollout.engine.options.hf_token=hunter2", "--env=A=password=hunter2"]
+)
+def test_secret_never_reaches_the_metadata_of_a_job(ray: FakeRay, word: str) -> None:
+    refused = [quorum("submit", "my.yaml", word)]
+    submit("my.yaml")
+    ray.end("quorum-a-1", "FAILED")
+    refused.append(quorum("resume", "a", word))
+    assert len(ray.sent) == 1 and all(done.exit_code == 2 and "hunter2" not in done.output for done in refused)
+
+
+def test_resume_does_not_repeat_the_secret_of_an_earlier_release(ray: FakeRay) -> None:
+    submit("my.yaml")
+    ray.end("quorum-a-1", "FAILED")
+    ray.jobs["quorum-a-1"].metadata["quorum_words"] = json.dumps(["my.yaml", "rollout.engine.options.hf_token=hunter2"])
+    assert quorum("resume", "a").exit_code == 0 and "hunter2" not in str(ray.sent[1])
