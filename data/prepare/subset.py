@@ -28,6 +28,7 @@ from .write import (
     check_no_overwrite,
     prepared_paths,
     read_prepared,
+    require_same_rows,
     rows_hash,
     write_prepared,
     write_rows,
@@ -143,7 +144,7 @@ def make_subset(train: Path, out: Path, options: SubsetOptions, table: Path | No
         }
         examples = [one for one in examples if (one.key in drawn) is not options.invert]
     if options.has_labels:
-        provenance |= _write_labels(labels_path(out), ours, examples, options)
+        return _write_with_labels(out, ours, examples, options, provenance)
     return write_prepared(out, examples, provenance, name=ours.name)
 
 
@@ -221,11 +222,14 @@ def _truth(examples: Sequence[Example]) -> dict[str, str]:
     return {one.key: accepted_answers(one.answer)[0] for one in examples if one.answer is not None}
 
 
-def _write_labels(path: Path, ours: PreparedSet, examples: Sequence[Example], options: SubsetOptions) -> dict[str, int]:
-    """Write the examples' noisy or partial labels to `path`, and return counts of all labels and of the wrong ones.
+def _write_with_labels(
+    out: Path, ours: PreparedSet, examples: Sequence[Example], options: SubsetOptions, provenance: dict[str, Any]
+) -> dict[str, Any]:
+    """Write a subset and its label table, unless either would replace other data. Return the manifest.
 
-    The file has the format of `quorum label`, with an agreement of 1 for every label.
+    The table has the format of `quorum label`, with an agreement of 1 for every label.
     """
+    path = labels_path(out)
     labels, truth = make_labels(ours, examples, options), _truth(examples)
     if not labels:
         raise DataError(
@@ -239,8 +243,11 @@ def _write_labels(path: Path, ours: PreparedSet, examples: Sequence[Example], op
     ]
     names = ("noise", "noise_kind", "labelled", "seed")
     metadata = {f"quorum.labels.{name}": str(getattr(options, name)) for name in names}
+    counts = {"num_labels": len(labels), "num_wrong_labels": sum(truth[key] != one for key, one in labels.items())}
+    require_same_rows(path, rows)
+    manifest = write_prepared(out, examples, provenance | counts, name=ours.name)
     write_rows(path, rows, {"quorum.labels.made_of": "references", **metadata})
-    return {"num_labels": len(labels), "num_wrong_labels": sum(truth[key] != one for key, one in labels.items())}
+    return manifest
 
 
 def _plus_one(answer: str, key: str) -> str:

@@ -18,6 +18,8 @@ from itertools import combinations, combinations_with_replacement, product
 from pathlib import Path
 from typing import NamedTuple
 
+from quorum.utils.outputs import require_empty
+
 HELD_OUT = 16
 """The number of multiplications, such as 7 x 8, that are held out for testing. Both orders count as one."""
 NUM_TEST, NUM_TRAIN = 64, 96
@@ -81,4 +83,6 @@ def _write(directory: Path, name: str, rows: Iterable[tuple[str, str, int]]) -> 
 
 
 if __name__ == "__main__":
-    write_tables(Path(*sys.argv[1:] or ["runs/tables"]))
+    folder = Path(*sys.argv[1:] or ["runs/tables"])
+    require_empty(folder)
+    write_tables(folder)

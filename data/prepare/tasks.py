@@ -16,6 +16,8 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
+from quorum.utils.outputs import require_empty
+
 Example = tuple[str, str]
 """A prompt and its correct answer."""
 
@@ -133,7 +135,6 @@ def write_database(path: Path, seed: int) -> None:
         )
         for i in range(400)
     ]
-    path.unlink(missing_ok=True)
     with closing(sqlite3.connect(path)) as database, database:
         database.execute(TABLE)
         database.executemany("INSERT INTO staff VALUES (?, ?, ?, ?, ?)", rows)
@@ -182,4 +183,6 @@ def _write_task(directory: Path, create: Callable[[random.Random], Example]) -> 
 
 
 if __name__ == "__main__":
-    write_tasks(Path(*sys.argv[1:] or ["runs/tasks"]))
+    folder = Path(*sys.argv[1:] or ["runs/tasks"])
+    require_empty(folder)
+    write_tasks(folder)

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from quorum.utils.outputs import require_empty
+
 SPECIAL_TOKENS = ("<pad>", "<eos>", "<unk>")
 WORDS = ("Calculate ", " + ", ", ", "\\boxed{")
 IGNORE = -100
@@ -72,6 +74,7 @@ def make_model(
     """
     import torch
 
+    require_empty(out)
     torch.set_num_threads(options.threads)
     torch.manual_seed(options.seed)
     tokenizer = build_tokenizer()

@@ -9,11 +9,13 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from quorum.errors import ConfigError, DataError, StorageError
+from quorum.utils.outputs import has_keys, require_replaceable
 from quorum.utils.storage import replacing, write_atomic
 from quorum.utils.terminal import shell_quote
 
@@ -101,7 +103,8 @@ def write_prepared(
             the files, because the bytes of a file depend on the pyarrow version.
 
     Raises:
-        DataError: There are no rows, a key is repeated, or the path is not writable.
+        DataError: There are no rows, a key is repeated, the path is not writable, or it holds other data.
+        ConfigError: Another file has the manifest's name.
     """
     prompts_path, references_path, manifest_path = prepared_paths(path)
     if not examples:
@@ -122,12 +125,29 @@ def write_prepared(
         "prompts_hash": rows_hash(prompts),
         "references_hash": rows_hash(references) if references else None,
     }
+    require_same_rows(prompts_path, prompts, note)
+    require_same_rows(references_path, references)
+    require_replaceable(manifest_path, "the manifest of a prepared set", has_keys("schema", "prompts_hash"))
     write_rows(prompts_path, prompts, {METADATA_KEY: json.dumps(asdict(note), sort_keys=True)})
-    references_path.unlink(missing_ok=True)
     if references:
         write_rows(references_path, references)
     write_atomic(manifest_path, json.dumps(manifest, indent=2, ensure_ascii=False) + "\n")
     return manifest
+
+
+def require_same_rows(path: Path, rows: Sequence[Mapping[str, Any]], note: PreparedNote | None = None) -> None:
+    """Raise DataError if `path` exists with other rows or another note, because a stored run may need that file."""
+    from pyarrow import parquet
+
+    if not path.exists():
+        return
+    with suppress(OSError, ValueError):
+        if parquet.read_table(path).to_pylist() == rows and (note is None or read_note(path) == note):
+            return
+    raise DataError(
+        f"{path} already exists with other content, which stored runs may need. Choose another name or folder, or "
+        "delete the files of that set first."
+    )
 
 
 def write_rows(path: Path, rows: Sequence[Mapping[str, Any]], metadata: Mapping[Any, Any] | None = None) -> None:
@@ -182,7 +202,8 @@ def read_prepared(path: Path) -> PreparedSet:
         manifest = json.loads(manifest_path.read_text(encoding="utf-8")) if manifest_path.is_file() else {}
     except (OSError, ValueError, KeyError, pyarrow.ArrowException) as error:
         raise DataError(
-            f"{path}: cannot be read as a prepared set ({error}). Create it again with `quorum data prepare`."
+            f"{path}: cannot be read as a prepared set ({error}). Delete its files, and create it again with "
+            "`quorum data prepare`."
         ) from error
     examples = [Example(*one) for one in zip(keys, *prompts, map(answers.get, keys), strict=True)]
     return PreparedSet(note.name, examples, manifest)

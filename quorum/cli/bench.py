@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..errors import ConfigError
+from ..utils.outputs import has_keys, has_text, require_empty, require_replaceable
 from ..utils.progress import Heartbeat
 from ..utils.terminal import print_escaped, print_status
 from .common import Data, Gpus
@@ -180,7 +181,9 @@ def bench(
     model: BenchModel = None,
     data: Data = None,
     gpus: Gpus = None,
-    keep: Annotated[Path | None, typer.Option(help="Keep generated models, prompts and runs in this folder.")] = None,
+    keep: Annotated[
+        Path | None, typer.Option(help="Keep generated models, prompts and runs in this new folder.")
+    ] = None,
 ) -> None:
     """Measure the throughput of your configuration or of one component, and print it as a table and as JSON.
 
@@ -212,7 +215,10 @@ def bench(
     described = options | ({"against": "trl"} if flags["--against trl"] else {})
     baselines = {file: read_baseline(Path(file), stored_name, {"seed": seed, **described}) for file in files}
     if json is not None:
+        require_replaceable(json, "a benchmark result", has_keys("bench", "workload", "figures"))
         _check_writable("--json", json)
+    if keep is not None and address is None:
+        require_empty(keep)
     if mode == RUN:
         result = _measure_run(options, seed, keep, job, chart or DEFAULT_CHART)
     elif mode == TUNE:
@@ -295,6 +301,7 @@ def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: 
     from quorum.benchmarks.run_summary import format_chart_page, format_summary
 
     if chart != NO_CHART:
+        require_replaceable(Path(chart), "a benchmark's chart", has_text("<title>Benchmark of "))
         _check_writable("--chart", Path(chart))
     if job.address is not None:
         flags = ["--samplers", ",".join(map(str, options["samplers"]))] if options["samplers"] else []

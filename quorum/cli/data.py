@@ -98,6 +98,7 @@ def prepare(
 
     Writes OUT/NAME.parquet (prompts), OUT/NAME.references.parquet (answers) and OUT/NAME.manifest.json. A run needs
     only the first path, as in data.train.0.path=prepared/dapo.parquet. The same data always gives the same manifest.
+    An existing set with other content is never replaced.
 
     Downloads use the `datasets` package. Without network access, pass a local copy with --from. If one data set fails,
     the others are still prepared and the failures are listed at the end.
@@ -214,6 +215,7 @@ def report(
     from quorum.data.prepare.overlap import KINDS, OverlapOptions, make_report, write_clean
     from quorum.data.prepare.write import check_no_overwrite, prepared_paths
 
+    from ..utils.outputs import has_keys, require_replaceable
     from ..utils.storage import write_atomic
 
     wanted = tuple(kind for kind in KINDS if kind in kinds.split(","))
@@ -221,6 +223,7 @@ def report(
         raise ConfigError(f"--kinds {kinds} is invalid. Choose from {', '.join(KINDS)}, separated by commas.")
     where = out or train.with_suffix(".overlap.json")
     check_no_overwrite([where, *(prepared_paths(drop) if drop else ())], [train, *(against or [])])
+    require_replaceable(where, "a report of `quorum data report`", has_keys("train", "inside", "between"))
     made = make_report(train, against or [], OverlapOptions(kinds=wanted, threshold=threshold, ngram=ngram))
     write_atomic(where, json.dumps(made.as_json(), indent=2, ensure_ascii=False) + "\n")
     print_escaped(f"{train}: {len(made.train.examples):,} prompts")

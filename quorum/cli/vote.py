@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from ..errors import ConfigError, DataError
+from ..utils.outputs import has_columns, require_replaceable
 from ..utils.progress import Task
 from ..utils.result_line import print_result_line
 from ..utils.terminal import format_table, print_escaped
@@ -251,6 +252,8 @@ def _round_float(value: Any) -> Any:
 def _check_out_path(out: Path | None) -> None:
     if out is not None and (out.is_dir() or not out.absolute().parent.is_dir()):
         raise ConfigError(f"--out must be a file in an existing directory, got {out}.")
+    if out is not None:
+        require_replaceable(out, "a result of `quorum vote`", has_columns("rule", "group_id", "rewards"))
 
 
 def _check_out_is_not_an_input(out: Path | None, inputs: Sequence[Path]) -> None:

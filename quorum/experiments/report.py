@@ -28,6 +28,7 @@ from ..analysis.report.report_page import card, page, section, table
 from ..errors import ConfigError, DataError
 from ..stats import mean_interval, seed_interval
 from ..types import Role
+from ..utils.outputs import has_columns, has_text, require_replaceable
 from ..utils.storage import replacing, write_atomic
 from .costs import COST_METRICS
 from .figures import ACCURACY, GREEDY, RunCurves, Runs, arm_curve, decide, gains, mean_cost_curve, read_run
@@ -428,6 +429,7 @@ def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Pat
     """Write NAME.md, NAME.svg and, if `with_page` is set, NAME.html to `folder`, and return their paths.
 
     Raises:
+        ConfigError: another file has one of these names.
         StorageError: a file could not be written.
     """
     name = results.origin.name
@@ -436,6 +438,9 @@ def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Pat
     lines, plots = ([*results.runs], charts(results)) if fits else ([*_arm_curves(results)], arm_charts(results))
     texts[f"{name}.svg"] = sheet(results.experiment.title, lines, plots)
     folder.mkdir(parents=True, exist_ok=True)
+    for file in texts:
+        mark = ".s0 { stroke: " if file.endswith(".svg") else "Command: "
+        require_replaceable(folder / file, "a report of an experiment", has_text(mark))
     for file, text in texts.items():
         write_atomic(folder / file, text)
     return [folder / file for file in texts]
@@ -569,6 +574,7 @@ def publish(results: Results, num_runs: int, folder: Path = RESULTS) -> list[Pat
         _LOG.warning(f"The report was not published, because it would overwrite {page}. Rename or remove that page.")
     written = [] if is_taken else write(results, folder, with_page=False)
     written.append(folder / f"{results.origin.name}.parquet")
+    require_replaceable(written[-1], "the curves of an experiment", has_columns("arm", "seed", "step"))
     with replacing(written[-1]) as beside:
         pq.write_table(curves_table(results.runs), beside, compression="zstd")
     origin = results.origin

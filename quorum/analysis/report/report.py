@@ -26,6 +26,7 @@ from quorum.voting.extract import ChainOptions, first_answer, make_extractor
 from ...errors import ConfigError, DataError
 from ...stats import mean_interval
 from ...types import Role
+from ...utils.outputs import has_text, require_replaceable
 from ...utils.storage import write_atomic
 from ..charts import Series, Shown, line_chart, number, share, stacked_chart
 from ..evaluation import Between
@@ -119,6 +120,7 @@ def write_remote_report(url: str, between: Between = None) -> tuple[str, Path]:
     with TemporaryDirectory() as folder:
         run = fetch_records(url, Path(folder))
         path, url = Path(f"{run.name}-report.html").absolute(), url.rstrip("/")
+        require_replaceable(path, "a report of Quorum", has_text("<summary>config.yaml"))
         write_atomic(path, render(RunView(run), between).replace(escape(str(run)), escape(url)))
         return story(run, between).replace(str(run), url), path
 

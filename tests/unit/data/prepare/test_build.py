@@ -18,7 +18,7 @@ from tests.support.sample_data import write_jsonl, write_parquet
 
 
 def made(tmp_path, name, local, **changes):
-    out = tmp_path / f"{name}.parquet"
+    out = tmp_path / changes.get("split", "") / f"{name}.parquet"
     prepare(find_recipe(name), out, local=local, **changes)
     return [(one.prompt, one.answer) for one in read_prepared(out).examples]
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import tempfile
 from fractions import Fraction
+from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -41,7 +43,7 @@ def numbers(path):
 
 
 def subset(train, table=None, **options):
-    out = train.with_name("out.parquet")
+    out = Path(tempfile.mkdtemp(dir=train.parent), "out.parquet")
     make_subset(train, out, SubsetOptions(**options), table)
     return numbers(out)
 
