@@ -27,7 +27,7 @@ from .aliases import canonical_name, canonicalize_names
 from .auto_holdout import with_auto_holdout
 from .places import Places
 from .schema import Plugin, RunConfig, is_commit
-from .secrets import hide_secrets, refuse_secrets
+from .secrets import HIDDEN, find_secrets, hide_secrets, refuse_secrets
 from .sections import flattened, merged
 from .validation import check_plugin, describe, section_at, suggest_override_syntax, unknown_name
 
@@ -585,6 +585,11 @@ def override_values(overrides: Sequence[str]) -> dict[str, Any]:
     return values
 
 
+def show_override(override: str) -> str:
+    """Return an override for display. It can hold a secret if it repeats the settings of an earlier release's run."""
+    return f"{override.partition('=')[0]}={HIDDEN}" if find_secrets(override_values([override])) else override
+
+
 def _override_value(name: str, text: str) -> Any:
     # A "#" starts a comment in a YAML file, but on the command line it is part of the value.
     has_hash = _COMMENT.search(text) and text[0] not in "\"'[{"
@@ -633,7 +638,7 @@ def apply_override(tree: dict[str, Any], override: str) -> list[str]:
     except YamlError as error:
         return [f"override {override!r}: {problem}; quote the value" for problem in error.problems]
     except LookupError as error:
-        return [f"override {override!r}: {error.args[0]}"]
+        return [f"override {show_override(override)!r}: {error.args[0]}"]
     return []
 
 

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.load import apply_override, check_overrides, override_values, preset_names
+from quorum.configs.load import apply_override, check_overrides, override_values, preset_names, show_override
 from quorum.configs.schema import DeadlineSection, RunConfig
-from quorum.configs.secrets import HIDDEN, find_secrets, refuse_secrets
+from quorum.configs.secrets import refuse_secrets
 from quorum.configs.trust import EVERYTHING, TRUSTED, consents
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.utils.deadline import run_within
@@ -117,7 +117,7 @@ def submission_from_job(
     return Submission(
         name=job.name,
         run=job.run,
-        words=tuple(map(_without_secret, job.words)),
+        words=tuple(map(show_override, job.words)),  # The stored run has any secret that an earlier release sent.
         retries=retries,
         again=True,
         overrides=tuple(overrides),
@@ -128,11 +128,6 @@ def submission_from_job(
         deadlines=deadlines,
         driver_cpus=driver_cpus,
     )
-
-
-def _without_secret(word: str) -> str:
-    """Hide a secret among the arguments that an earlier release submitted. The stored run does not need them."""
-    return f"{word.partition('=')[0]}={HIDDEN}" if find_secrets(override_values([word])) else word
 
 
 def directory_to_upload(job: Job) -> Path | None:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 
 from quorum.configs.choices import describe_choices
-from quorum.configs.load import show_config
+from quorum.configs.load import show_config, show_override
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
 from quorum.orchestration.monitoring.audit.answer_count import few_answers_notes
@@ -38,7 +38,7 @@ def print_dry_run(config: str | None, overrides: list[str], resume: str | None, 
         automatic.append(f"faster           {advice}")
     _print_section("resource plan", [*plan_lines(resolved, checked), *automatic])
     verdict, answer_notes = _check_held_out_answers(run)
-    _print_section("summary", _summary_lines(run, verdict, typed))
+    _print_section("summary", _summary_lines(run, verdict, list(map(show_override, typed))))
     own_notes = [f"note             {note}" for note in (*run.resume_notes, *answer_notes)]
     if notes := [*own_notes, *note_lines(resolved, checked)]:
         _print_section("notes and warnings", notes)

@@ -40,7 +40,7 @@ CONFIG = f"""
 run: {{dir: run, num_steps: 1, plugins: [mine]}}
 model: {{path: {ROOT / "data/demo/base"}}}
 data: {{train: [{{path: sums.jsonl}}], max_prompt_tokens: 32}}
-rollout: {{engine: fake, max_completion_tokens: 24, prompts_per_step: 4, completions_per_prompt: 4, num_samplers: 1}}
+rollout: {{max_completion_tokens: 24, prompts_per_step: 4, completions_per_prompt: 4, num_samplers: 1}}
 learner: {{num_ranks: 1}}
 report: {{sinks: [mine]}}
 """

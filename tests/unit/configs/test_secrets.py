@@ -120,7 +120,7 @@ def test_innocent_options_keep_working():
         ["rollout.engine.options.api_key=hunter2", "rollout.engine.options={}"],
         ["voting.rewards=[{function: f, options: {api_key: hunter2}"],
         ["voting.rewards.5.options.api_key=hunter2"],
-        ["voting.rewards=[{function: 7, optoins: {api_key: hunter2}}]"],
+        ["voting.rewards=[{function: 7, kwargs: {api_key: hunter2}}]"],
         ["+model.password=hunter2"],
         ["https://me:hunter2@host/?a=b"],
         ["rollout.engine.options.api_key: hunter2"],
