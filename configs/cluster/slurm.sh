@@ -24,6 +24,7 @@
 #SBATCH --requeue
 #SBATCH --signal=B:TERM@900
 #SBATCH --output=quorum-%j.log
+#SBATCH --open-mode=append
 set -euo pipefail
 
 if (($# < 2)); then
@@ -49,7 +50,20 @@ port=${RAY_PORT:-$((20000 + SLURM_JOB_ID % 10000))}
 dashboard_port=$((port + 10000))
 mapfile -t nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 head=${nodes[0]}
-head_ip=$(srun --nodes=1 --ntasks=1 -w "$head" hostname --ip-address | awk '{print $1}')
+# Prefer the address with which the head reaches the last node. Debian resolves the head's own name to 127.0.1.1.
+# If there is one node, or the name does not resolve, take the address of an interface.
+head_addresses() {
+  srun --nodes=1 --ntasks=1 -w "$head" python -c 'import contextlib, socket, sys
+from quorum.utils.machine import own_address
+with contextlib.suppress(OSError): print(own_address(socket.gethostbyname(sys.argv[1])))' "${nodes[-1]}" || true
+  srun --nodes=1 --ntasks=1 -w "$head" hostname --all-ip-addresses || true
+}
+addresses=$(head_addresses | xargs)
+head_ip=$(tr ' ' '\n' <<< "$addresses" | awk '/^[0-9.]+$/ && !/^(127|169\.254)\./ && !found++')
+if [[ -z $head_ip ]]; then
+  echo "slurm.sh: $head has no IPv4 address that other nodes can reach, only '$addresses'. Use --exclude=$head." >&2
+  exit 4
+fi
 
 # Nodes may differ, so read their GPUs from lines such as "Nodes=n[1-2] CPU_IDs=0-31 Mem=0 GRES=gpu:a100:8(IDX:0-7)".
 declare -A gpus_on

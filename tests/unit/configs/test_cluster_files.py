@@ -12,6 +12,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -178,6 +179,17 @@ def test_the_job_resumes_a_run_on_shared_storage_and_its_entry_point_parses():
     )
 
 
+def resolver(routes):
+    """Return code that replaces the network. `routes` maps a node to the head's address on the way to that node."""
+    return (
+        "import socket, quorum.utils.machine as machine\n"
+        "def resolve(name):\n"
+        f"    if name not in {routes!r}: raise socket.gaierror\n"
+        "    return name\n"
+        f"socket.gethostbyname, machine.own_address = resolve, {routes!r}.get"
+    )
+
+
 @pytest.fixture
 def stand_ins(tmp_path):
     """Return an environment whose PATH has fake Slurm, Ray and quorum commands that record their arguments."""
@@ -197,7 +209,9 @@ def stand_ins(tmp_path):
         + f'echo "${{SRUN_CPUS_PER_TASK:-none}}" >> {tmp_path}/cpus; umask >> {tmp_path}/masks\n'
         + f'[[ $* == *--head* ]] && echo "$$ $RAY_worker_niceness $no_proxy" > {tmp_path}/head\n'
         + f'echo "${{RAY_TMPDIR:-unset}}" > {tmp_path}/ray_folder\n'
-        + 'case "$*" in *hostname*) echo 10.0.0.1;; *) exec /bin/sleep "${RAY_SECONDS:-30}";; esac\n',
+        + f'[[ $4 == n1 && $5 == python ]] && exec {sys.executable} -c "$RESOLVER"$\'\\n\'"$7" "$8"\n'
+        + '[[ $5 == hostname ]] && exec echo "${INTERFACES-10.0.0.1}"\n'
+        + 'exec /bin/sleep "${RAY_SECONDS:-30}"\n',
         "quorum": record
         + f'umask >> {tmp_path}/masks; stat -c %a "$RAY_AUTH_TOKEN_PATH" > {tmp_path}/token_mode\n'
         + f'[[ $1 == submit ]] && {{ cp "$RAY_AUTH_TOKEN_PATH" {tmp_path}/token; exit 7; }}\nexit 0\n',
@@ -208,6 +222,7 @@ def stand_ins(tmp_path):
     (tmp_path / "nodes").write_text("3\n")
     (tmp_path / "job").touch()
     return os.environ | {
+        "RESOLVER": resolver({}),
         "SLURM_JOB_ID": "42",
         "SLURM_JOB_NODELIST": "n1,n2,n3",
         "SLURM_CPUS_PER_TASK": "8",
@@ -249,7 +264,31 @@ def test_the_slurm_script_starts_head_and_workers_submits_and_returns_the_exit_c
     assert list((tmp_path / "private").iterdir()) == [], "the token is deleted when the job ends"
     assert calls.index("quorum submit") > calls.rindex("ray start"), "submission waits for all nodes"
     assert calls.index("joined 1\n") < calls.index("--address=10.0.0.1:"), "workers start after the head has registered"
-    assert (tmp_path / "cpus").read_text().split() == ["8"] * 4, "every srun step gets all CPUs"
+    assert (tmp_path / "cpus").read_text().split() == ["8"] * 5, "every srun step gets all CPUs"
+
+
+@pytest.mark.parametrize(
+    ("routes", "interfaces", "chosen"),
+    [
+        ({"n1": "127.0.0.1", "n3": "10.1.0.1"}, "172.17.0.1 10.1.0.1", "10.1.0.1"),
+        ({"n3": "127.0.0.1"}, "127.0.1.1 10.0.0.1", "10.0.0.1"),
+        ({}, "fe80::1 169.254.0.2 10.0.0.1 10.2.0.1", "10.0.0.1"),
+    ],
+)
+def test_slurm_head_gets_an_address_that_the_workers_can_reach(stand_ins, tmp_path, routes, interfaces, chosen):
+    slurm(stand_ins | {"RESOLVER": resolver(routes), "INTERFACES": interfaces}, "my.yaml", "run.dir=/shared/a")
+    calls = (tmp_path / "calls").read_text()
+    assert f"--node-ip-address={chosen} " in calls and calls.count(f"--address={chosen}:") == 2
+
+
+def test_slurm_script_stops_at_once_if_the_head_has_only_loopback(stand_ins, tmp_path):
+    done = slurm(stand_ins | {"INTERFACES": "127.0.1.1 fe80::1"}, "my.yaml", "run.dir=/shared/a")
+    assert done.returncode == 4 and "no IPv4 address" in done.stderr
+    assert "ray start" not in (tmp_path / "calls").read_text()
+
+
+def test_requeued_slurm_job_keeps_its_log():
+    assert "#SBATCH --open-mode=append" in SLURM.read_text().partition("set -euo")[0]
 
 
 def test_slurm_steps_and_the_run_get_all_gpus_of_unequal_nodes(stand_ins, tmp_path):
