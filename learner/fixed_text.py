@@ -52,7 +52,7 @@ def score_text(
         context_length: the samplers' context length.
         dtype: the samplers' data type.
     """
-    prefix = tuple(prompt[: min(MAX_PROMPT_TOKENS, context_length // 2)])
+    prefix = _shortened(prompt, min(MAX_PROMPT_TOKENS, context_length // 2))
     room = context_length - len(prefix) - 1  # A sampler generates one token when it scores.
     sequences = tuple((*prefix, *text[start : start + room]) for start in range(0, len(text), room))
     batch = _collate(sequences, len(prefix))
@@ -60,6 +60,15 @@ def score_text(
         logprobs = models.policy(batch)[0]
     models.engine.release()
     return ScoredText(sequences, len(prefix), tuple(logprobs.tolist()))
+
+
+def _shortened(prompt: Sequence[int], limit: int) -> tuple[int, ...]:
+    """Cut the middle out of a long prompt. Its start opens the chat, and its end opens the assistant's turn."""
+    if len(prompt) <= limit:
+        return tuple(prompt)
+    num_first = limit // 2
+    num_last = limit - num_first
+    return (*prompt[:num_first], *prompt[-num_last:])
 
 
 def _collate(sequences: Sequence[Sequence[int]], prompt_tokens: int) -> Collated:

@@ -45,3 +45,19 @@ def test_scores_equal_those_of_the_merged_and_rounded_weights(has_adapters, cont
         expected += [logprobs[place - 1, sequence[place]].item() for place in range(3, len(sequence))]
     assert len(expected) == NUM_TOKENS and scored.logprobs == pytest.approx(expected, abs=1e-4)
     assert policy.temperature == 0.5 and all(one.equal(before[name]) for name, one in model.state_dict().items())
+
+
+@pytest.mark.parametrize(("context_length", "num_first", "num_last"), [(512, 64, 64), (42, 10, 11)])
+def test_long_prompt_keeps_its_start_and_its_generation_prompt(context_length, num_first, num_last, tmp_path):
+    save_family("qwen3", tmp_path)
+    model = load_policy_model(ModelSection(path=str(tmp_path)), torch.float32)
+    policy = Policy(model, temperature=1.0)
+    engine = SimpleNamespace(gathered=lambda _: nullcontext(), release=lambda: None)
+    models = SimpleNamespace(model=model, engine=engine, policy=Forward(policy, policy, "cpu"))
+    prompt = (3, 4, *[5] * 295, 6, 7, 8)
+
+    scored = score_text(models, prompt, [9] * NUM_TOKENS, context_length, "float32")
+
+    assert len(scored.logprobs) == NUM_TOKENS
+    for sequence in scored.sequences:
+        assert sequence[: sequence.index(9)] == prompt[:num_first] + prompt[-num_last:]
