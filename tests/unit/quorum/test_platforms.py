@@ -4,8 +4,11 @@ import re
 import tomllib
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.version import Version
 
 from quorum.platforms import PYTHONS, platform_problem
+from quorum.stack_install import pins
 from tests.support.source_rules import ROOT
 
 
@@ -55,3 +58,13 @@ def test_package_and_setup_script_accept_the_same_pythons():
     assert project["requires-python"] == f">={PYTHONS[0]},<{after_newest}"
     listed = re.search(r"PYTHONS=\((.*?)\)", (ROOT / "scripts/setup.sh").read_text())[1]
     assert tuple(listed.split()) == PYTHONS
+
+
+@pytest.mark.parametrize("package", ["vllm", "ray", "peft", "deepspeed", "liger-kernel", "fla-core"])
+def test_package_whose_internals_are_used_is_limited_to_the_locked_series(package):
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    ranges = [one.specifier for extra in extras.values() for one in map(Requirement, extra) if one.name == package]
+    locked = Version(pins("cuda")[package])
+    assert ranges
+    for allowed in ranges:
+        assert locked in allowed and Version(f"{locked.major}.{locked.minor + 1}") not in allowed
