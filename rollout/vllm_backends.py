@@ -1,17 +1,16 @@
-"""Keeps vLLM from choosing kernels that need a missing CUDA compiler, and names the back ends that vLLM chose.
+"""Keeps vLLM from choosing kernels that it would have to compile, and names the back ends that vLLM chose.
 
-FlashInfer compiles most of its kernels with nvcc on first use. vLLM checks for nvcc before it chooses FlashInfer for
-experts, norms or sampling, but not for attention or for the fused all-reduce. This module adds that check to vLLM's own
-selection, so the next back end that suits each layer is chosen. vLLM skips that selection for a back end that the
-user named, so such a back end is never replaced.
+FlashInfer compiles most of its kernels with nvcc on first use, which fails if the toolkit is missing or too old for the
+GPU. vLLM accepts any nvcc before it chooses FlashInfer for experts, norms or sampling, and checks nothing for attention
+or for the fused all-reduce. Without precompiled kernels, this module removes FlashInfer from vLLM's own selection, so
+the next back end that suits each layer is chosen. A back end that the user named is never replaced.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from typing import Any
 
@@ -19,11 +18,18 @@ ENVIRONMENT = {"QUORUM_GPU_SAMPLER": "1"}
 """Marks the processes of a sampler on GPUs. Other programs that use this environment's vLLM stay unchanged."""
 READY_KERNELS = "flashinfer_jit_cache"
 """The name of the package that provides FlashInfer's precompiled kernels."""
-_NEEDS_COMPILER = "needs nvcc and ninja on PATH, or the kernels of `vllm download-kernels`"
+_HIDES_TOOLKIT = "QUORUM_HIDE_TOOLKIT"
+_NEEDS_KERNELS = "needs the kernels of `vllm download-kernels`"
 _NATIVE_FP8_CAPABILITY = 89
 """Below compute capability 8.9, vLLM selects Triton's attention for an FP8 cache, which then fails to start."""
 _COMPILED_PREFILLS = ("FLASHINFER", "TRTLLM_RAGGED")
 """The back ends for the prefill of latent attention that use FlashInfer."""
+
+
+def toolkit_environment(engine_options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables that hide the CUDA toolkit from FlashInfer, unless an option names one of its back ends."""
+    is_named = any(word in str(engine_options).lower() for word in ("flashinfer", "fuse_allreduce_rms"))
+    return {_HIDES_TOOLKIT: "0" if is_named else "1"}
 
 
 def has_ready_kernels() -> bool:
@@ -32,13 +38,13 @@ def has_ready_kernels() -> bool:
 
 
 def avoid_missing_compiler() -> None:
-    """Exclude FlashInfer's compiled kernels from vLLM's automatic choices if this node cannot build them.
+    """Exclude FlashInfer's compiled kernels from vLLM's automatic choices unless they are installed precompiled.
 
     vLLM calls this once in each of its processes, through the entry point `vllm.general_plugins`. It must not import
     FlashInfer, which would initialize CUDA before a worker has selected its GPU.
     """
     is_gpu_sampler = ENVIRONMENT.items() <= os.environ.items()
-    if not is_gpu_sampler or has_ready_kernels() or _has_compiler():
+    if not is_gpu_sampler or has_ready_kernels():
         return
     from vllm import envs
     from vllm.config.compilation import FI_ALLREDUCE_FUSION_MAX_SIZE_MB
@@ -46,6 +52,8 @@ def avoid_missing_compiler() -> None:
 
     if not current_platform.is_cuda():  # vLLM reports the missing GPU itself.
         return
+    if os.environ.get(_HIDES_TOOLKIT) == "1":
+        _hide_toolkit()
     _exclude_compiled_attention(type(current_platform))
     _exclude_compiled_prefills(type(current_platform))
     if not envs.VLLM_ALLREDUCE_USE_FLASHINFER:
@@ -53,10 +61,11 @@ def avoid_missing_compiler() -> None:
         FI_ALLREDUCE_FUSION_MAX_SIZE_MB.clear()
 
 
-def _has_compiler() -> bool:
-    from vllm.utils.flashinfer import _flashinfer_nvcc_path
+def _hide_toolkit() -> None:
+    from vllm.utils import flashinfer
 
-    return _flashinfer_nvcc_path() is not None and shutil.which("ninja") is not None
+    flashinfer._flashinfer_nvcc_path = lambda: None
+    flashinfer.has_flashinfer.cache_clear()
 
 
 def _exclude_compiled_attention(platform: Any) -> None:
@@ -68,15 +77,16 @@ def _exclude_compiled_attention(platform: Any) -> None:
         valid = []
         for candidate in candidates:
             if "FLASHINFER" in candidate.backend.name:
-                invalid[candidate.backend] = (candidate.priority, [_NEEDS_COMPILER])
+                invalid[candidate.backend] = (candidate.priority, [_NEEDS_KERNELS])
             else:
                 valid.append(candidate)
         cache_dtype = attn_selector_config.kv_cache_dtype or "auto"
         lacks_fp8 = device_capability.to_int() < _NATIVE_FP8_CAPABILITY
         if valid != candidates and cache_dtype.startswith("fp8") and lacks_fp8:
             raise ValueError(
-                f"On this GPU, only FlashInfer supports kv_cache_dtype={cache_dtype}, and it {_NEEDS_COMPILER}. "
-                "Install those, or remove rollout.engine.options.kv_cache_dtype."
+                f"On this GPU, only FlashInfer supports kv_cache_dtype={cache_dtype}, and it {_NEEDS_KERNELS}. "
+                "Install those, or remove rollout.engine.options.kv_cache_dtype. To compile them with your CUDA "
+                "toolkit, set rollout.engine.options.attention_backend=FLASHINFER."
             )
         return valid, invalid
 
@@ -95,7 +105,7 @@ def _exclude_compiled_prefills(platform: Any) -> None:
             return chosen
         replacement = MLAPrefillBackendEnum.FLASH_ATTN.get_class()
         if replacement.validate_configuration(cls.get_device_capability(), mla_selector_config):
-            raise ValueError(f"This model needs the prefill back end {chosen.get_name()}, which {_NEEDS_COMPILER}.")
+            raise ValueError(f"This model needs the prefill back end {chosen.get_name()}, which {_NEEDS_KERNELS}.")
         return replacement
 
     platform.get_mla_prefill_backend_cls = classmethod(get_mla_prefill_backend_cls)

@@ -79,7 +79,7 @@ USED = {
         "vllm.platforms.cuda.CudaPlatformBase": "get_valid_backends(device_capability, attn_selector_config, ...)",
         "vllm.platforms.cuda._BackendCandidate": "backend priority",
         "vllm.platforms.interface.Platform": "get_mla_prefill_backend_cls(mla_selector_config)",
-        "vllm.utils.flashinfer": "_flashinfer_nvcc_path()",
+        "vllm.utils.flashinfer": "_flashinfer_nvcc_path() has_flashinfer",
         "vllm.v1.attention.selector.AttentionSelectorConfig": "kv_cache_dtype",
         "vllm.v1.attention.backends.mla.prefill.base.MLAPrefillBackend": "get_name() validate_configuration(...)",
         "vllm.v1.attention.backends.mla.prefill.registry.MLAPrefillBackendEnum": "FLASH_ATTN FLASHINFER TRTLLM_RAGGED",

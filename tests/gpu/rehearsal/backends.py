@@ -34,7 +34,7 @@ class Case:
 
     family: str
     sizes: dict[str, Any]
-    attention: tuple[str, ...] = ("FLASH_ATTN", "FLASH_ATTN", "FLASH_ATTN", "FLASHINFER")
+    attention: tuple[str, ...] = ("FLASH_ATTN", "FLASH_ATTN", "FLASH_ATTN", "FLASH_ATTN")
     options: dict[str, Any] = field(default_factory=dict)
 
 
@@ -44,8 +44,8 @@ _HEADS = {"head_dim": 128}
 _EXPERTS = {"moe_intermediate_size": 128}
 _LATENT = {"qk_nope_head_dim": 128, "v_head_dim": 128, **_EXPERTS}
 _WIDE_LATENT = {"qk_nope_head_dim": 192, "v_head_dim": 256, **_EXPERTS}
-_TRITON_ON_A100 = ("TRITON_ATTN", "FLASH_ATTN", "FLASH_ATTN", "FLASHINFER")
-_LATENT_ATTENTION = ("TRITON_MLA", "FLASH_ATTN_MLA", "CUTLASS_MLA", "FLASHINFER_MLA")
+_TRITON_ON_A100 = ("TRITON_ATTN", "FLASH_ATTN", "FLASH_ATTN", "FLASH_ATTN")
+_LATENT_ATTENTION = ("TRITON_MLA", "FLASH_ATTN_MLA", "CUTLASS_MLA", "CUTLASS_MLA")
 CASES = {
     "Qwen3": Case("qwen3", _HEADS),
     "Qwen2": Case("qwen2", {}),
@@ -57,11 +57,11 @@ CASES = {
     "wide latent attention": Case("deepseek_v3", _WIDE_LATENT, _LATENT_ATTENTION),
     "sinks": Case("gpt_oss", SPECIAL_FAMILIES["gpt_oss"] | {"head_dim": 64}, _TRITON_ON_A100),
     "large heads": Case("qwen3", {"head_dim": 512}, _TRITON_ON_A100),
-    "FP8 cache": Case("qwen3", _HEADS, (REFUSED, "FLASH_ATTN", "FLASH_ATTN", "FLASHINFER"), {"kv_cache_dtype": "fp8"}),
+    "FP8 cache": Case("qwen3", _HEADS, (REFUSED, "FLASH_ATTN", "FLASH_ATTN", "FLASH_ATTN"), {"kv_cache_dtype": "fp8"}),
     "the user's choice": Case("qwen3", _HEADS, ("FLASHINFER",) * 4, {"attention_backend": "FLASHINFER"}),
 }
-WITHOUT_TOOLKIT = {"experts": "TritonExperts", "latent prefill": "FLASH_ATTN"}
-"""The right back ends of other layers without a toolkit. FlashInfer's linear attention needs no toolkit."""
+OTHER_LAYERS = {"experts": "TritonExperts", "latent prefill": "FLASH_ATTN"}
+"""The right back ends of other layers, with or without a toolkit. FlashInfer's linear attention needs no toolkit."""
 
 
 def check_backends(node_name: str) -> dict[str, Any]:
@@ -74,8 +74,8 @@ def check_backends(node_name: str) -> dict[str, Any]:
         _use_toolkit(folder / "cuda", is_installed=node.has_toolkit)  # vLLM looks for it when it is imported.
         with stand_in_for_gpu(node.capability):
             is_fused = _fuses_all_reduce(_save(CASES["Qwen3.5"], folder / "two-shards"))
-            if is_fused != node.has_toolkit:
-                problems.append(f"Qwen3.5 {'uses' if is_fused else 'does not use'} FlashInfer's fused all-reduce.")
+            if is_fused:
+                problems.append("Qwen3.5 uses FlashInfer's fused all-reduce.")
             for number, (name, case) in enumerate(CASES.items()):
                 results[name], found = _check_case(case, node_name, folder / f"model-{number}")
                 problems += [f"{name}: {problem}" for problem in found]
@@ -92,8 +92,7 @@ def _check_case(case: Case, node_name: str, directory: Path) -> tuple[str, list[
         is_right = expected["attention"] == REFUSED and "vllm download-kernels" in str(error)
         return f"{REFUSED}: {error}", [] if is_right else [str(error)]
     backends = describe_backends(model)
-    if not NODES[node_name].has_toolkit:
-        expected |= {kind: name for kind, name in WITHOUT_TOOLKIT.items() if kind in backends}
+    expected |= {kind: name for kind, name in OTHER_LAYERS.items() if kind in backends}
     problems = []
     for kind, name in expected.items():
         if backends.get(kind) != name:
