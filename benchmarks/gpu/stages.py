@@ -23,6 +23,7 @@ from quorum.learner.micro_batches import Row
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.monitoring.metrics import read_metrics
 from quorum.orchestration.planning.shape import ModelShape, make_shape
+from quorum.orchestration.records.run_dir import read_info
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
 from quorum.rollout.sampler import Sampler
@@ -32,6 +33,7 @@ from ..components.sync import measure_transfer
 from ..harness import BenchProcess, folder, learner_config
 from ..models import PROMPT_TOKENS, SHAPES, SyntheticBatch, make_request, save_model
 from ..results import Figures
+from .eight_gpus import NUM_GPUS, train_on_eight_gpus
 from .faults import train_through_faults
 from .kernels import compare_kernels
 from .random_start import sync_to_random_sampler
@@ -86,7 +88,7 @@ def serve_stage(pipe: Connection, name: str, device: str, is_tiny: bool) -> None
         pipe.send(json.loads(json.dumps(dict(STAGES[name].measure(root, device, is_tiny)))))
 
 
-# ---- Complete training runs, colocated on one device or spread over four GPUs
+# ---- Complete training runs, colocated on one device or spread over several GPUs
 
 
 _LIKE_A_REAL_RUN = (
@@ -112,6 +114,12 @@ def run_of_srt(root: Path, device: str, is_tiny: bool, *, is_wide: bool = False)
     """Train the preset `srt` on the largest model that fits, and test recovery from a stop and a vLLM engine crash."""
     faults = train_through_faults(root, device, is_tiny=is_tiny, is_wide=is_wide)
     return {**faults, **step_figures(read_metrics(root / "run").to_pylist())}
+
+
+def run_on_eight_gpus(root: Path, device: str, is_tiny: bool) -> Figures:
+    """Train in the layout that `auto` chooses for eight GPUs, and count the restarts that may hide a failure."""
+    run = train_on_eight_gpus(root, is_tiny=is_tiny)
+    return {"unplanned_restarts": read_info(run).incarnation, **step_figures(read_metrics(run).to_pylist())}
 
 
 def step_figures(rows: Sequence[Mapping[str, Any]]) -> Figures:
@@ -327,6 +335,14 @@ _SURVIVES = (
 _PASSES = ("failed <= 0", "passed >= 1")
 _SEVEN_B: dict[str, Any] = {"name": "qwen2.5-7b", "sequences": 16, "tokens": 4096}
 STAGES = {
+    "eight-gpus": Stage(
+        "the layout that auto chooses for eight GPUs: one sampler on all of them, colocated with eight ZeRO-2 ranks",
+        run_on_eight_gpus,
+        (*_TRAINS_WELL, "unplanned_restarts <= 0"),
+        usual_seconds=420.0,
+        min_gpus=NUM_GPUS,
+        has_cpu_form=False,
+    ),
     "srt-wide": Stage(
         "the srt stage with a sampler on two GPUs and two ranks on two others; its engine dies in an NCCL transfer",
         partial(run_of_srt, is_wide=True),

@@ -18,6 +18,7 @@ from unittest import mock
 import pytest
 
 from quorum.benchmarks.components import learn
+from quorum.benchmarks.gpu import eight_gpus
 from quorum.benchmarks.gpu import faults as gpu_faults
 from quorum.benchmarks.gpu import kernels as gpu_kernels
 from quorum.benchmarks.gpu import stages as gpu_stages
@@ -31,8 +32,11 @@ from quorum.learner.batching import RankBatchPlan
 from quorum.learner.micro_batches import computed_tokens
 from quorum.learner.rank import RankSettings
 from quorum.orchestration.cluster.gpus import Gpu
+from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.gpu_budget import sampler_memory
-from quorum.orchestration.planning.shape import PUBLISHED, make_shape, model_sizes
+from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, make_shape, model_sizes
+from quorum.orchestration.setup.machine import Machine
+from quorum.orchestration.setup.resolve import resolve
 from tests.support.worker_processes import left_after
 
 FAKE = """
@@ -253,6 +257,31 @@ def test_srt_stage_fills_the_card_and_needs_the_learner_offloaded(mebibytes: int
     total = mebibytes * 2**20
     engine = sampler_memory(load_config("srt", overrides), make_shape(model, PUBLISHED[model]), device_bytes=total)
     assert engine.offloads_learner and engine.limit_bytes >= 0.71 * total
+
+
+def test_eight_gpu_stage_has_the_layout_that_auto_chooses_for_qwen3_8b(tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    machine = Machine.of(Hardware(gpus=8, gpu_bytes=81559 * 2**20, device=DEVICES["h100"]))
+    chosen = []
+    stage = ("srt", eight_gpus.SHORTENED, eight_gpus.OVERRIDES)
+    for preset, sizes, overrides in (("auto", eight_gpus.QWEN3_8B, ["rollout.max_completion_tokens=32768"]), stage):
+        transformers.AutoConfig.for_model(**sizes).save_pretrained(tmp_path / preset)
+        run = resolve(
+            preset,
+            [*overrides, f"model.path={tmp_path / preset}", "data.train.0.path=a.jsonl"],
+            machine,
+            with_pilot=True,
+        )
+        rollout, learner = run.config.rollout, run.config.learner
+        assert run.error is None and not run.config.problems(is_final=True)
+        samplers = (rollout.num_samplers, rollout.tensor_parallel_size, rollout.dtype)
+        chosen.append((*samplers, run.config.cluster.colocate, learner.num_ranks, learner.stage, learner.precision))
+    assert chosen == [(1, 8, "bfloat16", True, 8, 2, "bfloat16")] * 2
+
+
+def test_eight_gpu_stage_runs_only_on_eight_gpus() -> None:
+    obstacle, gpu = gpu_stages.STAGES["eight-gpus"].obstacle, {"memory": "81559 MiB"}
+    assert not obstacle("cuda", [gpu] * 8) and "needs 8 GPUs" in obstacle("cuda", [gpu] * 4) and obstacle("cpu", [])
 
 
 def test_the_page_lists_every_stage_in_order_with_its_bound() -> None:
