@@ -12,7 +12,6 @@ from typing import Any, Literal, ParamSpec, TypeVar
 
 from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
-from quorum.configs.secrets import refuse_secrets
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.fallback_answers import with_fallback_answers
 from quorum.data.ground_truth.references import Dispenser
@@ -206,7 +205,6 @@ def _check_settings_and_machine(
         raise ConfigError(conflicts)
     if run.resumed is None and purpose != "preview":
         problems.attempt(_check_run_dir, config)
-    problems.attempt(refuse_secrets, config.model_dump(mode="json"))
     for check in (_check_port, _check_sinks, _check_voting):
         problems.attempt(check, config)
     problems.attempt(make_detectors, config.guard.detectors)

@@ -97,6 +97,7 @@ def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]
         environ["VLLM_BATCH_INVARIANT"] = "1"
     if settings.device == "cuda":
         environ.update(vllm_backends.ENVIRONMENT)
+        environ.update(vllm_backends.toolkit_environment(settings.engine_options))
     if _avoids_flashinfer_all_reduce(settings):
         environ.setdefault("VLLM_ALLREDUCE_USE_FLASHINFER", "0")
     if "TMPDIR" in environ:
