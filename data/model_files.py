@@ -321,7 +321,7 @@ def require_hub(model: ModelSection) -> None:
         DataError: The model is not available locally and the Hub is unreachable.
         ValueError: The path is not a valid Hub name.
     """
-    problem = None if Path(model.path).is_dir() else use_cache_if_offline()
+    problem = None if Path(model.path).is_dir() else use_cache_if_offline(model.path, model.revision)
     if problem is None:
         return
     from huggingface_hub import try_to_load_from_cache

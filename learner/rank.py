@@ -24,6 +24,7 @@ from quorum.errors import LearnerOutOfMemory, WeightSyncError
 from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.sync.wire import select_nccl_interface, serve_store
 from quorum.types import GroupScores, RolloutGroup
+from quorum.utils.hub import reading_cache
 from quorum.utils.machine import FRESH_MEMORY, count_reads, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.utils.profiling import PeakMemory, Profile, peak_gpu_memory, profile_folder
 from quorum.utils.tokenizer import open_tokenizer
@@ -376,7 +377,9 @@ class Rank:
         config = self.settings.config
         if not self._text_tokens:
             model = config.model
-            self._text_tokens = text_tokens(open_tokenizer(model.path, model.revision, model.trust_remote_code))
+            with reading_cache(model.path, model.revision):
+                tokenizer = open_tokenizer(model.path, model.revision, model.trust_remote_code)
+            self._text_tokens = text_tokens(tokenizer)
         with translate_out_of_memory(self.settings.rank, "the weight check"):
             return score_text(self._models, prompt, self._text_tokens, context_length, config.rollout.dtype)
 
@@ -526,7 +529,8 @@ class Rank:
         state = collect_state(self._model, self._engine, config.rollout.dtype, keep=keep)
         adapter = collect_adapter(self._model, self._engine, config.rollout.dtype, keep=keep)
         if keep:
-            write_model(self._model, state, config.model, config.rollout.dtype, Path(path), adapter)
+            with reading_cache(config.model.path, config.model.revision):
+                write_model(self._model, state, config.model, config.rollout.dtype, Path(path), adapter)
         self._report("exported")
 
     def stop(self) -> None:

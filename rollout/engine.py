@@ -24,6 +24,7 @@ from quorum.types import (
     VersionSpan,
     WeightBackend,
 )
+from quorum.utils.hub import reading_cache
 from quorum.utils.tokenizer import open_tokenizer
 
 from .tools.interface import ToolSettings
@@ -259,7 +260,8 @@ def version_spans(spans: Iterable[VersionSpan]) -> tuple[VersionSpan, ...]:
 
 def tokenizer_of(settings: SamplerSettings) -> Any:
     """Load the tokenizer with which the sampler's prompts were encoded."""
-    return open_tokenizer(settings.model, settings.revision, settings.trust_remote_code, settings.repairs_tokenizer)
+    with reading_cache(settings.model, settings.revision):
+        return open_tokenizer(settings.model, settings.revision, settings.trust_remote_code, settings.repairs_tokenizer)
 
 
 def group_of(

@@ -332,7 +332,7 @@ def _embedding_model(name: str) -> Any:
     from sentence_transformers import SentenceTransformer
 
     if not Path(name).is_dir():
-        use_cache_if_offline()
+        use_cache_if_offline(name)
     try:
         return SentenceTransformer(name, device="cpu")
     except (OSError, ValueError) as error:

@@ -7,6 +7,7 @@ from torch import nn
 
 from quorum.configs.schema import ModelSection
 from quorum.errors import DataError
+from quorum.utils.hub import model_location
 
 from .sampler_parity import match_sampler
 
@@ -32,7 +33,7 @@ def load_policy_model(
 
     try:
         model = AutoModelForCausalLM.from_pretrained(
-            section.path,
+            model_location(section.path, section.revision),
             revision=section.revision,
             trust_remote_code=section.trust_remote_code,
             dtype=dtype,
@@ -42,6 +43,7 @@ def load_policy_model(
         raise DataError(
             f"Cannot load a causal language model from {section.path!r}. Check model.path. The loader reported: {error}"
         ) from error
+    model.name_or_path = model.config.name_or_path = section.path  # Messages and exports must not name the cache.
     if model.base_model is model and hasattr(model, "model"):  # Llama 4 gives a wrong name for its decoder.
         model.base_model_prefix = "model"
     match_sampler(model, context_length, transformers_backend=transformers_backend)

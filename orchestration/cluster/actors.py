@@ -27,7 +27,6 @@ from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
 from quorum.rollout.supervisor import MAX_FAILED_STARTS
 from quorum.types import Role
-from quorum.utils.hub import OFFLINE
 from quorum.utils.machine import gc_reduced
 from quorum.utils.signals import StopSignals
 from quorum.voting.service import VotingService
@@ -282,9 +281,6 @@ def _reserve(
     if any(models.values()):
         fetch_models(models, cluster)
         times.mark(MODELS)
-        if cluster.is_hub_unreachable and not cluster.is_local:  # A local Ray inherits the driver's offline mode.
-            for options in places.ranks:  # A sampler tests the Hub itself, because it may start later on another node.
-                options["runtime_env"] = {"env_vars": {OFFLINE: "1"}}
     return places
 
 

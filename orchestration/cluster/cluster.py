@@ -39,6 +39,7 @@ LOCAL_SPARE_CPUS = 256
 
 Logical CPUs are only Ray's accounting. All actors share the machine's real cores.
 """
+LOOPBACK = "127.0.0.1"
 ENVIRONMENT = {
     "RAY_ENABLE_AUTO_CONNECT": "0",  # A call after disconnecting must fail instead of starting a new Ray instance.
     # Calls to a retired sampler fail and their results are never read. Ray would print a traceback for each.
@@ -47,7 +48,16 @@ ENVIRONMENT = {
     "RAY_event_stats": "0",
 }
 """Default environment variables for the driver and a local Ray instance. Values set by the user take precedence."""
-LOCAL_RAY_ENVIRONMENT = KEPT_MEMORY | {
+LOCAL_RAY_ENVIRONMENT = {
+    **KEPT_MEMORY,
+    # Without these, Ray, Gloo, NCCL and vLLM listen on addresses that other machines can reach.
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # Despite its name, the variable also applies to Linux.
+    "GLOO_SOCKET_IFNAME": "lo",
+    "NCCL_SOCKET_IFNAME": "lo",
+    "VLLM_HOST_IP": LOOPBACK,
+    # Ray would start one worker per core of the host, even in a container that may use only a few cores.
+    "RAY_enable_worker_prestart": "0",
+    "RAY_prestart_worker_first_driver": "0",
     # With Ray's default nice value of 15, workers get only about 5% of the CPU time on a busy machine.
     "RAY_worker_niceness": "0",
     # Ray would keep one unused worker per logical CPU, and each of them wakes up 150 times per second.
@@ -97,8 +107,6 @@ class Cluster:
     """Maps the ID of each node that cannot host actors to the reason. New placement groups avoid these nodes."""
     downloaded: set[tuple[str, tuple[str, str | None]]] = field(default_factory=set)
     """The completed model downloads. Each entry has the form (node ID, (model name, revision))."""
-    is_hub_unreachable: bool = False
-    """Whether a node could not reach the Hugging Face Hub when it was to download a model."""
     _draining: frozenset[str] = frozenset()
     _draining_polled_at: float = -math.inf
     _announced: frozenset[str] = frozenset()
@@ -423,8 +431,7 @@ def start_ray(mark: str, **options: Any) -> None:
 
     Retries are needed because Ray gives its processes a fixed 30 seconds to start, which a busy machine can exceed.
 
-    Although Ray is given the loopback address, it listens on every network interface. Other machines can therefore
-    connect, but only with the user's authentication token.
+    The instance listens on loopback only. Other users of this machine need the user's authentication token to connect.
 
     Args:
         mark: a unique environment variable, with its value, by which the instance's processes can be found.
@@ -439,8 +446,8 @@ def start_ray(mark: str, **options: Any) -> None:
     for attempt in range(1, START_ATTEMPTS + 1):
         try:
             environment = watchdog.marking(mark, defaults=LOCAL_RAY_ENVIRONMENT)
-            with environment, signals_blocked_in_children(), private_token(), without_job_config():
-                ray.init(address="local", _node_ip_address="127.0.0.1", include_dashboard=False, **options)
+            with environment, signals_blocked_in_children(), private_token(), without_job_config(), keeping_loopback():
+                ray.init(address="local", _node_ip_address=LOOPBACK, include_dashboard=False, **options)
             _kill_on_shutdown(mark)
             _stop_unused_services()
             return
@@ -449,6 +456,21 @@ def start_ray(mark: str, **options: Any) -> None:
                 raise
         ray.shutdown()
         watchdog.end_marked(mark)
+
+
+@contextmanager
+def keeping_loopback() -> Iterator[None]:
+    """Keep `ray.init` from replacing a loopback address with the machine's network address inside the `with` block.
+
+    Ray reads the environment variable for this on import, and the user's program may have imported Ray already.
+    """
+    from ray._private import ray_constants
+
+    usual, ray_constants.ENABLE_RAY_CLUSTER = ray_constants.ENABLE_RAY_CLUSTER, False
+    try:
+        yield
+    finally:
+        ray_constants.ENABLE_RAY_CLUSTER = usual
 
 
 def _own_node() -> Any:

@@ -1,6 +1,7 @@
 """Downloads Hugging Face Hub models once to each node that needs them, before the actors on that node start.
 
 A download has no time limit as long as data keeps arriving. It does not count toward the actors' start timeout.
+The actors then load the model's folder in their node's cache, and never contact the Hub.
 """
 
 from __future__ import annotations
@@ -9,18 +10,20 @@ import logging
 import math
 import shutil
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
 from quorum.configs.schema import RunConfig
-from quorum.errors import DataError, ResourceError, translate
+from quorum.errors import DataError, ResourceError, first_line, translate
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
+from quorum.rollout.engines.vllm_options import draft_model
 from quorum.scratch import is_writable
-from quorum.utils.hub import ping_hub
+from quorum.utils.hub import WEIGHT_NAMES, cached_folder, listed_weights, ping_hub
 from quorum.utils.storage import nearest_folder
 
 from .cluster import Cluster
@@ -33,6 +36,13 @@ STALLED_SECONDS = 300.0
 POLL_SECONDS = 1.0
 PROGRESS_LOG_SECONDS = 20.0
 """Minimum interval between two progress messages."""
+RATE_LIMIT_SECONDS = 20.0
+"""The pause before a node repeats a request that the Hub's rate limit has refused."""
+MAX_SMALL_FILE_BYTES = 256 << 20
+"""The size limit for files other than weights. It is several times the size of the largest tokenizers."""
+_WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", ".onnx", ".ot", ".tflite")
+_FOLDERS = ("", "additional_chat_templates")
+"""The folders of a model's repository from which the loaders read."""
 GB = 1e9
 Model = tuple[str, str | None]
 """A model's name on the Hub and its revision."""
@@ -49,7 +59,10 @@ def hub_models(config: RunConfig, teacher: Teacher | None) -> dict[str, list[Mod
     learner = [own, *((name, None) for name in others if name not in ("base", "average", ""))]
     sampler = [own] if config.rollout.uses_vllm else []
     taught = [] if teacher is None else [own if teacher.model == own[0] else (teacher.model, None)]
-    kinds = {"rank": learner, "pair": learner, "sampler": sampler, "teacher": taught if sampler else []}
+    if sampler and (draft := draft_model(config.rollout.engine.options)):
+        sampler, taught = [*sampler, draft], [*taught, draft] if taught else []
+    pair = list(dict.fromkeys(learner + sampler))
+    kinds = {"rank": learner, "pair": pair, "sampler": sampler, "teacher": taught if sampler else []}
     return {kind: [model for model in models if not Path(model[0]).is_dir()] for kind, models in kinds.items()}
 
 
@@ -69,11 +82,7 @@ def fetch_models(wanted: Mapping[str, Sequence[Model]], cluster: Cluster) -> Non
         for node in cluster.count_groups_by_node(kind)
         for model in models
     }
-    downloads = Downloads.start(jobs - cluster.downloaded)
-    downloads.finish()
-    if downloads.is_hub_unreachable and not cluster.is_hub_unreachable and not cluster.is_local:
-        _LOG.info("A node cannot reach the Hugging Face Hub, so the actors load its cached models.")
-    cluster.is_hub_unreachable |= downloads.is_hub_unreachable
+    Downloads.start(jobs - cluster.downloaded).finish()
     cluster.downloaded |= jobs
 
 
@@ -87,7 +96,6 @@ class Downloads:
         value is the model's name.
         """
         self._streams, self._count = streams, len(streams)
-        self.is_hub_unreachable = False
         self._progress: dict[Any, tuple[int, int]] = {}
         self._began = self._progressed_at = time.monotonic()
         self._logged_at = -math.inf
@@ -149,11 +157,7 @@ class Downloads:
         import ray
 
         try:
-            progress = ray.get(next(stream), timeout=STALLED_SECONDS)
-            if progress is None:
-                self.is_hub_unreachable = True
-            else:
-                self._progress[stream] = progress
+            self._progress[stream] = ray.get(next(stream), timeout=STALLED_SECONDS)
         except StopIteration:
             self._streams.pop(stream)
             self._progress.pop(stream, None)
@@ -172,53 +176,97 @@ class Downloads:
             _LOG.info(f"The model download finished in {now - self._began:.0f} s.")
 
 
-def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int] | None]:
-    """Download a model's missing weight files to this machine's Hub cache.
-
-    An unreachable Hub is not an error here, because the cache may already be complete.
+def fetch(name: str, revision: str | None) -> Iterator[tuple[int, int]]:
+    """Download a model's missing files to this machine's Hub cache. A cached model needs no working Hub.
 
     Yields:
-        (bytes downloaded, total bytes), whenever more data has arrived. None if the Hub is unreachable.
+        (bytes downloaded, total bytes) of the weights, whenever more data has arrived.
 
     Raises:
         ResourceError: the cache is read-only, or its disk is too small.
-        OSError: the Hub client failed.
+        DataError: the model is not cached, and the Hub client failed.
     """
-    from huggingface_hub import constants, snapshot_download
+    from huggingface_hub import constants
     from huggingface_hub.file_download import repo_folder_name
 
-    try:
-        ping_hub()
-    except OSError:
-        yield None
-        return
-    found: list[Any] = []
-    with suppress(OSError):
-        found = snapshot_download(name, revision=revision, allow_patterns=["*.safetensors", "*.bin"], dry_run=True)
-    files = [file for file in found if "/" not in file.filename]
-    files = [file for file in files if file.filename.endswith(".safetensors")] or files
-    size = sum(file.file_size or 0 for file in files if file.will_download)
-    if not size:
-        return
-    folder = Path(constants.HF_HUB_CACHE, repo_folder_name(repo_id=name, repo_type="model"), "blobs")
-    if not is_writable(folder):
+    blobs = Path(constants.HF_HUB_CACHE, repo_folder_name(repo_id=name, repo_type="model"), "blobs")
+    is_cached = cached_folder(name, revision) is not None
+    if not is_writable(blobs):
+        if is_cached:
+            return
         raise ResourceError(
-            f"The weights of {name} are missing from {folder.parent.resolve()}, which is read-only. Run `hf download "
+            f"The weights of {name} are missing from {blobs.parent.resolve()}, which is read-only. Run `hf download "
             f"{name}` where that cache is writable, or set HF_HOME to a writable folder."
         )
-    free = shutil.disk_usage(nearest_folder(folder)).free
+    try:
+        if is_cached:
+            ping_hub(name)  # Unlike the client, this does not wait for a failing Hub.
+        sizes = _list_files(name, revision, 0.0 if is_cached else STALLED_SECONDS - 2 * RATE_LIMIT_SECONDS)
+        # The weights come last, so that a folder with all weights is complete.
+        folder = _fetch_small_files(name, revision, sizes)
+        yield from _fetch_weights(name, folder.name, _choose_weights(folder, sizes), blobs)
+    except ResourceError:
+        raise
+    except Exception as error:  # The HTTP library's errors have no standard base class.
+        if cached_folder(name, revision) is None:
+            raise DataError(
+                f"{name} is not in the cache {constants.HF_HUB_CACHE}, and its download failed: {first_line(error)} "
+                f"Try again, run `hf download {name}` for that cache, or use the directory of a downloaded model."
+            ) from error
+
+
+def _list_files(name: str, revision: str | None, seconds: float) -> dict[str, int]:
+    """Return the size in bytes of each of a model's files. Wait up to `seconds` for the Hub's rate limit to reset."""
+    from huggingface_hub import RepoFile, list_repo_tree
+    from huggingface_hub.errors import HfHubHTTPError
+
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            entries = list_repo_tree(name, revision=revision, recursive=True)
+            return {entry.path: entry.size for entry in entries if isinstance(entry, RepoFile)}
+        except HfHubHTTPError as error:
+            if error.response.status_code != HTTPStatus.TOO_MANY_REQUESTS or time.monotonic() >= deadline:
+                raise
+        time.sleep(RATE_LIMIT_SECONDS)
+
+
+def _fetch_small_files(name: str, revision: str | None, sizes: Mapping[str, int]) -> Path:
+    """Download a model's configuration, tokenizer, code and license, and return the model's folder."""
+    from huggingface_hub import snapshot_download
+
+    nearby = [file for file in sizes if file.rpartition("/")[0] in _FOLDERS]
+    small = [file for file in nearby if sizes[file] <= MAX_SMALL_FILE_BYTES and not file.endswith(_WEIGHT_SUFFIXES)]
+    return Path(snapshot_download(name, revision=revision, allow_patterns=small))
+
+
+def _choose_weights(folder: Path, files: Collection[str]) -> list[str]:
+    """Return the weight files that the loaders read. A repository may hold further copies, as those of Mistral do."""
+    for name in WEIGHT_NAMES:
+        weights = listed_weights(folder, name)
+        if all(file in files for file in weights):
+            return weights
+    return [file for file in files if "/" not in file and file.endswith(".safetensors")]
+
+
+def _fetch_weights(name: str, commit: str, weights: list[str], blobs: Path) -> Iterator[tuple[int, int]]:
+    """Download the files `weights`, and yield the progress, which is measured in the cache's folder `blobs`."""
+    from huggingface_hub import constants, snapshot_download
+
+    files = snapshot_download(name, revision=commit, allow_patterns=weights, dry_run=True)
+    size = sum(file.file_size or 0 for file in files if file.will_download)
+    free = shutil.disk_usage(nearest_folder(blobs)).free
     if free < size:
         raise ResourceError(
             f"The model {name} needs {size / GB:.1f} GB, but {constants.HF_HUB_CACHE} has only {free / GB:.1f} GB "
             "free. Free some space, or set HF_HOME to a folder on a larger disk."
         )
-    before = reported = _size_of(folder)
-    names = [file.filename for file in files]
+    before = reported = _size_of(blobs)
     executor = ThreadPoolExecutor(1)
     try:
-        download = executor.submit(snapshot_download, name, revision=revision, allow_patterns=names)
+        download = executor.submit(snapshot_download, name, revision=commit, allow_patterns=weights)
         while not wait([download], timeout=POLL_SECONDS).done:
-            if (now := _size_of(folder)) != reported:
+            if size and (now := _size_of(blobs)) != reported:
                 reported = now
                 yield now - before, size
         download.result(timeout=0)

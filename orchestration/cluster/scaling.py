@@ -10,7 +10,7 @@ import logging
 import socket
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ from ..records.group_log import on_this_node
 from ..records.run_dir import RunInfo, is_locked, read_info
 from .actors import RunActors
 from .autoscaler import Autoscaler
+from .cluster import LOOPBACK, keeping_loopback
 from .forecast import Forecaster, StepLoad
 from .local_token import use_spare_token
 
@@ -237,8 +238,10 @@ def _join(info: RunInfo) -> None:
     import ray
 
     use_spare_token()
+    is_local = info.address.startswith(f"{LOOPBACK}:")
     try:
-        ray.init(address=info.address, namespace=info.namespace, log_to_driver=False, logging_level="ERROR")
+        with keeping_loopback() if is_local else nullcontext():
+            ray.init(address=info.address, namespace=info.namespace, log_to_driver=False, logging_level="ERROR")
     except (ConnectionError, RuntimeError, ray.exceptions.RayError) as exc:
         raise ResourceError(
             f"Ray at {info.address} refused the connection: {first_line(exc)}. If it uses token authentication, set "

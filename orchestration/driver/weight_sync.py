@@ -249,7 +249,11 @@ class WeightSync:
             check_receipt(receipt, self._manifest, delivery.checksums)
             self._pool.mark_ready(member, self._manifest.version)
         elif why := delivery.lost.get(member.sampler_id):
-            self._replace(member, f"in the transfer of version {self.version}: {why}")
+            why = f"in the transfer of version {self.version}: {why}"
+            if member.sampler_id in delivery.silent:  # No setting helps against a dead process or host.
+                self._pool.supervisor.handle_failure(member, why, _kind_of_failed_transfer(why))
+            else:
+                self._replace(member, why)
         else:
             self._pool.mark_stale(member)
             # A lost sampler explains the others' errors. A sampler that was only interrupted is not in `failed`.
@@ -277,7 +281,7 @@ class WeightSync:
             self._replace(member, f"it failed {member.failed_transfers} transfers: {why}")
 
     def _replace(self, member: SamplerHandle, why: str) -> None:
-        """Replace a sampler that failed a transfer."""
+        """Replace a sampler that failed a transfer, and name the setting that may help."""
         why = f"{why.rstrip('.')}. {transfer_advice(member.settings.weight_backend)}"
         self._pool.supervisor.handle_failure(member, why, _kind_of_failed_transfer(why))
 

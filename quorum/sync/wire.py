@@ -24,6 +24,8 @@ from .messages import TensorMeta
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
+POLL_SECONDS = 0.1
+"""The interval at which the learner checks whether a sampler that it waits for has died."""
 REPLY_SECONDS = 20.0
 """Extra time that the learner waits beyond a sampler's own timeout, so that the sampler's reply can still arrive."""
 # `checksum` views a tensor as rows of `_ROW` 8-byte words, and processes `_PART_ROWS` rows (64 MiB) at a time.

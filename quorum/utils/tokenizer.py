@@ -24,7 +24,7 @@ def open_tokenizer(path: str, revision: str | None, trust_remote_code: bool, rep
     from transformers import AutoTokenizer, LlamaTokenizer, PreTrainedTokenizerFast
 
     if not Path(path).is_dir():
-        use_cache_if_offline()
+        use_cache_if_offline(path, revision)
     options: dict[str, Any] = {"revision": revision, "trust_remote_code": trust_remote_code}
     if not repairs:
         tokenizer = AutoTokenizer.from_pretrained(path, **options)
@@ -81,7 +81,7 @@ def find_model_file(path: str, revision: str | None, name: str) -> Path | None:
         return Path(path, name) if Path(path, name).is_file() else None
     from transformers.utils import cached_file
 
-    use_cache_if_offline()
+    use_cache_if_offline(path, revision)
     try:
         found = cached_file(path, name, revision=revision)
     except OSError:

@@ -42,7 +42,6 @@ from quorum.registry import Options
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, Role, RolloutGroup, Routes, VersionSpan
-from quorum.utils.hub import use_cache_if_offline
 from quorum.utils.machine import end_openmp_threads
 
 from ..engine import Engine, EngineProbe, SamplerSettings, group_of, tokenizer_of, version_spans
@@ -245,8 +244,6 @@ class VllmEngine:
         """Start and warm up vLLM. This blocks the event loop, which has no other work during startup."""
         set_environment(self._settings, os.environ)
         self._temporary_folder = os.environ.get("TMPDIR")  # The sampler's watchdog removes this folder.
-        if not os.path.isdir(self._settings.model):
-            use_cache_if_offline()
         from vllm import AsyncEngineArgs, SamplingParams
         from vllm.usage.usage_lib import UsageContext
         from vllm.v1.engine.async_llm import AsyncLLM

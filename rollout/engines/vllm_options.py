@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 import sys
 from collections.abc import Mapping, MutableMapping
 from functools import cache
@@ -16,6 +17,7 @@ from quorum.errors import nearest
 from quorum.registry import Options
 from quorum.sync.wire import select_nccl_interface
 from quorum.types import Device
+from quorum.utils.hub import model_location
 from quorum.utils.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 
 from .. import cpu_platform, vllm_backends
@@ -158,9 +160,12 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
         arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
     if settings.returns_routes:
         arguments |= vllm_routes.ARGUMENTS
-    arguments |= model_arguments(settings.model, settings.revision)
-    return merged(arguments, settings.engine_options) | {
-        "model": settings.model,
+    model = model_location(settings.model, settings.revision)
+    arguments = merged(arguments | model_arguments(model, settings.revision), settings.engine_options)
+    if draft := draft_model(settings.engine_options):
+        arguments["speculative_config"] = {**arguments["speculative_config"], "model": model_location(*draft)}
+    return arguments | {
+        "model": model,
         "revision": settings.revision,
         "trust_remote_code": settings.trust_remote_code,
         "dtype": settings.dtype,
@@ -171,6 +176,15 @@ def engine_arguments(settings: SamplerSettings) -> dict[str, Any]:
         "worker_extension_cls": RECEIPT_EXTENSION,
         "weight_transfer_config": {"backend": ENGINE_NAMES[settings.weight_backend]},
     }
+
+
+def draft_model(options: Mapping[str, Any]) -> tuple[str, str | None] | None:
+    """Return the Hub name and the revision of the draft model that engine options name, or None if they name none."""
+    match options:
+        # vLLM also takes a method, such as "ngram", or a directory in this place.
+        case {"speculative_config": {"model": str(name), **others}} if re.fullmatch(r"\w[\w.-]*/[\w.-]+", name):
+            return name, others.get("revision")
+    return None
 
 
 def _gpu_memory_arguments(settings: SamplerSettings) -> dict[str, Any]:

@@ -44,7 +44,8 @@ def test_slow_download_succeeds_and_stalled_download_fails(
         assert f"downloading {NAME}: 0.0" in caplog.text and "of 0.10 GB" in caplog.text
         follow(task)
         assert hub.fetched == ["model.safetensors"]  # The second call found it in the cache.
-        (tmp_path / "model/more.safetensors").write_bytes(os.urandom(30 << 20))
+        (tmp_path / "model/model.safetensors").write_bytes(os.urandom(30 << 20))
+        (tmp_path / "model/README.md").write_text("A new file makes a new commit.")
         hub.stalls, hub.seconds = True, 0.0
         with pytest.raises(DataError, match=f"{NAME} received no data"):
             follow(task)

@@ -99,6 +99,7 @@ def test_nccl_transfer_ends_in_time_and_only_the_faulty_sampler_is_replaced(
     rig.sync.publish(1)
     assert max(seconds for _, seconds in rig.ranks.transfers) < SHORT_SECONDS + MARGIN_SECONDS
     assert list(rig.lost) == [faulty.sampler_id]
+    assert ("sync.backend" in rig.lost[faulty.sampler_id]) == (not fault.startswith("actor")), "advice that cannot help"
     assert ("CUDA out of memory" in rig.lost[faulty.sampler_id]) == (fault == "refuses")
     assert rig.has_weights(healthy)
     assert_learner_is_intact(rig)
@@ -129,11 +130,12 @@ def test_run_ends_with_the_cause_if_every_nccl_sampler_refuses(make_rig: MakeRig
 
 
 @pytest.mark.parametrize("num_workers", [1, 2])
-def test_sampler_that_dies_before_joining_costs_only_the_join_timeout(make_rig: MakeRig, num_workers: int) -> None:
-    rig = make_rig("nccl", join_seconds=2)
+def test_sampler_that_dies_before_joining_is_not_waited_for(make_rig: MakeRig, num_workers: int) -> None:
+    rig = make_rig("nccl", join_seconds=30)
     healthy, dead = rig.add_sampler(0, num_workers), rig.add_sampler(1, num_workers)
     dead.actor.kill()
     rig.sync.publish(0)
+    assert max(seconds for _, seconds in rig.ranks.transfers) < MARGIN_SECONDS
     assert list(rig.lost) == [dead.sampler_id] and rig.has_weights(healthy)
     assert_learner_is_intact(rig)
 

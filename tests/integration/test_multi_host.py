@@ -1,4 +1,4 @@
-"""A plain Ray job on separate hosts survives drained and unreachable nodes, with the weights of a local run."""
+"""Runs on separate hosts survive drained and unreachable nodes."""
 
 from __future__ import annotations
 
@@ -29,6 +29,8 @@ pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(1800)]
 
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS, PROMPTS, COMPLETIONS = 4, 4, 4
+RECOVERY_SECONDS = 90.0
+"""The longest that a lost host may delay a run. Ray takes about a minute to declare a silent node dead."""
 WAIT_SECONDS = 600.0
 PORT, JOB_SERVER = 6379, "http://127.0.0.1:8265"
 LIST_ACTORS = """
@@ -149,7 +151,6 @@ def train_arguments(task: list[str], run: Path, num_samplers: int) -> list[str]:
         "learner={algorithm: gated, num_ranks: 1, precision: float32}",
         "cluster={device: cpu, cpus_per_sampler: 1, cpus_per_rank: 1, kv_cache_gib: 0.25}",
         "checkpoint.every_steps=0",
-        "deadlines.sync_seconds=90",
         "report={tensorboard: false, audit: false}",
     ]
 
@@ -201,3 +202,38 @@ def test_job_survives_drained_and_unreachable_hosts(cluster: HostCluster, task: 
     local = quorum(*train_arguments(task, tmp_path / "local", num_samplers=1))
     assert local.code == 0, local.output[-3000:]
     assert history(tmp_path / "run") == history(tmp_path / "local")
+
+
+def test_lost_host_costs_about_a_minute_whenever_it_is_lost(cluster: HostCluster, tmp_path: Path) -> None:
+    cluster.add_node("head", "head", 2)
+    for name in ("update", "joining", "transfer", "survivor"):
+        cluster.add_node(name, "sampler", 1)
+    plugins = "run.plugins=[tests.support.integration.update_gate,tests.support.integration.transfer_gate]"
+    labels = [f"cluster.{role}_labels.quorum-role=head" for role in ("learner", "voter")]
+    words = train_arguments(["demo", "evaluation.data=[]"], tmp_path / "run", num_samplers=4)
+    words += [plugins, *labels, f"cluster.address={cluster.address}", "run.num_steps=5", "sync.bucket_mib=1"]
+    cluster.job = cluster.hosts["head"].start("python", "-m", "quorum", *words)
+    seconds = {}
+
+    def cut_off_and_continue(name: str, gate: str, next_step: int) -> None:
+        cluster.network.cut_off(cluster.hosts[name])
+        began = time.monotonic()
+        (tmp_path / f"open-{gate}").touch()
+        cluster.run_until_update(next_step)  # The next step has then generated its groups too.
+        seconds[name] = round(time.monotonic() - began)
+
+    cluster.run_until_update(1)
+    cut_off_and_continue("update", "1", next_step=2)
+    cut_off_and_continue("joining", "2", next_step=3)  # After a loss, the next transfer forms new process groups.
+    (tmp_path / "hold-transfer").touch()
+    (tmp_path / "open-3").touch()
+    cluster.wait_until((tmp_path / "reached-transfer").exists, "the transfer's second bucket")
+    cut_off_and_continue("transfer", "transfer", next_step=4)
+    (tmp_path / "open-4").touch()
+    assert cluster.job.wait(timeout=WAIT_SECONDS) == 0, cluster.hosts["head"].output[-4000:]
+
+    print(f"Seconds from the cut to the next step's update: {seconds}")
+    assert max(seconds.values()) < RECOVERY_SECONDS, seconds
+    log = (tmp_path / "run/run.log").read_text()
+    assert len(re.findall(r"sampler \S+ is lost", log)) == 3, log
+    assert "deadlines.sync_seconds" not in log

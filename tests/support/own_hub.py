@@ -1,4 +1,4 @@
-"""A local Hugging Face Hub stub that serves one model from a directory, with a configurable delay."""
+"""A local Hugging Face Hub stub that serves one model from a directory, with a configurable delay or failure."""
 
 from __future__ import annotations
 
@@ -28,6 +28,10 @@ class OwnHub:
     url: str = ""
     fetched: list[str] = field(default_factory=list)
     """The name of the weight file in each complete-file request."""
+    status: int = 200
+    """Any other status than 200 is the answer to every request."""
+    requests: list[str] = field(default_factory=list)
+    """The path of every request."""
     is_over: threading.Event = field(default_factory=threading.Event)
 
     def environment(self, home: Path) -> dict[str, str]:
@@ -91,6 +95,12 @@ class _Answers(BaseHTTPRequestHandler):
     def _answer(self) -> tuple[bytes, str]:
         """Send the response headers, and return the body and the file name."""
         path = self.path.partition("?")[0]
+        self.hub.requests.append(path)
+        if self.hub.status != 200:
+            self.send_response(self.hub.status)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+            return b"", ""
         file = self.hub.directory / path.rpartition("/")[2]
         is_file = path.startswith(f"/{NAME}/resolve/") and file.is_file()
         told = self.hub.told(path)

@@ -65,7 +65,7 @@ def _read_headers(model: ModelSection) -> Headers:
     try:
         files = weight_files(config.parent if config else Path(model.path))
     except DataError:  # The weights have not been downloaded yet.
-        ping_hub()
+        ping_hub(model.path)
         found = run_within(
             _HEADER_SECONDS, lambda: get_safetensors_metadata(model.path, revision=model.revision), "the weights' names"
         )

@@ -26,7 +26,7 @@ constants = pytest.importorskip("huggingface_hub.constants")
 def pings(tmp_path, monkeypatch):
     """Point the Hub client at a closed port and an empty cache. Return a list that gets an item per test of the Hub."""
     calls, ping = [], hub.ping_hub
-    monkeypatch.setattr(hub, "ping_hub", lambda: (calls.append(True), ping()))
+    monkeypatch.setattr(hub, "ping_hub", lambda model: (calls.append(True), ping(model)))
     monkeypatch.setenv(hub.OFFLINE, "0")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
@@ -82,8 +82,11 @@ def test_uncached_weights_of_a_reference_model_are_refused(pings, tmp_path):
         check_cached_models(config, None, with_learner=True)
 
 
-def test_node_reports_that_it_cannot_reach_the_hub(pings):
-    assert list(fetch("acme/adder", None)) == [None]
+def test_node_without_a_network_needs_a_cached_model(pings):
+    cache_model("acme/adder", "model.safetensors")
+    assert list(fetch("acme/adder", None)) == []
+    with pytest.raises(DataError, match=r"acme/other is not in the cache.*hf download acme/other"):
+        list(fetch("acme/other", None))
 
 
 @pytest.mark.stack

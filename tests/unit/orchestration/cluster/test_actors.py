@@ -14,7 +14,6 @@ from quorum.errors import ResourceError
 from quorum.orchestration.cluster import actors
 from quorum.orchestration.cluster.cluster import Cluster, start_ray
 from quorum.orchestration.cluster.fleet import Places, _cpu_binding, resolve_backend
-from tests.support.builders import run_config
 
 
 def test_existing_ray_connection_is_refused_and_left_open(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,13 +103,3 @@ def test_new_ray_token_is_readable_only_by_its_owner(monkeypatch, tmp_path, was_
         init()
     start_ray("QUORUM_A=b", num_cpus=1)
     assert token.stat().st_mode & 0o777 == (0o644 if was_there else 0o600)
-
-
-@pytest.mark.parametrize("is_unreachable", [False, True])
-def test_ranks_use_only_the_cache_if_a_node_cannot_reach_the_hub(monkeypatch, is_unreachable):
-    monkeypatch.setattr(actors, "reserve_places", lambda *_: SimpleNamespace(ranks=[{}]))
-    for name in ("reserve_samplers", "check_new_nodes", "fetch_models"):
-        monkeypatch.setattr(actors, name, lambda *_: None)
-    cluster = SimpleNamespace(is_local=False, is_hub_unreachable=is_unreachable)
-    places = actors._reserve(run_config(model={"path": "acme/adder"}), None, cluster, None, actors.StartTimes.over())
-    assert places.ranks == [{"runtime_env": {"env_vars": {"HF_HUB_OFFLINE": "1"}}} if is_unreachable else {}]
