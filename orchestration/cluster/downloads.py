@@ -40,7 +40,7 @@ RATE_LIMIT_SECONDS = 20.0
 """The pause before a node repeats a request that the Hub's rate limit has refused."""
 MAX_SMALL_FILE_BYTES = 256 << 20
 """The size limit for files other than weights. It is several times the size of the largest tokenizers."""
-_WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", ".onnx", ".ot", ".tflite")
+_WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".h5", ".msgpack", ".onnx", ".tflite")
 _FOLDERS = ("", "additional_chat_templates")
 """The folders of a model's repository from which the loaders read."""
 GB = 1e9

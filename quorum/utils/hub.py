@@ -103,7 +103,7 @@ def ping_hub(model: str | None = None) -> None:
         OSError: offline mode is on, or the Hub did not respond within `HUB_SECONDS`.
     """
     from huggingface_hub import constants, get_session
-    from huggingface_hub.utils import build_hf_headers
+    from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
     if constants.HF_HUB_OFFLINE:
         raise OSError("offline mode")

@@ -183,7 +183,8 @@ def draft_model(options: Mapping[str, Any]) -> tuple[str, str | None] | None:
     match options:
         # vLLM also takes a method, such as "ngram", or a directory in this place.
         case {"speculative_config": {"model": str(name), **others}} if re.fullmatch(r"\w[\w.-]*/[\w.-]+", name):
-            return name, others.get("revision")
+            revision = others.get("revision")
+            return name, str(revision) if revision else None
     return None
 
 

@@ -204,7 +204,7 @@ def test_job_survives_drained_and_unreachable_hosts(cluster: HostCluster, task: 
     assert history(tmp_path / "run") == history(tmp_path / "local")
 
 
-def test_lost_host_costs_about_a_minute_whenever_it_is_lost(cluster: HostCluster, tmp_path: Path) -> None:
+def test_lost_host_costs_about_a_minute_whenever_it_is_lost(cluster: HostCluster, tmp_path, record_property) -> None:
     cluster.add_node("head", "head", 2)
     for name in ("update", "joining", "transfer", "survivor"):
         cluster.add_node(name, "sampler", 1)
@@ -232,7 +232,7 @@ def test_lost_host_costs_about_a_minute_whenever_it_is_lost(cluster: HostCluster
     (tmp_path / "open-4").touch()
     assert cluster.job.wait(timeout=WAIT_SECONDS) == 0, cluster.hosts["head"].output[-4000:]
 
-    print(f"Seconds from the cut to the next step's update: {seconds}")
+    record_property("seconds_to_next_update", seconds)
     assert max(seconds.values()) < RECOVERY_SECONDS, seconds
     log = (tmp_path / "run/run.log").read_text()
     assert len(re.findall(r"sampler \S+ is lost", log)) == 3, log
