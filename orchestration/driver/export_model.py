@@ -26,7 +26,7 @@ from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps
 from ..records.checkpoint_files import being_read
 from ..records.guard_record import GuardRecord
 from ..records.model_folder import FOLDER, has_model, install_model
-from ..records.run_config import stored_config, suffix_reader
+from ..records.run_config import stored_config
 from ..records.run_dir import resolve_run
 from ..records.selection_record import Selection, read_selection
 from ..setup.model_versions import check_base_model
@@ -98,7 +98,7 @@ def _write_files(
     """Write the weights, the prompt format and the model card to `staged`, for a model that will be at `final`."""
     learner.export(str(staged))
     method = describe_run(config.run_path, config, name_of=public_name)
-    write_prompt_format(staged, config, final, suffix_reader(config), method)
+    write_prompt_format(staged, config, final, config.voting.extractor.name, method)
     with open(staged / "README.md", "a", encoding="utf-8") as card:
         card.write(describe_rewards(config.voting))
         if selection is not None:

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import inherited_from_auto, load_config, read_places
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin, Section, changed
@@ -17,7 +16,7 @@ from quorum.registry import Registry
 from quorum.utils.ray_job import is_ray_job
 
 from .input_record import with_recorded_commit
-from .run_dir import as_stored, read_info, run_behavior
+from .run_dir import read_info
 
 
 def stored_config(
@@ -26,9 +25,8 @@ def stored_config(
     registries: Mapping[str, Registry] | None = None,
     *,
     source: str | Path | RunConfig | None = None,
-    votes_again: bool = False,
 ) -> RunConfig:
-    """Rebuild a stored run's configuration, with the answer extraction and prompt rendering of the run's release.
+    """Rebuild a stored run's configuration.
 
     Args:
         path: the run's directory.
@@ -36,24 +34,22 @@ def stored_config(
         registries: the plug-in registries, if the caller will run the plug-ins. These then need the user's approval.
         source: a preset, file or configuration to start from, in place of the run's `config.yaml`. The overrides of
             the run's earlier commands still apply.
-        votes_again: whether an extractor or equivalence in `overrides` means its current version, not the run's.
 
     Raises:
         DataError: the directory has no `config.yaml`.
         ConfigError: a setting is invalid or needs approval.
     """
-    file, behavior = path / "config.yaml", run_behavior(path)
+    file = path / "config.yaml"
     if not file.is_file():
         raise DataError(f"Run directory {path} has no config.yaml. Give a directory that `quorum train` created.")
     if source is None:
         config = load_config(file, overrides, registries)
     else:
         config = load_config(source, overrides, registries, stored=(path, read_info(path).overrides))
-        if not behavior.records_overrides or config.run.auto:
+        if read_info(path).readers < 4 or config.run.auto:
             inherited = inherited_from_auto(source, [*read_info(path).overrides, *overrides])
             config = _with_saved_settings(path, config, inherited, registries)
-    config = read_places(path).with_prompt_ids(with_recorded_commit(config, path))
-    return with_legacy_names(config, behavior, overrides if votes_again else ())
+    return read_places(path).with_prompt_ids(with_recorded_commit(config, path))
 
 
 def with_moved_evaluation_data(new: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:
@@ -107,7 +103,7 @@ def _with_saved_settings(
     Raises:
         ConfigError: the saved configuration names code that the user has not approved, or an unavailable plug-in.
     """
-    saved = as_stored(path, stored_config(path))
+    saved = stored_config(path)
     kept = {
         change.name: change.old
         for change in setting_changes(saved, given)
@@ -125,11 +121,3 @@ def _is_left_to_auto(change: SettingChange, inherited: Mapping[str, Any]) -> boo
     if isinstance(change.new, Plugin) and "name" not in change.new.model_fields_set:
         return bool(change.new.options.items() <= change.old.options.items())
     return (change.name, change.new) in inherited.items()
-
-
-def suffix_reader(config: RunConfig) -> str | None:
-    """Return the name of the answer extractor that must understand the format requested by `data.prompt_suffix`.
-
-    Return None to skip that check, which is the case for runs started by a release that did not have it.
-    """
-    return config.voting.extractor.name if run_behavior(config.run_path).asks_for_one_format else None

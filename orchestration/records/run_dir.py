@@ -16,8 +16,6 @@ from pathlib import Path
 from typing import IO, Any
 
 from quorum import __version__
-from quorum.configs import legacy
-from quorum.configs.behavior import CURRENT, CURRENT_VERSION, Behavior, behavior_of
 from quorum.configs.load import dump_config, read_places
 from quorum.configs.places import PLACES_FILE, Places
 from quorum.configs.schema import RunConfig
@@ -31,6 +29,7 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
+from quorum.migration import RULES
 from quorum.utils.machine import SUBMITTED_AS, copy_environment
 from quorum.utils.storage import storage_errors, write_atomic
 from quorum.utils.terminal import shell_quote
@@ -87,10 +86,7 @@ class RunInfo:
     It ends in "-dirty" if the code had local changes, and is "unknown" outside a Git repository.
     """
     readers: int = 1
-    """The version of Quorum's answer extraction and prompt rendering when the run started.
-
-    A resumed run keeps using that version, so that upgrading Quorum does not change its results.
-    """
+    """The value of `quorum.migration.RULES` in the release that last started or resumed the run."""
     overrides: tuple[str, ...] = ()
     """The setting overrides that were given on the command line when the run was started or resumed.
 
@@ -134,9 +130,7 @@ class RunDir:
         create = cls._create_in_place if path.exists() else cls._create_atomically
         run_id = uuid.uuid4().hex[:12]
         words, ours = tuple(overrides), _driver_fields(run_id, 0, config)
-        info = RunInfo(
-            run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=CURRENT_VERSION, overrides=words, **ours
-        )
+        info = RunInfo(run_id=run_id, branch=0, prompts_hash=prompts_hash, readers=RULES, overrides=words, **ours)
         try:
             return create(path, info, config)
         except (OSError, StorageError) as exc:
@@ -196,7 +190,7 @@ class RunDir:
                 (path / TRACKERS_FILE).unlink(missing_ok=True)
             run._write_info(copy_id=uuid.uuid4().hex[:12])
         run._record_inputs(config, places.with_current(path, config))
-        write_atomic(path / "config.yaml", dump_config(as_stored(path, config)))
+        write_atomic(path / "config.yaml", dump_config(config))
         run._write_info()
         return run
 
@@ -218,7 +212,7 @@ class RunDir:
 
     def store_config(self, config: RunConfig, override: str) -> None:
         """Replace the stored configuration with `config`, and record the `override` by which the two differ."""
-        write_atomic(self.path / "config.yaml", dump_config(as_stored(self.path, config)))
+        write_atomic(self.path / "config.yaml", dump_config(config))
         self._write_info(overrides=(*self.info.overrides, override))
 
     def begin_branch(self, branch: int) -> None:
@@ -354,24 +348,6 @@ def is_locked(path: Path) -> bool:
     except OSError:
         return False
     return False
-
-
-def as_stored(path: Path, config: RunConfig) -> RunConfig:
-    """Return the configuration as it should be written to the run's `config.yaml`.
-
-    When a run from an older release is loaded, its components are renamed to their legacy versions, such as the
-    extractor `boxed` to `boxed_1`. This function restores the original names.
-    """
-    return legacy.without_legacy_names(config, run_behavior(path))
-
-
-def run_behavior(path: Path) -> Behavior:
-    """Return the rules that the run in `path` follows. If `path` is not a run directory, return those of a new run."""
-    try:
-        info = json.loads((path / "run.json").read_text(encoding="utf-8"))
-        return behavior_of(int(info.get("readers", 1)))
-    except (OSError, ValueError, AttributeError, TypeError):
-        return CURRENT  # This is an ordinary directory that holds a configuration file.
 
 
 def read_info(path: Path) -> RunInfo:

@@ -25,7 +25,6 @@ from quorum.stats import question_key
 from quorum.types import Prompt, Role, SamplingSettings
 
 from ..records.jsonl import needs_reference
-from ..records.run_dir import run_behavior
 from .sampling import evaluation_sampling, train_sampling
 
 MIN_COMPLETIONS = 4
@@ -62,12 +61,8 @@ class EvaluationPasses:
 
 
 def evaluation_sources(config: RunConfig) -> Sequence[DataSource]:
-    """Return the data sources in `evaluation.data`, renamed where needed so that no two have the same name.
-
-    Nothing is renamed in a run that was started by a release without this renaming.
-    """
-    sources = config.evaluation.data
-    return with_distinct_names(sources) if run_behavior(config.run_path).separates_evaluation_sets else sources
+    """Return the data sources in `evaluation.data`, renamed where needed so that no two have the same name."""
+    return with_distinct_names(config.evaluation.data)
 
 
 def evaluated_prompts(config: RunConfig, held_out: PromptSet | None) -> Sequence[Prompt]:

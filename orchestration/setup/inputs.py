@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from quorum.caches import spare_folder
-from quorum.configs.behavior import following
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.references import load_agreements
@@ -24,8 +23,7 @@ from quorum.voting.resolve import needs_scores
 
 from ..cluster.resources import Teacher, teacher_of
 from ..records.guard_record import GuardRecord
-from ..records.run_config import stored_config, suffix_reader
-from ..records.run_dir import run_behavior
+from ..records.run_config import stored_config
 from .checks.model_checks import check_fit, check_round_trip, check_same_rope
 from .checks.tool_checks import check_tools, prompt_tools
 from .checks.weight_checks import check_no_adapter
@@ -104,18 +102,17 @@ def load_training_prompts(config: RunConfig, tokenizer: Any) -> tuple[PromptSet,
 
 
 def load_run_prompts(config: RunConfig, sources: Sequence[DataSource], tokenizer: Any) -> PromptSet:
-    with following(run_behavior(config.run_path)):
-        return load_prompts(
-            sources,
-            config.data,
-            tokenizer,
-            max_prompt_tokens=config.data.max_prompt_tokens,
-            stop=config.rollout.stop,
-            folder=_prompt_cache(config),
-            extractor=suffix_reader(config),
-            columns=config.voting.columns,
-            tools=prompt_tools(config, tokenizer),
-        )
+    return load_prompts(
+        sources,
+        config.data,
+        tokenizer,
+        max_prompt_tokens=config.data.max_prompt_tokens,
+        stop=config.rollout.stop,
+        folder=_prompt_cache(config),
+        extractor=config.voting.extractor.name,
+        columns=config.voting.columns,
+        tools=prompt_tools(config, tokenizer),
+    )
 
 
 def _prompt_cache(config: RunConfig) -> Path:

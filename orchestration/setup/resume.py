@@ -17,7 +17,6 @@ from quorum.configs.saved_functions import without_copy_folders
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed, given_settings
-from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.learner.checkpoint import read_manifest
 from quorum.utils.ray_job import is_ray_job
@@ -29,7 +28,7 @@ from ..records.checkpoint import latest_checkpoint
 from ..records.code_record import code_changes
 from ..records.remote_fetch import fetch_run
 from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
-from ..records.run_dir import read_info, resolve_run, run_behavior
+from ..records.run_dir import read_info, resolve_run
 from ..records.store import is_url
 from .checks.model_checks import check_same_rope
 from .choosers.hardware import HARDWARE_SETTINGS
@@ -119,14 +118,6 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str) -> list[str]:
     check_same_prompts(path, new, prompts_hash)
     found = latest_checkpoint(path)
     notes = _refuse_to_train_nothing(path, found[1].step, new.run.num_steps) if found is not None else []
-    behavior = run_behavior(path)
-    if not behavior.asks_for_one_format:
-        notes.append(
-            "This run keeps the prompt rendering, stop conditions and answer extraction of its original release."
-        )
-    sets = new.evaluation.data
-    if not behavior.separates_evaluation_sets and with_distinct_names(sets) != list(sets):
-        notes.append("This run keeps scoring evaluation sets with the same name as one set, as its first release did.")
     old = stored_config(path)
     check_same_rope(old, new, "resume")
     if found is not None:

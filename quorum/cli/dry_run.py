@@ -11,7 +11,6 @@ from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.driver.settings import choices_in_force
 from quorum.orchestration.monitoring.audit.answer_count import few_answers_notes
 from quorum.orchestration.monitoring.audit.stale_scores import stale_files
-from quorum.orchestration.records.run_dir import as_stored
 from quorum.orchestration.setup.changed_data import held_out_hash
 from quorum.orchestration.setup.checked_run import CheckedRun, check_run
 from quorum.orchestration.setup.choosers.draft import Draft
@@ -32,7 +31,7 @@ def print_dry_run(config: str | None, overrides: list[str], resume: str | None, 
     if sys.stdout.isatty():
         print_escaped("# To see all settings, redirect this output, as in `--dry-run > settings.yaml`.")
     else:
-        print_escaped(show_config(resolved if path is None else as_stored(path, resolved)))
+        print_escaped(show_config(resolved))
     automatic = [f"automatic        {line}" for line in describe_choices([*earlier, *run.choices])]
     if path is None and (advice := updates_advice(Draft(resolved, run.machine), len(checked.train.prompts))):
         automatic.append(f"faster           {advice}")

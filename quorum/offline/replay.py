@@ -406,7 +406,7 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
             f"A replay only votes and trains, so it cannot apply {', '.join(unsupported)}. It can override only these "
             f"settings: {', '.join(SETTABLE)}."
         )
-    new = stored_config(path, overrides, registries(), votes_again=True)
+    new = stored_config(path, overrides, registries())
     _check_votes(old.voting, new.voting)
     check_balance(new)
     if new.cluster.device != "auto":  # Otherwise, the device could change unnoticed, and with it the weights.

@@ -126,7 +126,7 @@ class _AnswerSource:
         stored, file = self.reader.config, path / "config.yaml"
         data = [f"evaluation.data=[{source_like(file, prompts, is_evaluated=True)}]", ONE_VIEW] if prompts else []
         self._overrides = [*data, *overrides]
-        self.config = stored_config(path, self._overrides, votes_again=True)
+        self.config = stored_config(path, self._overrides)
         if not self.config.evaluation.data:
             raise ConfigError(f"Run {path} has no evaluation set. Give a file of held-out prompts with --prompts FILE.")
         for need in trust.missing(trust.needs(stored, path)):
@@ -224,7 +224,7 @@ class _AnswerSource:
         name = f"step-{step:06}-{hash_id(self._prompts_hash, self._weights_version(step))}.parquet"
         cached = self._path / FOLDER / "answers" / name
         if not cached.is_file():
-            config = stored_config(self._path, self._overrides, registries(), votes_again=True)
+            config = stored_config(self._path, self._overrides, registries())
             self._say(f"Generating the greedy answers of the {f'model at step {step}' if step else 'base model'}.")
             with storage_errors(cached):
                 cached.parent.mkdir(parents=True, exist_ok=True)
