@@ -1,7 +1,10 @@
 """Decides which settings may change when a run is resumed.
 
-- Identity settings, such as the model, data and algorithm, must stay the same.
 - Operational settings, such as the number of samplers, may change.
+- Steerable settings, such as the learning rate, may change too. The change begins a new stretch of the run.
+- All others, such as the model, the data and the algorithm, must stay the same.
+
+The last two kinds decide what a run learns, and form its identity.
 """
 
 from __future__ import annotations
@@ -59,7 +62,6 @@ _OPERATIONAL = (
     "rollout.restart",
     "rollout.autoscale",
     "rollout.max_model_len",
-    "rollout.speculate",
     "rollout.tool_calls.max_concurrent",
     "voting.service",
     "voting.alarms",
@@ -71,7 +73,62 @@ _OPERATIONAL = (
     "deadlines",
     "report",
 )
-"""Settings and sections that may change on resume. Any setting that is not listed here must stay the same."""
+"""Settings and sections that may change on resume, and do not decide what the run learns."""
+
+SAMPLING = (
+    "rollout.completions_per_prompt",
+    "rollout.max_completion_tokens",
+    "rollout.temperature",
+    "rollout.top_p",
+    "rollout.top_k",
+    "rollout.min_p",
+)
+"""The steerable settings with which training groups are generated."""
+GRADING = (
+    "run.plugins",
+    "data.train.*.extractor",
+    "evaluation.data.*.extractor",
+    "voting.extractor",
+    "voting.equivalence",
+    "voting.truncated",
+    "voting.keep_stop_string",
+    "voting.rule",
+    "voting.elect",
+)
+"""The steerable settings that can change the scores of an evaluation."""
+VOTING = (
+    *GRADING,
+    "voting.labels",
+    "voting.batch",
+    "voting.gate",
+    "voting.prompts",
+    "voting.train",
+    "voting.rewards",
+    "voting.verifier",
+)
+"""The steerable settings that can change a group's vote or rewards."""
+STEERABLE = (
+    *SAMPLING,
+    *VOTING,
+    "rollout.prompts_per_step",
+    "learner.learning_rate",
+    "learner.schedule",
+    "learner.warmup_steps",
+    "learner.decay_updates",
+    "learner.min_learning_rate",
+    "learner.critic.learning_rate",
+    "learner.max_update_kl",
+    "learner.updates_per_step",
+    "learner.aggregation_length",
+    "learner.overlong",
+    "learner.kl.coefficient",
+    "learner.kl.place",
+    "learner.kl.estimator",
+    "learner.kl.target",
+    "learner.kl.horizon",
+    "learner.kl.measure",
+)
+"""The settings that a resume may change although they decide what the run learns."""
 
 # These settings were added after the first releases. Hashes omit them while they have these default values, so that
 # the hashes of older runs do not change. "SOURCE" stands for any entry of data.train or evaluation.data.
@@ -115,6 +172,7 @@ _ADDED_DEFAULTS: dict[str, Any] = {
     "SOURCE.continue_final_message": False,
     "SOURCE.columns.tools": None,
 }
+_INDEX = re.compile(r"\.\d+\b")
 _SOURCE = re.compile(r"^(?:data\.train|evaluation\.data)\.\d+")
 
 # These settings may change on resume, but they affect the reported metrics, so `result_hash` covers them.
@@ -143,23 +201,23 @@ For example, `/old/qwen` may become `/new/qwen`, but not `/old/llama`.
 
 
 def config_identity(config: RunConfig) -> dict[str, Any]:
-    """Return the settings that must stay the same when a run is resumed, as JSON values keyed by dotted name."""
-    kept = {name: value for name, value in _hashed_fields(config).items() if not _is_under(name, _OPERATIONAL)}
+    """Return the settings that decide what a run learns, as JSON values keyed by dotted name."""
+    kept = {name: value for name, value in _hashed_fields(config).items() if not is_under(name, _OPERATIONAL)}
     if not config.learner.kl.coefficient:  # the estimator has no effect without a KL penalty
         del kept["learner.kl.estimator"]
     return {name: _last_part(value) if value and is_path_setting(name) else value for name, value in kept.items()}
 
 
 def config_identity_hash(config: RunConfig) -> str:
-    """Return a hash of the settings that must stay the same on resume, such as the model, data, seed and algorithm.
+    """Return a hash of the settings that decide what a run learns, such as the model, data, seed and algorithm.
 
-    The hash has 32 hex digits. It ignores settings that may change, such as the number of samplers or steps.
+    The hash has 32 hex digits. It ignores operational settings, such as the number of samplers or steps.
     """
     return _hash(config_identity(config))
 
 
 def identity_differences(old: RunConfig, new: RunConfig) -> list[str]:
-    """Return the sorted dotted names of the settings that changed although a resumed run must keep them.
+    """Return the sorted dotted names of the changed settings that decide what a run learns.
 
     `old` is the configuration that the run started with, and `new` is the one to resume it with.
     """
@@ -173,7 +231,7 @@ def bit_differences(old: RunConfig, new: RunConfig) -> list[str]:
     allowed. One example is `learner.num_ranks`.
     """
     before, after = (dict(flattened(config.model_dump(mode="json"))) for config in (old, new))
-    return [name for name in _differing(before, after) if _is_under(name, _BIT_AFFECTING)]
+    return [name for name in _differing(before, after) if is_under(name, _BIT_AFFECTING)]
 
 
 def result_hash(config: RunConfig) -> str:
@@ -210,7 +268,7 @@ def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
 def result_fields(config: RunConfig) -> dict[str, Any]:
     """Return the settings that affect a run's results, as JSON values keyed by dotted name."""
     fields = _hashed_fields(config)
-    measured = {name: value for name, value in fields.items() if _is_under(name, _MEASURED)}
+    measured = {name: value for name, value in fields.items() if is_under(name, _MEASURED)}
     paths = {name: _last_part(value, 2) for name, value in fields.items() if value and is_path_setting(name)}
     return config_identity(config) | measured | paths
 
@@ -232,8 +290,10 @@ def _differing(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     return sorted(name for name in old.keys() | new.keys() if old.get(name, absent) != new.get(name, absent))
 
 
-def _is_under(name: str, roots: tuple[str, ...]) -> bool:
-    return any(name == root or name.startswith(root + ".") for root in roots)
+def is_under(name: str, roots: tuple[str, ...]) -> bool:
+    """Return whether a dotted name is one of `roots` or a part of one. In a root, `*` stands for an index."""
+    general = _INDEX.sub(".*", name)
+    return any(general == root or general.startswith(root + ".") for root in roots)
 
 
 @cache

@@ -4,10 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import reduce
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self, TypeVar
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    PlainSerializer,
+    TypeAdapter,
+    model_validator,
+)
 
 PositiveInt = Annotated[int, Field(ge=1)]
 NonNegativeInt = Annotated[int, Field(ge=0)]
@@ -156,10 +166,27 @@ def changed(section: AnySection, values: Mapping[str, Any]) -> AnySection:
     `values` is keyed by dotted name, as in `changed(config, {"run.seed": 1})`.
     """
     for name, value in values.items():
-        field, _, rest = name.partition(".")
-        inner = changed(getattr(section, field), {rest: value}) if rest else value
-        section = section.model_copy(update={field: inner})
+        section = _with_value(section, name, value)
     return section
+
+
+def _with_value(parent: Any, name: str, value: Any) -> Any:
+    field, _, rest = name.partition(".")
+    inner = _with_value(_child(parent, field), rest, value) if rest else value
+    if isinstance(parent, tuple):
+        return (*parent[: int(field)], inner, *parent[int(field) + 1 :])
+    return parent.model_copy(update={field: inner})
+
+
+def _child(parent: Any, field: str) -> Any:
+    return parent[int(field)] if isinstance(parent, tuple) else getattr(parent, field)
+
+
+def parse_setting(section: Section, name: str, value: Any) -> Any:
+    """Convert the JSON value of the setting with this dotted name to the setting's type."""
+    *parents, field = name.split(".")
+    owner = reduce(_child, parents, section)
+    return TypeAdapter(type(owner).model_fields[field].annotation).validate_python(value)
 
 
 def without_settings(section: AnySection, names: Iterable[str]) -> AnySection:

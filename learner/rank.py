@@ -512,8 +512,10 @@ class Rank:
         state = self._models.load(directory, manifest)
         self._has_loaded_checkpoint = True
         updater.num_updates = state["num_updates"]
-        updater.kl_coefficient = state.get("kl_coefficient", updater.kl_coefficient)
-        updater.rate_factor = state.get("rate_factor", updater.rate_factor)
+        if updater.section.kl.target is not None:  # Otherwise the setting applies, which a resume may have changed.
+            updater.kl_coefficient = state.get("kl_coefficient", updater.kl_coefficient)
+        if updater.section.max_update_kl is not None:
+            updater.rate_factor = state.get("rate_factor", updater.rate_factor)
         self._report("loaded")
         return dict(state["client_state"])
 

@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from typing import Any
@@ -28,7 +28,16 @@ from quorum.errors import (
     last_line,
     was_killed,
 )
-from quorum.types import GroupScores, PromptData, Resolution, RevealedLabel, RolloutGroup, ScoreReceipt, Tally
+from quorum.types import (
+    GroupScores,
+    PromptData,
+    Resolution,
+    RevealedLabel,
+    RolloutGroup,
+    ScoreReceipt,
+    Tally,
+    TermValues,
+)
 from quorum.utils.inbox import Inbox
 
 from .phases import Phases
@@ -66,6 +75,7 @@ class Voter(Phases):
         *jury_groups: RolloutGroup,
         prompt: PromptData | None = None,
         answers_only: bool = False,
+        terms: tuple[TermValues, ...] = (),
     ) -> Tally | TallyWithOutput:
         """Extract the answers of one group and cluster equivalent ones, together with any votes from outside the group.
 
@@ -81,12 +91,14 @@ class Voter(Phases):
             jury_groups: Other groups, such as a teacher's. Each of their completions casts one outside vote.
             prompt: The prompt's data columns and chat messages, if the vote needs them.
             answers_only: Whether to omit vote weights, the verifier and the reward functions.
+            terms: The stored values of reward functions, which are not called again.
         """
         jury = Jury(provenance, jury_groups, revealed) if provenance else None
         group = prompt.attach_to(group) if prompt else group
         if answers_only:
             return await self.count_answers(group, extractor, jury)
         made = await self.tally(group, extractor, jury, scores)
+        made = replace(made, terms=terms) if terms else made
         return attach_output(apply_verifier(await self.functions.add_values(group, made)), self._output)
 
     async def score_group(
@@ -257,6 +269,7 @@ class VotingService:
         scores: GroupScores | None = None,
         prompt: PromptData | None = None,
         answers_only: bool = False,
+        terms: tuple[TermValues, ...] = (),
     ) -> VoteFuture:
         """Queue a request to extract and cluster a group's answers. Pass the returned future to `fetch` for the result.
 
@@ -264,7 +277,8 @@ class VotingService:
         references in place of groups.
         """
         arguments = (group_ref, extractor, scores, provenance, revealed, *jury_refs)
-        keywords = {name: value for name, value in (("prompt", prompt), ("answers_only", answers_only)) if value}
+        options = {"prompt": prompt, "answers_only": answers_only, "terms": terms}
+        keywords = {name: value for name, value in options.items() if value}
         return self._enqueue(VoteFuture(what, "tally_group", arguments, keywords))
 
     def score(self, group_ref: Any, tally: Tally, label: str, prompt: PromptData | None) -> VoteFuture:

@@ -32,8 +32,12 @@ from ..records.checkpoint import checkpoint_of_step, checkpoint_steps
 from ..records.guard_record import GuardRecord
 from ..records.run_dir import RunDir
 from ..records.start_times import StartTimes
+from ..records.stretches import first_graded_attempt
+from ..setup.evaluation_passes import evaluated_prompts
 from ..setup.preflight import Preflight
 from .callbacks import Callbacks
+from .curve import CurveRepair, Gaps, find_gaps
+from .groups.rollout_manager import RolloutManager
 from .guard_actions import RollbackOrdered, complete_rollback
 from .handover import Handover
 from .loop import TrainingLoop
@@ -48,10 +52,12 @@ from .recovery import (
     can_reduce_memory,
     choose_action,
 )
+from .rescoring import rank_checkpoints
 from .restore import checkpoint_to_load
 from .run import Run
 from .settings import RunSettings
 from .weight_check import WeightCheck
+from .weight_sync import Weights
 
 _LOG = logging.getLogger(__name__)
 
@@ -94,31 +100,51 @@ class Attempts:
             QuorumError: the caller should call `recover`.
             RollbackOrdered: the caller should call `roll_back`.
         """
-        if self._run is None:
-            self._run = self._start_actors()
-            if self._run.actors.learner_failure is not None:
-                raise self._run.actors.learner_failure
-        else:
-            self._restart_learner(self._run, checkpoint_to_load(self.run_dir))
-        if self._run.phase is Phase.START:
-            self._run.phase = Phase.FIRST_STEPS
+        complete_rollback(self.run_dir.path)
+        config = self.settings.config
+        prompts = evaluated_prompts(config, self.checked.evaluation)
+        if gaps := find_gaps(config, self.run_dir.info.incarnation, prompts):
+            self._fill(gaps)
+        if first_graded_attempt(self.run_dir.path):
+            rank_checkpoints(self.run_dir.path, config)
+        run = self._start(checkpoint_to_load(self.run_dir))
         with ExitStack() as cleanup:
-            loop = TrainingLoop(self._run, cleanup)
+            loop = TrainingLoop(run, cleanup)
             try:
                 yield loop
             except (*RESTARTABLE, RollbackOrdered) as end:
                 if isinstance(end, RollbackOrdered):
                     loop.checkpoints.protect_from_pruning(end.step)
                 loop.checkpoints.finish_pending_after_failure(wait=isinstance(end, RollbackOrdered))
-                loop.rollout.flush_finished_groups()
-                for pool in loop.actors.pools:
-                    pool.abandon()
-                for sync in loop.weights.syncs:
-                    sync.replace_blocked_samplers()
+                _abandon(run, loop.rollout, loop.weights)
                 raise
             except QuorumError:
                 loop.checkpoints.finish_pending_after_failure(wait=True)
                 raise
+
+    def _start(self, checkpoint: Path | None) -> Run:
+        """Start all actors, or only a new learner if they are running. None stands for the base model."""
+        if self._run is None:
+            self._run = self._start_actors(checkpoint)
+            if self._run.actors.learner_failure is not None:
+                raise self._run.actors.learner_failure
+        elif self._run.actors.plan.num_ranks:
+            self._restart_learner(self._run, checkpoint)
+        if self._run.phase is Phase.START:
+            self._run.phase = Phase.FIRST_STEPS
+        return self._run
+
+    def _fill(self, gaps: Gaps) -> None:
+        """Repeat the evaluations that the run's curve lacks, as an attempt of their own."""
+        run = self._start(None)
+        with ExitStack() as cleanup, self.signals.deferred():
+            repair = CurveRepair(run, cleanup)
+            try:
+                repair.fill(gaps)
+            except RESTARTABLE:
+                _abandon(run, repair.rollout, repair.weights)
+                raise
+        self.run_dir.begin_incarnation()
 
     def roll_back(self, order: RollbackOrdered) -> None:
         """Make the next attempt start from the checkpoint that the collapse guard has named, with new seeds."""
@@ -193,7 +219,7 @@ class Attempts:
         """Return whether a sampler's `error` should end the attempt, because other settings may avoid it."""
         return choose_action(error, self._situation()) in (*SAFE_PARTS, Action.SPLIT_SAMPLERS)
 
-    def _start_actors(self) -> Run:
+    def _start_actors(self, checkpoint: Path | None) -> Run:
         config, run_dir, plan = self.settings.config, self.run_dir, self.settings.make_plan()
         counts = {"sampler": plan.num_samplers, "learner rank": plan.num_ranks, "voting worker": plan.num_replicas}
         self.display.phase("start", "workers")
@@ -202,7 +228,6 @@ class Attempts:
             f"(takes a minute or two, longer for a large model; timeout {config.deadlines.start_seconds:.0f} s)"
         )
         namespace = run_dir.info.namespace
-        checkpoint = checkpoint_to_load(run_dir)
         request = ActorsRequest(config, plan, namespace, None, self.checked.teacher, checkpoint, self.times)
         status = StatusExporter(config, run_dir, self.display)
 
@@ -249,6 +274,15 @@ class Attempts:
         run.actors.kill_learner()
         run.handover.to_learner(None)
         run.actors.replace_learner(run.config, namespace, checkpoint)
+
+
+def _abandon(run: Run, rollout: RolloutManager, weights: Weights) -> None:
+    """Save the finished completions of an attempt that ends early, and free its samplers for the next one."""
+    rollout.flush_finished_groups()
+    for pool in run.actors.pools:
+        pool.abandon()
+    for sync in weights.syncs:
+        sync.replace_blocked_samplers()
 
 
 def _end_audit(audit: AuditProcess, seconds: float) -> None:

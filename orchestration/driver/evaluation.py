@@ -13,6 +13,7 @@ from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.identity import SAMPLING
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.stats import question_key
@@ -25,6 +26,7 @@ from ..guard.probe_set import Answered, EvaluationAnswerLog, answered, consisten
 from ..monitoring.tool_metrics import tool_metrics
 from ..records.evaluation_identity import record_evaluation_settings
 from ..records.log_client import RecoveredGroup, WriteAheadLog
+from ..records.stretches import read_stretches, values_before, with_values
 from ..setup.evaluation_passes import (
     EvaluationPasses,
     evaluation_passes,
@@ -78,12 +80,8 @@ class Evaluator:
         self._passes, self._book = EvaluationPasses({Role.EVAL: main_sampling(config)}), None
         self._passes_by_step: dict[int, Mapping[Role, SamplingSettings]] = {}
         if is_compared and prompts:
-            self._passes = evaluation_passes(config)
-            sampling, role = self._passes.sampling, self._passes.health_role
-            settings = [_recorded(sampling[Role.EVAL]), config.evaluation.second_temperature]
-            label_free = None if role is None or role is Role.EVAL else _recorded(sampling[role])
-            record_evaluation_settings(config.run_path, incarnation, prompts, settings, label_free)
-            self._book = EvaluationAnswerLog(config.run_path, is_greedy=role is not Role.EVAL)
+            self._passes = record_setup(config, incarnation, prompts)
+            self._book = EvaluationAnswerLog(config.run_path, is_greedy=self._passes.health_role is not Role.EVAL)
 
     @property
     def roles(self) -> tuple[Role, ...]:
@@ -127,9 +125,8 @@ class Evaluator:
                 that compares evaluations (`is_compared`) always does so.
             may_stop: whether a callback can make this evaluation the last one.
         """
-        passes = dict(self._passes.sampling)
-        if (with_greedy or self._book is not None) and needs_greedy_pass(self._config, step, self._branch, may_stop):
-            passes[Role.GREEDY] = greedy_sampling(self._config)
+        may_be_greedy = with_greedy or self._book is not None
+        passes = self._sampling(may_be_greedy and needs_greedy_pass(self._config, step, self._branch, may_stop))
         if step == 0 and self._book is not None and self._config.run.baseline_dir:
             shared = SharedBaseline(self._config, self._prompts, passes)
             stored: list[Any] = [recovered or {}, *shared.load(self._branch)]
@@ -138,6 +135,33 @@ class Evaluator:
         else:
             groups = self._draw(passes, step, version, recovered, show_progress)
         self._passes_by_step[step] = passes
+        if step == 0 and self._book is not None:
+            pilot = groups[self._passes.health_role or Role.EVAL]
+            lengths = [length for group in pilot if group.receipt is not None for length in group.receipt.lengths]
+            check_pilot(self._config, [group.collected_tally for group in pilot], lengths, self._context)
+        return self._measure(step, groups)
+
+    def repeat_baseline(self) -> dict[str, float]:
+        """Evaluate the base model for a run that has already trained, and return the metrics as `run` does."""
+        passes = self._sampling(needs_greedy_pass(self._config, 0, self._branch))
+        recovered = self._log.recover(self._branch, self.roles, 0)
+        return self._measure(0, self._draw(passes, 0, 0, recovered))
+
+    def regrade(self, step: int) -> dict[str, float]:
+        """Count and store the answers of the stored evaluation at `step` again, and return the metrics as `run` does."""
+        stored = self._log.recover(self._branch, self.roles, step)
+        passes = self._sampling(any(key.role is Role.GREEDY for key in stored))
+        keys = [GroupKey(self._branch, role, index) for role in passes for index in range(len(self._prompts))]
+        dropped = dict.fromkeys(key for key in keys if key not in stored)  # Their policy is gone, so none is generated.
+        layers: list[Any] = [dropped, stored]
+        return self._measure(step, self._draw(passes, step, 0, ChainMap(*layers)))
+
+    def _sampling(self, with_greedy: bool) -> dict[Role, SamplingSettings]:
+        greedy = {Role.GREEDY: greedy_sampling(self._config)} if with_greedy else {}
+        return self._passes.sampling | greedy
+
+    def _measure(self, step: int, groups: Mapping[Role, Sequence[Group]]) -> dict[str, float]:
+        """Return the metrics of an evaluation's groups, and store their answers for later comparisons."""
         drawn = {role: {one.key.group_id: one.collected_tally for one in own} for role, own in groups.items()}
         tallies, health_role = drawn[Role.EVAL], self._passes.health_role
         values = probe_metrics(*self._with_prompt_ids(tallies), Answered(), {})
@@ -146,10 +170,6 @@ class Evaluator:
         if self._book is None:
             return values
         found, names = self._with_prompt_ids(self._without_copies(drawn[health_role or Role.EVAL]))
-        if step == 0:
-            pilot = groups[health_role or Role.EVAL]
-            lengths = [length for group in pilot if group.receipt is not None for length in group.receipt.lengths]
-            check_pilot(self._config, [group.collected_tally for group in pilot], lengths, self._context)
         before = self._book.before(step)
         now = answered(found, names, is_greedy=health_role is None)
         self._book.write(step, self._branch, self._incarnation, now)
@@ -195,7 +215,7 @@ class Evaluator:
         step: int,
         version: int,
         recovered: Mapping[GroupKey, RecoveredGroup | None] | None,
-        show_progress: Callable[[str], None],
+        show_progress: Callable[[str], None] = lambda text: None,
     ) -> dict[Role, list[Group]]:
         """Sample and save completions for every evaluation prompt. Return the groups of each pass.
 
@@ -218,6 +238,21 @@ class Evaluator:
             self._log.close_step(step, self._branch, role, groups)
             self._log.flush()
         return drawn
+
+
+def record_setup(config: RunConfig, incarnation: int, prompts: Sequence[Prompt]) -> EvaluationPasses:
+    """Record how the attempt `incarnation` evaluates `prompts`, and return its passes.
+
+    A pass that samples like training keeps the settings with which training began.
+    """
+    earlier = values_before([stretch for stretch in read_stretches(config.run_path) if stretch.step])
+    first = {name: earlier[name] for name in SAMPLING if name in earlier and name != "rollout.max_completion_tokens"}
+    passes = evaluation_passes(with_values(config, first))
+    sampling, role = passes.sampling, passes.health_role
+    settings = [_recorded(sampling[Role.EVAL]), config.evaluation.second_temperature]
+    label_free = None if role is None or role is Role.EVAL else _recorded(sampling[role])
+    record_evaluation_settings(config.run_path, incarnation, prompts, settings, label_free)
+    return passes
 
 
 def _recorded(sampling: SamplingSettings) -> dict[str, Any]:

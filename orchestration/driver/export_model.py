@@ -31,6 +31,7 @@ from ..records.run_dir import resolve_run
 from ..records.selection_record import Selection, read_selection
 from ..setup.model_versions import check_base_model
 from ..setup.reward_text import describe_run
+from ..setup.stretch_text import describe_stretch, stretches_in_force
 
 _LOG = logging.getLogger(__name__)
 
@@ -101,6 +102,8 @@ def _write_files(
     write_prompt_format(staged, config, final, config.voting.extractor.name, method)
     with open(staged / "README.md", "a", encoding="utf-8") as card:
         card.write(describe_rewards(config.voting))
+        if changes := [f"- {describe_stretch(stretch)}\n" for stretch in stretches_in_force(config.run_path)]:
+            card.write(f"\n## Changes during the run\n\n{''.join(changes)}")
         if selection is not None:
             weights = f"the weights of step {selection.step}" if selection.step else "the untrained base model"
             card.write(f"\n## Selection\n\nThis directory holds {weights}, the best candidate of the run.\n")

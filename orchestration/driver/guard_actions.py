@@ -21,6 +21,7 @@ from ..guard.guard import Drift, DriftOptions, Guard, Rows, Verdict, health_of_r
 from ..records.checkpoint import checkpoint_steps, roll_back_checkpoints
 from ..records.guard_record import GuardRecord, Intervention
 from ..records.jsonl import is_evaluation
+from ..setup.stretch_text import stretches_in_force
 
 _LOG = logging.getLogger(__name__)
 
@@ -80,7 +81,9 @@ class GuardActions:
         self._evaluated_at = 0
         self._has_small_steps = self._few_prompts_share_answer = False
         rows = rows_of_run(run_path, branch)
-        self._replay([(at, row) for at, row in rows if at < step])
+        # Agreement and other training metrics can jump when a stretch changes how groups are generated or voted on.
+        first = max((one.step for one in stretches_in_force(run_path) if one.shifts_training_metrics), default=0)
+        self._replay([(at, row) for at, row in rows if at < step and (at >= first or is_evaluation(row))])
         # The stored evaluation of the step from which the run resumes, if there is one.
         self._evaluation_here = next((row for at, row in rows if at == step and is_evaluation(row)), None)
 

@@ -24,11 +24,11 @@ from quorum.utils.terminal import counted
 from ..guard.selection import Candidates
 from ..monitoring.trace import Tracer
 from ..records.checkpoint import Checkpoints
-from ..records.evaluation_identity import first_comparable_attempt
 from ..records.label_history import Visit
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.start_times import EVALUATION, FILES, GROUPS, WEIGHTS
 from ..setup.evaluation_passes import evaluated_prompts
+from .curve import has_only_new_baseline
 from .evaluation import Evaluator
 from .groups.batches import Batches
 from .groups.votes import StepVote, explain_empty_step, has_too_few_answers, unread
@@ -282,7 +282,10 @@ class TrainingLoop:
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
         is_last, is_suspect = step == self._last_step, self.guard.needs_evaluation(step)
-        if is_same_again or not self.evaluator.is_due(step, is_suspect=is_suspect, is_last=is_last):
+        is_due = self.evaluator.is_due(step, is_suspect=is_suspect, is_last=is_last)
+        if step == self._first_step and not is_due:
+            is_due = bool(self.config.evaluation.data) and has_only_new_baseline(self.run_dir.path)
+        if is_same_again or not is_due:
             if step == self._first_step:
                 self.guard.replay_evaluation(step)
             return
@@ -301,7 +304,7 @@ class TrainingLoop:
 
         They are reused only if neither the policy nor the evaluation settings have changed.
         """
-        since = max(first_comparable_attempt(self.run_dir.path), self.guard.first_reusable_attempt)
+        since = self.guard.first_reusable_attempt
         # With deferred groups, a repeated step may train on other groups and so produce a different policy.
         is_other_policy = self.config.rollout.carried_groups > 0 and self.state.step != self._first_step
         if since == self.run_dir.info.incarnation or is_other_policy:

@@ -23,7 +23,12 @@ def update_scores(path: Path, config: RunConfig, held_out_hash: str) -> None:
     num_evaluations = len(closed_files(path, Role.EVAL))
     audit.stop((num_evaluations + 1) * config.deadlines.vote_seconds)  # The run's own audit reports a failure.
     audit.show_warnings()
-    section = config.checkpoint
-    if section.keep_best and (section.best_metric == "auto" or needs_reference(section.best_metric)):
-        candidates = Candidates.of_run(path, config)
-        replace_ranking(path, section, {step: candidates.score(step) for step in checkpoint_steps(path)})
+    if config.checkpoint.best_metric == "auto" or needs_reference(config.checkpoint.best_metric):
+        rank_checkpoints(path, config)
+
+
+def rank_checkpoints(path: Path, config: RunConfig) -> None:
+    """Rank the checkpoints by their current scores. The ranking stays while no evaluation has such scores."""
+    candidates = Candidates.of_run(path, config)
+    if config.checkpoint.keep_best and candidates.evaluations:
+        replace_ranking(path, config.checkpoint, {step: candidates.score(step) for step in checkpoint_steps(path)})

@@ -18,6 +18,8 @@ from ..records.jsonl import quarantined_groups
 from ..records.label_history import LabelHistory
 from ..records.log_client import RecoveredGroup, WriteAheadLog
 from ..records.run_dir import RunDir
+from ..records.stretches import config_of_attempt
+from .groups.label_schedule import LabelSchedule
 from .groups.votes import label_history
 from .guard_actions import complete_rollback
 
@@ -51,7 +53,7 @@ def restore(
         path, state = found
         history = label_history(config.voting, read_labels(path))
     record = GuardRecord(run_dir.path)
-    state = replace(state, branch=record.branch)
+    state = replace(state, branch=record.branch, label_schedule=_label_schedule(config, run_dir.path, state))
     roles = [Role.TRAIN] if actors.teachers is None else [Role.TRAIN, Role.TEACHER]
     given_up = quarantined_groups(run_dir.path, state.branch, config.rollout.prompts_per_step)
     recovered = log.recover(state.branch, roles, state.step, record.first_reusable_attempt(state.branch), given_up)
@@ -60,3 +62,11 @@ def restore(
         f"Resumed after step {state.step}. The saved completions of {num_own} prompts were recovered for training."
     )
     return state, history, recovered
+
+
+def _label_schedule(config: RunConfig, run_path: Path, state: LoopState) -> tuple[int, ...]:
+    """Continue the checkpoint's schedule of ground-truth labels with the current batch size."""
+    first = LabelSchedule(config_of_attempt(run_path, config, 0).rollout.prompts_per_step)
+    stored = LabelSchedule(*state.label_schedule) if state.label_schedule else first
+    current = stored.resized(config.rollout.prompts_per_step, state.next_group_id)
+    return () if current == first else tuple(current)

@@ -94,11 +94,11 @@ def run_training(
     with StopSignals() as signals, temporary_offline_mode():
         run = check_run(config, overrides, resume)
         resolved, checked = run.config, run.checked
-        run_dir = (
-            RunDir.create(resolved, checked.prompts_hash, overrides)
-            if run.resumed is None
-            else RunDir.resume(run.resumed, resolved, [*overrides, *(choice.override for choice in run.choices)])
-        )
+        if run.resumed is None:
+            run_dir = RunDir.create(resolved, checked.prompts_hash, overrides)
+        else:
+            words = [*overrides, *(choice.override for choice in run.choices)]
+            run_dir = RunDir.resume(run.resumed, resolved, words, run.stretch, checked.prompts_hash)
         with (
             Display(resolved, run_dir.path, live=live) as display,
             background_copy(resolved, run_dir.path, display.phase),

@@ -623,7 +623,8 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
     rows = [
         row if names is None else supersession_fields(row) | {name: row[name] for name in names if name in row}
         for row in without_greedy_health(stream_rows(path / METRICS_FILE))
-        if (rollbacks.keep_row(row) if branch is None else row.get("branch", 0) <= branch)
+        if rollbacks.keep_row(row, despite_rollbacks=branch is not None)
+        if branch is None or row.get("branch", 0) <= branch
     ]
     left_out = incomparable_attempts(path)
     return in_order([row for row in rows if row.get("incarnation", 0) not in left_out or not is_evaluation(row)])

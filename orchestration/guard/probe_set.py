@@ -25,7 +25,7 @@ from quorum.voting.ineligible import majority_cluster
 from quorum.voting.similarity import support
 
 from ..monitoring.vote_metrics import fraction_standard_error, modal_answers
-from ..records.evaluation_identity import attempts_with_other_prompts
+from ..records.evaluation_identity import incomparable_attempts
 from ..records.jsonl import append_rows, current_rows, stream_rows, supersession_fields
 from .greedy_runs import began_with_greedy_baseline
 
@@ -217,8 +217,8 @@ def _health_noise(known: Sequence[tuple[Tally, frozenset[str]]]) -> float:
 class EvaluationAnswerLog:
     """Stores each evaluation's answers in `probe.jsonl`, so that later evaluations can be compared with them.
 
-    The baseline (normally the first evaluation) and the latest evaluation are cached in memory. If the evaluation
-    prompts changed during the run, evaluations on the old prompts are ignored.
+    The baseline (normally the first evaluation) and the latest evaluation are cached in memory. Evaluations that
+    were generated or graded in another way are ignored.
     """
 
     def __init__(self, run_path: Path, *, is_greedy: bool = False) -> None:
@@ -227,7 +227,7 @@ class EvaluationAnswerLog:
         `is_greedy` says that the run measures accuracy with greedy or nearly greedy decoding. If an earlier release
         saved such answers as the baseline for comparison, the next sampled evaluation replaces them.
         """
-        self._path, self._outdated_attempts = run_path / FILE_NAME, attempts_with_other_prompts(run_path)
+        self._path, self._outdated_attempts = run_path / FILE_NAME, incomparable_attempts(run_path)
         self._is_old_baseline_greedy = is_greedy or began_with_greedy_baseline(run_path)
         self._anchor: Answered | None = None
         # The step and the majority answers of the latest evaluation.

@@ -13,7 +13,7 @@ from typing import Self
 
 from quorum.configs.schema import RunConfig
 
-from ..records.evaluation_identity import attempts_with_other_prompts
+from ..records.evaluation_identity import attempts_with_other_scores
 from ..records.jsonl import is_evaluation, needs_reference
 from ..records.run_reader import EVALUATIONS_FILE, RunReader
 from ..records.selection_record import ACCURACY, Selection
@@ -45,10 +45,10 @@ class Candidates:
     def of_run(cls, path: Path, config: RunConfig) -> Self:
         """Read the evaluations that can be compared with the run's latest one."""
         evaluations = {step: row for step, row in rows_of_run(path) if is_evaluation(row)}
-        other_prompts = attempts_with_other_prompts(path)
+        others = attempts_with_other_scores(path)
         # The audit may have finished after the driver logged its row, or have scored it again with other answers.
         for step, (*_, scored) in RunReader(path).rows(EVALUATIONS_FILE).items():
-            if step in evaluations and scored["incarnation"] not in other_prompts:
+            if step in evaluations and scored["incarnation"] not in others:
                 label_free = {name: value for name, value in evaluations[step].items() if not needs_reference(name)}
                 scores = {name: value for name, value in scored.items() if needs_reference(name) and value is not None}
                 evaluations[step] = label_free | scores

@@ -24,6 +24,7 @@ from ..cluster.forecast import rollout_model
 from ..records.group_table import GroupFile, row_groups
 from ..records.run_dir import SAMPLE_FILE
 from ..records.run_reader import RunReader
+from ..records.stretches import read_stretches
 from .fit_suggestions import format_overrides
 from .tradeoffs import (
     LengthLimit,
@@ -168,7 +169,7 @@ def sample_run(run: RunReader, steps: range | None = None) -> MeasuredSteps | No
     """Read evenly spaced steps of a run, or of the range `steps`. Return None if too few are usable.
 
     The sample spans the run, because lengths change during training. It omits the first step after each start, steps
-    with failures, profiling or unreadable groups, and steps with another number of samplers than the last one.
+    with failures, profiling or unreadable groups, and steps with other settings or samplers than the last one.
     """
     files, rollout = run.example_files(), run.config.rollout
     names = [name for name in run.metrics.column_names if "/" not in name or name.startswith(("time/", "rollout/"))]
@@ -180,6 +181,8 @@ def sample_run(run: RunReader, steps: range | None = None) -> MeasuredSteps | No
         if row.get("time/step_seconds") and before["incarnation"] == row["incarnation"]
         if not (row.get("rollout/num_lost") or row.get("rollout/num_recovered"))
     ]
+    first_attempt = max((stretch.incarnation for stretch in read_stretches(run.path) if stretch.changes), default=0)
+    rows = [row for row in rows if row["incarnation"] >= first_attempt]
     rows = [row for row in rows if row.get("rollout/num_samplers") == rows[-1].get("rollout/num_samplers")]
     count = min(len(rows), max(MIN_STEPS, sample_steps(rollout.prompts_per_step * rollout.completions_per_prompt)))
     rows = [rows[round(index)] for index in np.linspace(0, len(rows) - 1, count)]

@@ -68,6 +68,8 @@ class LoopState:
 
     All of them are higher than `next_group_id`. The tuple is empty unless `rollout.carried_groups` is set.
     """
+    label_schedule: tuple[int, ...] = ()
+    """The fields of a `LabelSchedule`. The tuple is empty until a resume changes the batch size."""
 
 
 def _read_state(checkpoint: Path) -> LoopState:

@@ -29,6 +29,7 @@ _LOG = logging.getLogger(__name__)
 
 CODE_FILE = "code.json"
 _SAVED = "saved object"
+_READERS = ("plug-in module", "similarity function")
 
 
 class _Version(BaseModel):
@@ -79,6 +80,15 @@ def code_changes(path: Path, old: RunConfig, new: RunConfig, started_at: str) ->
                 f"The {title} may have changed, because {newer} was modified after the run last started. The run has "
                 "no record of its earlier code, and continues with the current version."
             )
+
+
+def edited_readers(path: Path, config: RunConfig) -> tuple[str, ...]:
+    """Return the titles of the code that may read or compare answers, and has changed since the run last started."""
+    last = next((version.code for version in reversed(_read(path))), {})
+    readers = {title: address for title, address in _addresses(config).items() if title.startswith(_READERS)}
+    return tuple(
+        title for title, address in readers.items() if last.get(title) and last[title] != _digests(_hashes(address))
+    )
 
 
 def _addresses(config: RunConfig) -> dict[str, str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from bisect import bisect_right
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from quorum.data.prompts.loading import PromptSet
 from quorum.types import Prompt
 
 from .jsonl import append_rows, needs_reference, read_rows
+from .stretches import first_graded_attempt, read_stretches
 
 EVALUATED_ON = "evaluations.jsonl"
 """File in the run directory that gets one row at each start or restart, with hashes of the evaluation setup.
@@ -59,28 +61,38 @@ def attempts_with_prompts(run_path: Path, prompts_hash: str) -> frozenset[int]:
     return frozenset(row["incarnation"] for row in rows if row.get("prompts") == prompts_hash)
 
 
-def first_comparable_attempt(run_path: Path) -> int:
-    """Return the first run attempt from which all evaluations used the current prompts and settings.
-
-    Attempts are numbered from 0, and each restart of the run begins a new one.
-    """
-    return max(incomparable_attempts(run_path), default=-1) + 1
-
-
 def incomparable_attempts(run_path: Path) -> frozenset[int]:
-    """Return the attempts (starts or restarts) whose evaluation prompts or settings differ from the current ones."""
+    """Return the attempts (starts or restarts) whose evaluations were generated or graded in another way than now."""
+    return attempts_with_other_passes(run_path).union(range(first_graded_attempt(run_path)))
+
+
+def attempts_with_other_scores(run_path: Path) -> frozenset[int]:
+    """Return those of `incomparable_attempts` whose scores against ground truth cannot be compared either."""
+    return attempts_with_other_sampling(run_path).union(range(first_graded_attempt(run_path)))
+
+
+def attempts_with_other_passes(run_path: Path) -> frozenset[int]:
+    """Return the attempts (starts or restarts) whose evaluations generated other completions than they would now."""
     return attempts_with_other_sampling(run_path) | _attempts_differing_in(run_path, "label_free")
 
 
-def attempts_with_other_prompts(run_path: Path) -> frozenset[int]:
-    """Return the attempts (starts or restarts) whose evaluation prompts differ from the current ones."""
-    return _attempts_differing_in(run_path, "prompts")
+def earlier_curves(run_path: Path) -> list[frozenset[int]]:
+    """Return the attempts of each earlier way to sample the held-out prompts, oldest first."""
+    others = attempts_with_other_sampling(run_path)
+    starts = [stretch.incarnation for stretch in read_stretches(run_path) if stretch.regrades]
+    curves: dict[tuple[str, int], set[int]] = {}
+    for row in read_rows(run_path / EVALUATED_ON):
+        if row["incarnation"] in others:
+            grading = bisect_right(starts, row["incarnation"])
+            curves.setdefault((row["evaluation"], grading), set()).add(row["incarnation"])
+    latest = {sampling: attempts for (sampling, _), attempts in curves.items()}  # The last grading replaces the others.
+    return list(map(frozenset, latest.values()))
 
 
 def attempts_with_other_sampling(run_path: Path) -> frozenset[int]:
     """Return the attempts (starts or restarts) that measured accuracy with other prompts or sampling settings.
 
-    Unlike `incomparable_attempts`, this function ignores the settings that affect only label-free metrics.
+    Unlike `attempts_with_other_passes`, this function ignores the settings that affect only label-free metrics.
     """
     return _attempts_differing_in(run_path, "evaluation")
 

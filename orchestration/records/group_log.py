@@ -13,16 +13,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from io import FileIO
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from quorum.configs.reward_sections import VERIFIER
 from quorum.errors import DataError
 from quorum.group_tokens import GroupTokens, TokenSelection
-from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally
+from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally, TermValues
 from quorum.utils.storage import append, cleaning_up, fsync_dir, replacing, storage_errors
 
+from .evaluation_identity import attempts_with_other_passes
 from .group_table import (
     GROUP_SCHEMA,
     GroupFile,
@@ -39,6 +41,7 @@ from .group_table import (
     with_columns,
 )
 from .route_files import RouteFiles
+from .stretches import Stretch, read_stretches
 
 MAX_GROUPS_PER_RECORD = 128
 """The maximum number of rollout groups (one prompt's completions each) that are written to the log together.
@@ -92,6 +95,12 @@ def read_log_stream(path: Path) -> list[pa.RecordBatch]:
     except (OSError, pa.ArrowException):
         pass  # A killed writer can leave a partial record. All batches read before it are complete.
     return batches
+
+
+class StoredRewards(NamedTuple):
+    """What remains of a group's tally when its votes must be counted again: the values that no answer affects."""
+
+    terms: tuple[TermValues, ...]
 
 
 @dataclass(slots=True)
@@ -150,11 +159,13 @@ class GroupLogWriter:
         # The open log streams that this writer appends to.
         self._opened: dict[GroupFile, FileIO] = {}
         # Maps each write-ahead log file to those of its groups that have not been written to a Parquet file yet. A log
-        # file is deleted when no such group remains. Log files from before a restart are tracked too.
+        # file is deleted when no such group remains. Log files from before a restart are tracked too, except
+        # those of an earlier stretch. They may hold superseded groups, which no Parquet file will take.
+        self._stretches = read_stretches(run_dir)
         self._unclosed = {
             file: {key for batch in read_log_stream(file.path) for key in keys_of(batch)}
             for file in list_group_files(run_dir)
-            if not file.is_closed
+            if not file.is_closed and not self._stretches_after(file.incarnation)
         }
 
     def append_all(self, step: int, *groups: RolloutGroup) -> None:
@@ -311,16 +322,35 @@ class GroupLogWriter:
             The group keys in ID order. Pass each key to `fetch` to load its group.
         """
         found = self._found[role] = _RecoveryIndex()
-        files = list_group_files(self._run_dir, role)
+        others = attempts_with_other_passes(self._run_dir) if role in REPEATED else ()
+        files = [file for file in list_group_files(self._run_dir, role) if file.incarnation not in others]
         for file in sorted(files, key=lambda file: (file.incarnation, file.is_closed, file.step)):
             is_in_time = file.step == from_step or (file.step > from_step and role not in REPEATED)
-            if file.branch == branch and file.incarnation >= since and is_in_time:
+            if file.branch == branch and file.incarnation >= since and is_in_time and not self._is_superseded(file):
                 found.add(file)
         if self._needs_routes and role is Role.TRAIN:
             return sorted(filter(self._routes.has, found.places))
         return sorted(found.places)
 
-    def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, Tally | None]:
+    def _stretches_after(self, incarnation: int) -> list[Stretch]:
+        return [stretch for stretch in self._stretches if stretch.incarnation > incarnation]
+
+    def _is_superseded(self, file: GroupFile) -> bool:
+        """Return whether a later stretch would generate the file's groups with other weights or settings."""
+        later = self._stretches_after(file.incarnation)
+        return any(file.step > one.step or (one.resamples and file.role not in REPEATED) for one in later)
+
+    def _still_valid(self, tally: Tally | None, incarnation: int) -> Tally | StoredRewards | None:
+        """Return what the current stretch can use of a tally that the attempt `incarnation` has counted."""
+        later = self._stretches_after(incarnation)
+        if tally is None or not any(stretch.recounts for stretch in later):
+            return tally
+        if any("voting.rewards" in stretch.changes for stretch in later):
+            return None
+        terms = (term for term in tally.terms if term.label is None and term.name.partition("/")[0] != VERIFIER)
+        return StoredRewards(tuple(terms))
+
+    def fetch(self, key: GroupKey) -> tuple[RolloutMetadata, RolloutGroup, Tally | StoredRewards | None]:
         """Load one prompt's completions that were stored before a restart.
 
         Return (metadata, completions, vote counts). The vote counts are None if they were not stored.
@@ -338,11 +368,14 @@ class GroupLogWriter:
                 rows = read_file(held)
                 self._last_read[key.role] = held, rows
             group, tally = group_at(rows, row), tally_at(rows, row)
+            counted_by = rows["incarnation"][row].as_py()
         else:
-            group, tally = group_at(held, row), found.tallies.get(key, (0, None))[1]
+            group = group_at(held, row)
+            counted_by, tally = found.tallies.get(key, (0, None))
         if self._needs_routes and key.role is Role.TRAIN:
             group = self._routes.attach_to(group)
-        return RolloutMetadata.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0), group, tally
+        receipt = RolloutMetadata.of(group, sampler_id=RECOVERED, num_prefilled_tokens=0, seconds=0.0)
+        return receipt, group, self._still_valid(tally, counted_by)
 
     def close(self) -> None:
         """Close the open log streams. Their files stay on disk, so that a restarted run can recover the groups."""

@@ -230,7 +230,7 @@ def closed_files(run_dir: str | Path, role: Role = Role.TRAIN) -> dict[int, Grou
     """Return each completed step's Parquet file in step order, without files made obsolete by a restart or rollback."""
     files, rollbacks = ClosedFiles(run_dir), Rollbacks(run_dir)
     current = (file for file in files.find_new() if file.role is role and files.is_current(file))
-    return {file.step: file for file in current if rollbacks.keep(file.step, file.branch, role)}
+    return {file.step: file for file in current if rollbacks.keep(file.step, file.branch, role, file.incarnation)}
 
 
 def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) -> Iterator[pa.Table]:

@@ -17,6 +17,8 @@ from typing import Any
 from quorum.types import EndState, GroupKey, Role
 from quorum.utils.storage import append, storage_errors
 
+from .stretches import read_stretches
+
 Row = Mapping[str, Any]
 PLACE = ("step", "branch", "incarnation")
 BY_SOURCE = "eval/by_source/"
@@ -219,10 +221,12 @@ class Ledger:
 def quarantined_groups(run_path: Path, branch: int, prompts_per_step: int) -> list[GroupKey]:
     """Return the keys of the training prompts that a resumed run must skip, because samplers kept failing on them.
 
-    Only failures since rollback number `branch` count. If all `prompts_per_step` prompts of a step failed, the samplers
-    were the more likely cause. Those prompts are not returned, so they are tried again.
+    Only failures since rollback number `branch` and in the current stretch count. If all `prompts_per_step` prompts of
+    a step failed, the samplers were the more likely cause. Those prompts are not returned, so they are tried again.
     """
+    since = max((stretch.incarnation for stretch in read_stretches(run_path)), default=0)
     rows = [row for row in stream_rows(run_path / FILE_NAME, EndState.QUARANTINED) if row["branch"] == branch]
+    rows = [row for row in rows if row["incarnation"] >= since]
     counts = Counter((row["incarnation"], row["step"]) for row in rows)
     own = [row["group_id"] for row in rows if counts[row["incarnation"], row["step"]] < prompts_per_step]
     return [GroupKey(branch, Role.TRAIN, group_id) for group_id in dict.fromkeys(own)]
@@ -239,8 +243,11 @@ def read_ledger(run_path: str | Path, steps: range | None = None) -> list[Ledger
         steps: return only the groups that ended in these steps, or all groups if None.
     """
     best: dict[tuple[int, int], tuple[int, LedgerRow]] = {}
+    stretches = read_stretches(run_path)
     for fields in stream_rows(Path(run_path) / FILE_NAME):
         incarnation = fields.pop("incarnation")
+        if any(incarnation < stretch.incarnation and fields["step"] >= stretch.step for stretch in stretches):
+            continue  # With another batch size, the stretch may never record this group again.
         if steps is not None and fields["step"] not in steps:
             best.pop((fields["branch"], fields["group_id"]), None)
             continue

@@ -259,7 +259,7 @@ class RecoveredGroup(NamedTuple):
     receipt: Any
     group: Any
     tally: Any
-    """Reference to the group's vote counts (a `Tally`). It resolves to None if the votes were not counted."""
+    """Reference to the group's vote counts (a `Tally`), or to `StoredRewards` or None if they must be counted."""
 
 
 class RecoveredGroups(Mapping[GroupKey, RecoveredGroup | None]):

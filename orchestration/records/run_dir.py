@@ -37,6 +37,7 @@ from quorum.utils.terminal import shell_quote
 from .code_record import record_code
 from .jsonl import as_fields
 from .remote_logs import FOLDER as PARTS
+from .stretches import Stretch, record_stretch
 
 COMMIT = "QUORUM_COMMIT"
 """The environment variable that tells a submitted Ray job the Git commit of its source code.
@@ -77,7 +78,7 @@ class RunInfo:
     message: str = ""
     """Why the run ended early. It is empty for a run that is running or done."""
     prompts_hash: str = ""
-    """Content hash of the training prompts, which must match on resume. It is empty for an evaluation-only run."""
+    """Content hash of the training prompts, as the latest attempt rendered them. It is empty for an evaluation-only run."""
     submitted_as: str = ""
     """The name under which the run was submitted as a cluster job, or empty if it was started directly."""
     commit: str = ""
@@ -173,16 +174,25 @@ class RunDir:
         self._write_info()
 
     @classmethod
-    def resume(cls, path: Path, config: RunConfig, overrides: Sequence[str] = ()) -> RunDir:
+    def resume(
+        cls,
+        path: Path,
+        config: RunConfig,
+        overrides: Sequence[str] = (),
+        stretch: Stretch | None = None,
+        prompts_hash: str = "",
+    ) -> RunDir:
         """Lock the directory of an existing run in order to resume it, and record the restart in `run.json`.
 
-        `config` may differ from the stored configuration only in settings that do not affect results.
+        `stretch` holds the changes that affect results. `prompts_hash` replaces the stored hash unless it is empty.
         """
         path = path.absolute()
         lock = _lock(path)
         old = read_info(path)
         ours = _driver_fields(old.run_id, old.incarnation + 1, config)
         ours["restarts"] = old.restarts + (old.state in ("failed", "running"))  # A killed run is still "running".
+        ours |= {"readers": RULES, "prompts_hash": prompts_hash or old.prompts_hash}
+        record_stretch(path, old.incarnation + 1, stretch)  # No later write may leave a change without its record.
         run = cls(path, replace(old, state="running", message="", overrides=(*old.overrides, *overrides), **ours), lock)
         places = read_places(path)
         if _is_copy(path, old, places):  # This comes first, because recording the new place hides the original.

@@ -15,7 +15,7 @@ import pyarrow as pa
 from quorum.configs.schema import RunConfig
 from quorum.types import Role
 
-from .evaluation_identity import attempts_with_other_prompts, attempts_with_other_sampling
+from .evaluation_identity import attempts_with_other_sampling, attempts_with_other_scores, earlier_curves
 from .group_table import GroupFile, closed_files, file_stem, row_groups
 from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
 from .remote_groups import has_group_file
@@ -79,8 +79,8 @@ class RunReader:
 
     @cached_property
     def evaluation_files(self) -> dict[int, GroupFile]:
-        """The file of completions of each evaluation on the current prompts, by step in ascending order."""
-        others = attempts_with_other_prompts(self.path)
+        """The file of completions of each evaluation on the current curve, by step in ascending order."""
+        others = attempts_with_other_scores(self.path)
         return {step: file for step, file in self.files(Role.EVAL).items() if file.incarnation not in others}
 
     def greedy_file(self, evaluation: GroupFile) -> GroupFile | None:
@@ -149,6 +149,14 @@ class RunReader:
         steps = self.rows("audit/prompts.jsonl", role)
         return {step: {row["prompt_id"]: row for row in rows} for step, rows in steps.items()}
 
+    def earlier_evaluations(self) -> list[list[Row]]:
+        """Return the evaluations of each curve that ended when a resume changed the held-out prompts or sampling."""
+        curves = []
+        for attempts in earlier_curves(self.path):
+            rows = (row for row in self._stream(EVALUATIONS_FILE) if row["incarnation"] in attempts)
+            curves.append([found[-1] for found in current_rows(rows).values() if "sources" in found[-1]])
+        return [curve for curve in curves if curve]
+
     @cached_property
     def audited_prompts(self) -> PromptRows:
         """The ground-truth scores of each evaluation prompt."""
@@ -158,9 +166,9 @@ class RunReader:
     def evaluations(self) -> list[Row]:
         """The ground-truth metrics, such as accuracy, of each evaluation in step order.
 
-        If a resume changed the evaluation prompts, evaluations on other prompts than the current ones are omitted.
+        Evaluations that were generated or graded in another way than the latest one are omitted.
         """
-        left_out = attempts_with_other_prompts(self.path)
+        left_out = attempts_with_other_scores(self.path)
         last = [rows[-1] for rows in self.rows(EVALUATIONS_FILE).values()]
         return [row for row in last if "sources" in row and row["incarnation"] not in left_out]
 

@@ -8,12 +8,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from quorum.configs.schema import RunConfig
-from quorum.errors import DataError
 
 from ..records.checkpoint import checkpoint_steps
 from ..records.evaluation_identity import current_prompts_hash, hash_of_prompts
 from ..records.input_record import read_inputs
-from ..records.run_config import stored_config
 from .evaluation_passes import evaluated_prompts
 from .preflight import Preflight
 
@@ -25,22 +23,15 @@ def held_out_hash(config: RunConfig, checked: Preflight) -> str:
 
 
 def held_out_notes(path: Path, config: RunConfig, checked: Preflight) -> list[str]:
-    """Return a note if the run in `path` was last evaluated on other prompts.
-
-    Raises:
-        DataError: the run selects its best model, and its earlier models would stop being candidates.
-    """
+    """Return a note if the run in `path` was last evaluated on other prompts."""
     before, now = current_prompts_hash(path), held_out_hash(config, checked)
     if not before or not now or before == now or not checkpoint_steps(path):
         return []
     files = ", ".join(dict.fromkeys(source.path for source in config.evaluation.data))
-    change = f"The held-out prompts in {files} differ from those on which the run was evaluated"
-    if config.selects_model and stored_config(path).selects_model:
-        raise DataError(
-            f"{change}, so later models could not be compared with the base model. Restore the original prompts, or "
-            "resume with checkpoint.export=last. To measure a model on the new prompts, use `quorum eval`."
-        )
-    return [f"{change}. Later evaluations will not be compared with earlier ones."]
+    return [
+        f"The held-out prompts in {files} differ from those on which the run was evaluated. The base model is "
+        "evaluated again, and later evaluations are not compared with earlier ones."
+    ]
 
 
 def label_hashes(checked: Preflight) -> dict[str, str]:

@@ -15,12 +15,14 @@ from quorum.utils.machine import gc_reduced
 from ..records.input_record import BASE_MODEL, InputRecord
 from ..records.layout_record import LayoutRecord
 from ..records.remote_fetch import check_copy_to
+from ..records.stretches import Stretch
 from .changed_data import held_out_notes, label_hashes, label_notes
 from .machine import Machine
 from .model_versions import commit_choices, model_versions
 from .preflight import Preflight, Purpose, preflight
 from .resolve import resolve
 from .resume import resume_notes
+from .steering import new_stretch
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,8 @@ class CheckedRun:
     layout: LayoutRecord
     inputs: InputRecord
     """Like `layout`, a record that the run stores for its next resume to compare with."""
+    stretch: Stretch | None = None
+    """The stretch that a resume begins, if it changes the settings or the rules."""
 
 
 def check_run(
@@ -59,11 +63,13 @@ def check_run(
     if models and (commit := commit_choices(run.config, models[BASE_MODEL])):
         run = replace(run, config=with_choices(run.config, commit), choices=[*run.choices, *commit])
     inputs = InputRecord(models, label_hashes(checked))
+    stretch = None
     if run.resumed:
-        notes += resume_notes(run.resumed, run.config, checked.prompts_hash)
+        stretch = new_stretch(run.resumed, run.config, checked.prompts_hash)
+        notes += resume_notes(run.resumed, run.config, checked.prompts_hash, stretch)
         notes += held_out_notes(run.resumed, run.config, checked)
         checked = replace(checked, notes=(*checked.notes, *label_notes(run.resumed, inputs.labels)))
     if purpose == "train":
         check_copy_to(run.config, new_run=run.resumed is None)
     assert run.machine is not None and run.layout is not None, "The checks refuse a run whose machine is unknown."
-    return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout, inputs)
+    return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout, inputs, stretch)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from operator import attrgetter
 from pathlib import Path
 
 from pydantic_core import to_json, to_jsonable_python
 
 from quorum.configs.choices import Choice, with_choices
-from quorum.configs.identity import bit_differences, identity_differences
+from quorum.configs.identity import bit_differences
 from quorum.configs.load import read_places, read_tree
 from quorum.configs.places import moved_paths
 from quorum.configs.saved_functions import without_copy_folders
@@ -30,9 +30,11 @@ from ..records.remote_fetch import fetch_run
 from ..records.run_config import setting_changes, stored_config, with_moved_evaluation_data
 from ..records.run_dir import read_info, resolve_run
 from ..records.store import is_url
+from ..records.stretches import Stretch
 from .checks.model_checks import check_same_rope
 from .choosers.hardware import HARDWARE_SETTINGS
-from .model_versions import renamed_models
+from .steering import refuse_fixed_changes, with_own_evaluation_limit
+from .stretch_text import describe_stretch
 
 _LOG = logging.getLogger(__name__)
 
@@ -49,14 +51,8 @@ def resumed_config(
     _refuse_another_place(path, given, overrides)
     new = with_moved_evaluation_data(with_defaults_of_run(given, old), old, overrides)
     new = read_places(path).with_prompt_ids(new)
-    different = sorted(set(identity_differences(old, new)) - renamed_models(path, old, new))
-    if different:
-        source = "the configuration" if isinstance(config, RunConfig) else config
-        way_out = "remove those overrides" if config is None else f"omit {source} to use the run's saved settings"
-        raise ConfigError(
-            f"Cannot resume with different values for {', '.join(different)}, because they affect what the run learns. "
-            f"Start a new run, or {way_out}."
-        )
+    refuse_fixed_changes(path, old, new, overrides)
+    new = with_own_evaluation_limit(path, old, new)
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = changed(new, {"run.dir": str(path)})
     # Warn before the checks, which can fail because of the change. `resume_notes` repeats this for the run's log.
@@ -108,7 +104,7 @@ def _refuse_another_place(path: Path, given: RunConfig, overrides: Sequence[str]
         )
 
 
-def resume_notes(path: Path, new: RunConfig, prompts_hash: str) -> list[str]:
+def resume_notes(path: Path, new: RunConfig, prompts_hash: str, stretch: Stretch | None = None) -> list[str]:
     """Check that the run can be resumed, without modifying it. Return notes for the user on what will change.
 
     Raises:
@@ -133,7 +129,10 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str) -> list[str]:
                 f"{counted(new.learner.num_ranks, 'rank')} at stage {new.learner.stage}. "
                 "Later updates will round differently."
             )
-    return [*notes, *_describe_changes(path, old, new), *code_changes(path, old, new, read_info(path).started_at)]
+    if stretch is not None:
+        notes.append(describe_stretch(stretch))
+    notes += _describe_changes(path, old, new, stretch.changes if stretch else ())
+    return [*notes, *code_changes(path, old, new, read_info(path).started_at)]
 
 
 def check_same_prompts(path: Path, new: RunConfig, prompts_hash: str) -> None:
@@ -150,14 +149,7 @@ def check_same_prompts(path: Path, new: RunConfig, prompts_hash: str) -> None:
 
 
 def _check_selection(old: RunConfig, new: RunConfig) -> None:
-    """Refuse changes that would drop the base model from the selection, or let ground truth steer a rollback."""
-    names = [change.name for change in setting_changes(old, new) if change.name.startswith("evaluation.")]
-    names = [name for name in names if not name.endswith((".every_steps", ".on_warning", ".path", ".references"))]
-    if names and old.selects_model and new.selects_model:
-        raise ConfigError(
-            f"After a change of {', '.join(names)}, later models could not be compared with the base model. Keep the "
-            "evaluation as it was, or resume with checkpoint.export=last."
-        )
+    """Refuse a change that would let ground truth steer a rollback."""
     if old.checkpoint.best_metric == "auto" and "rollback" in new.guard.actions - old.guard.actions:
         raise ConfigError(
             "The guard's rollback cannot be added to this run, because ground truth may have selected its checkpoints "
@@ -165,13 +157,14 @@ def _check_selection(old: RunConfig, new: RunConfig) -> None:
         )
 
 
-def _describe_changes(path: Path, old: RunConfig, new: RunConfig) -> Iterator[str]:
-    """Yield a note for each file that was found at a new path, and for each setting that the resume changes."""
+def _describe_changes(path: Path, old: RunConfig, new: RunConfig, steered: Collection[str]) -> Iterator[str]:
+    """Yield a note for each file that was found at a new path, and for each changed setting that is not `steered`."""
     for before, after in moved_paths(read_tree(path / "config.yaml")[0], old).items():
         yield f"The run's input {before} is now at {after}."
     for change in setting_changes(old, new):
         before, after = to_json(change.old).decode(), to_json(change.new).decode()
-        if change.name != "run.dir" and without_copy_folders(before) != without_copy_folders(after):
+        is_told = change.name == "run.dir" or change.name in steered
+        if not is_told and without_copy_folders(before) != without_copy_folders(after):
             has_secret = find_secrets({change.name: to_jsonable_python([change.old, change.new])})
             yield f"This resume changes {change.name}{'' if has_secret else f' from {before} to {after}'}."
 

@@ -13,6 +13,8 @@ from quorum.voting.sources import GroundTruthOptions, NoiseOptions, TableOptions
 
 from ..records.guard_record import GuardRecord
 from ..records.run_config import stored_config
+from ..records.stretches import values_before, with_values
+from .stretch_text import stretches_in_force
 
 _OWN_VOTE = "majority vote over its own answers"
 _CONTROLS = {"random": "random rewards", "format_only": "rewards for the answer format alone"}
@@ -23,11 +25,21 @@ def describe_run(path: Path, config: RunConfig, name_of: Callable[[str], str] = 
 
     `name_of` formats the path of a label table or a teacher.
     """
-    if not GuardRecord(path).is_vote_switched:
-        return _describe_rewards(config.voting, name_of)
-    first = stored_config(path).voting  # `config` may already have the labels to which the guard has switched.
-    later = changed(first, {"labels": config.guard.safe_labels})
-    return f"{_describe_rewards(first, name_of)}, and after a rollback {_describe_rewards(later, name_of)}"
+    is_switched = GuardRecord(path).is_vote_switched
+    last = stored_config(path) if is_switched else config  # `config` may have the labels of the guard's switch.
+    stretches = stretches_in_force(path)
+    methods: list[str] = []
+    words = []
+    for step in sorted({0, *(stretch.step for stretch in stretches)}):
+        later = [stretch for stretch in stretches if stretch.step > step]
+        method = _describe_rewards(with_values(last, values_before(later)).voting, name_of)
+        if methods[-1:] != [method]:
+            methods.append(method)
+            words.append(f"from step {step + 1} on {method}" if step else method)
+    if is_switched:
+        switched = changed(last.voting, {"labels": config.guard.safe_labels})
+        words.append(f"after a rollback {_describe_rewards(switched, name_of)}")
+    return ", and ".join(words)
 
 
 def _describe_rewards(section: VotingSection, name_of: Callable[[str], str]) -> str:

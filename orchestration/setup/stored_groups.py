@@ -7,7 +7,7 @@ tokens. The stored votes are ignored, and every group is voted on again. No grou
 from __future__ import annotations
 
 from collections import ChainMap, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from heapq import merge
 from operator import itemgetter
@@ -30,6 +30,7 @@ from ..records.group_table import closed_files, group_at, read_file
 from ..records.jsonl import FILE_NAME, stream_rows
 from ..records.log_client import RecoveredGroup, RecoveredGroups
 from ..records.run_config import stored_config
+from ..records.stretches import config_of_attempt
 from .checks.adaptive_checks import settings_that_need_full_groups
 
 _COLUMNS = ("group_id", "prompt_id", "data_source", "prompt_text", "prompt_token_ids", "loss_weight")
@@ -92,20 +93,25 @@ def find_groups(config: RunConfig, tokenizer: Any) -> GroupSource:
             f"at rollout.prompts_per_step={per_step}, but run.num_steps={config.run.num_steps}. Lower one of these "
             "two settings."
         )
-    _check_origin(config, path, prompts[0], tokenizer)
+    used = places[: config.run.num_steps * per_step * config.voting.batch.max_rounds]
+    _check_sampling(config, path, {Path(file).name for file, _ in used})
+    _check_tokenizer(config, path, prompts[0], tokenizer)
     first = PromptSet(tuple(prompts[:per_step]))
     return GroupSource(path, tuple(places), PromptSet(tuple(prompts)), first.content_hash(), tuple(weights))
 
 
 def stored_completion_limit(config: RunConfig) -> int | None:
-    """Return the completion limit of the run that `data.groups` names, or None if it is unknown."""
+    """Return the first completion limit of the run that `data.groups` names, or None if it is unknown."""
     if config.data.groups is None:
         return None
     try:
         path = _folder(config.data.groups)
     except DataError:  # The checks report a missing run.
         return None
-    return stored_config(path).rollout.max_completion_tokens if (path / "config.yaml").is_file() else None
+    if not (path / "config.yaml").is_file():
+        return None
+    first_attempt = next((file.incarnation for file in closed_files(path).values()), 0)
+    return config_of_attempt(path, stored_config(path), first_attempt).rollout.max_completion_tokens
 
 
 def _folder(name: str) -> Path:
@@ -143,16 +149,29 @@ def _stored_groups(path: Path, extractors: Mapping[str, str]) -> Iterator[tuple[
         yield from (entry[1:] for entry in merge(found, stand_ins, key=itemgetter(0)))
 
 
-def _check_origin(config: RunConfig, path: Path, prompt: Prompt, tokenizer: Any) -> None:
-    if (path / "config.yaml").is_file():
-        drawn, learned = stored_config(path).rollout, config.rollout
+def _check_sampling(config: RunConfig, path: Path, file_names: Collection[str]) -> None:
+    """Raise ConfigError unless the run in `path` has generated these group files with the sampling of `config`."""
+    if not (path / "config.yaml").is_file():
+        return
+    source = stored_config(path)
+    first_steps: dict[int, int] = {}
+    for step, file in closed_files(path).items():
+        if file.path.name in file_names:
+            first_steps.setdefault(file.incarnation, step)
+    for incarnation, step in first_steps.items():
+        drawn = config_of_attempt(path, source, incarnation).rollout
         for name in ("temperature", "top_p", "top_k", "min_p", "max_completion_tokens"):
-            held, wanted = getattr(drawn, name), getattr(learned, name)
+            held, wanted = getattr(drawn, name), getattr(config.rollout, name)
             if held != wanted:
+                when = f" from step {step + 1} on" if step else ""
+                fix = "Lower run.num_steps to use only the earlier groups" if step else f"Set rollout.{name}={held:g}"
                 raise ConfigError(
-                    f"The groups in {path} were generated with rollout.{name}={held:g}, but this run uses {wanted:g}. "
-                    f"The learner would assume the wrong sampling distribution. Set rollout.{name}={held:g}."
+                    f"The groups in {path} were generated with rollout.{name}={held:g}{when}, but this run uses "
+                    f"{wanted:g}. The learner would assume the wrong sampling distribution. {fix}."
                 )
+
+
+def _check_tokenizer(config: RunConfig, path: Path, prompt: Prompt, tokenizer: Any) -> None:
     read = Renderer(tokenizer, config.data).tokenize([RenderedText(prompt.text, (), whole) for whole in (True, False)])
     if not any(np.array_equal(ids, prompt.token_ids) for ids in read):
         raise DataError(

@@ -73,6 +73,7 @@ def line_chart(
     x_name: str = "step",
     x_shown: Shown | None = None,
     span: Sequence[float] = (),
+    marks: Sequence[tuple[float, str]] = (),
 ) -> str:
     """Render a line chart as SVG.
 
@@ -82,6 +83,7 @@ def line_chart(
         x_name: the label of the x axis.
         x_shown: formats x values. If None, only integers get a tick and the legend shows each line's last value.
         span: y values that the vertical axis must include.
+        marks: the x value and the tooltip of each vertical line.
 
     Returns:
         A legend followed by an <svg> element, or "" if all series are empty.
@@ -92,7 +94,7 @@ def line_chart(
     ys = [y for _, item in plotted for y in (*item.ys, *item.lows, *item.highs, *span)]
     low = 0.0 if shown is share and 0 <= min(ys) < SHARE_FROM_ZERO else min(ys)
     axes = _Axes([x for _, item in plotted for x in item.xs], nice_ticks(low, max(ys)), shown, x_name, x_shown)
-    parts = [part for color, item in plotted for part in axes.line(item, color)]
+    parts = [*axes.marks(marks), *(part for color, item in plotted for part in axes.line(item, color))]
     return _legend(plotted, None if x_shown else shown) + axes.picture(plotted, parts)
 
 
@@ -144,6 +146,15 @@ class _Axes:
         label = escape(", ".join(item.name for _, item in plotted))
         inside = "".join([*self._grid(), *parts])
         return f'<svg viewBox="0 0 {WIDTH} {HEIGHT + 4}" role="img" aria-label="{label}">{inside}</svg>'
+
+    def marks(self, marks: Iterable[tuple[float, str]]) -> list[str]:
+        """Return a vertical line with a tooltip for each mark within the range of the x axis."""
+        bottom, top = self._ticks[0], self._ticks[-1]
+        return [
+            f'<polyline class="mark" points="{self.band([x], [bottom], [top])}"><title>{escape(text)}</title></polyline>'
+            for x, text in marks
+            if self._low <= x <= self._high
+        ]
 
     def band(self, xs: Sequence[float], lows: Sequence[float], highs: Sequence[float]) -> str:
         """Return the SVG points of the polygon between a lower and an upper line."""

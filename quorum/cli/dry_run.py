@@ -73,7 +73,11 @@ def _check_held_out_answers(run: CheckedRun) -> tuple[str, list[str]]:
     evaluated = evaluated_prompts(config, held_out)
     num_answered = sum(references.get(prompt.prompt_id) is not None for prompt in evaluated)
     notes = few_answers_notes(config, num_answered, len(evaluated))
-    if run.resumed and (stale := stale_files(run.resumed, Role.EVAL, references, held_out_hash(config, run.checked))):
+    if run.resumed is None or (run.stretch and run.stretch.regrades):  # Its own note covers the new grading.
+        stale = []
+    else:
+        stale = stale_files(run.resumed, Role.EVAL, references, held_out_hash(config, run.checked))
+    if stale:
         notes.append(f"The held-out answers have changed. A resume scores {counted(len(stale), 'evaluation')} again.")
     count = sum(references.get(one) is not None for one in held_out.column("prompt_id"))
     text = f"{count:,} of {len(held_out.prompts):,} held-out prompts have a ground-truth answer."

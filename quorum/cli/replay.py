@@ -76,7 +76,7 @@ def replay(
     from ..offline.replay import replay as run_replay
 
     path = resolve_run(run)
-    config, changed = replay_config(path, words)
+    config, changed = replay_config(path, words, chosen.start)
     span = find_span(path, chosen.start, None if chosen.stop == END else chosen.stop)
     with StopSignals():
         made = run_replay(path, config, changed, span, say=print_status)

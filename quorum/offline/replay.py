@@ -17,7 +17,8 @@ import pyarrow as pa
 
 from quorum.configs.aliases import canonical_name
 from quorum.configs.choices import describe_choices, with_choices
-from quorum.configs.identity import bit_differences, identity_differences
+from quorum.configs.identity import bit_differences, identity_differences, is_under
+from quorum.configs.load import follows_other_rules
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.data.model_files import check_model_dir
 from quorum.data.sources.identity import extractors_by_prompt
@@ -44,8 +45,10 @@ from quorum.orchestration.records.jsonl import LedgerRow, read_ledger
 from quorum.orchestration.records.route_files import RouteFiles
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
+from quorum.orchestration.records.stretches import Stretch, values_before, with_values
 from quorum.orchestration.setup.checks.balance_checks import check_balance
 from quorum.orchestration.setup.inputs import load_base_agreements
+from quorum.orchestration.setup.stretch_text import stretches_in_force
 from quorum.voting.api import READING, VotedGroup, Voting
 from quorum.voting.resolve import PromptPast, StepContext, needs_scores
 from quorum.voting.rewards.rewards import summarize_scores
@@ -127,6 +130,8 @@ def vote_on(
     extractors: Mapping[str, str],
     scores: Sequence[GroupScores] = (),
     pasts: Sequence[PromptPast] = (),
+    *,
+    keeps_answers: bool = False,
 ) -> list[VotedGroup]:
     """Repeat answer extraction, clustering, label selection and reward computation for a stored step.
 
@@ -138,9 +143,10 @@ def vote_on(
         extractors: the extractor name by prompt ID, for datasets that specify one.
         scores: the policy's confidence in each group's completions, such as entropy, if the vote rule needs it.
         pasts: the voting history of each group's prompt, if the vote needs it.
+        keeps_answers: whether to reuse the stored answers and vote counts in any case.
     """
     groups, tallies = list(stored.groups), list(stored.tallies)
-    if voting.section.uses_own_vote:
+    if voting.section.uses_own_vote and not keeps_answers:
         tallies = voting.tally(groups, extractors=[extractors.get(group.prompt_id) for group in groups])
         tallies = [replace(new, terms=old.terms) for new, old in zip(tallies, stored.tallies, strict=True)]
     if scores:
@@ -290,6 +296,12 @@ def replay(
             f"The labels came from external votes (voting.labels={name}). Label selection and rewards are recomputed "
             "from the stored tallies, but answers are not extracted or compared again."
         )
+    reads_anew = any(is_under(name, tuple(f"voting.{one}" for one in READING)) for name in changed)
+    keeps_answers = not reads_anew and _had_other_rules(path, span.first)
+    if keeps_answers:
+        say(
+            "Other rules or plug-in code read these steps' answers. The replay trains on them, and does not check them."
+        )
     reduced = budget_choices(config, path)
     for learned in describe_choices(reduced):
         say(f"{learned} Earlier steps were packed differently, so their replay can differ by rounding.")
@@ -305,7 +317,7 @@ def replay(
                 if span.has_end and not changed:
                     expected = _checkpoint_checksums(path, learner, span.last, say)
                 learner.load(str(checkpoint_of_step(path, span.first)[0]))
-            steps = tuple(_replay_steps(path, config, learner, span, say))
+            steps = tuple(_replay_steps(path, config, learner, span, say, keeps_answers))
             found = _checksums(learner, span.last)
     names = sorted({*(expected or {}), *found})
     listing = "".join(f"{name}={found[name]}\n" for name in sorted(found)).encode()
@@ -322,8 +334,18 @@ def replay(
     )
 
 
+def _stretches_after(path: Path, step: int) -> list[Stretch]:
+    """Return the stretches that began after the run had trained `step`."""
+    return [stretch for stretch in stretches_in_force(path) if stretch.step > step]
+
+
+def _had_other_rules(path: Path, step: int) -> bool:
+    later = _stretches_after(path, step)
+    return follows_other_rules(path) or any(stretch.earlier_rules is not None or stretch.code for stretch in later)
+
+
 def _replay_steps(
-    path: Path, config: RunConfig, learner: LearnerRanks, span: Span, say: Callable[[str], None]
+    path: Path, config: RunConfig, learner: LearnerRanks, span: Span, say: Callable[[str], None], keeps_answers: bool
 ) -> Iterator[StepReplay]:
     import ray
 
@@ -345,7 +367,7 @@ def _replay_steps(
             scores = learner.score([ray.put(group) for group in held.groups]) if needs_scores(config) else ()
             prompt_ids = [group.prompt_id for group in held.groups]
             pasts = prompt_histories(prompt_ids, config.voting, history, base)
-            votes = vote_on(held, voting, extractors, scores, pasts)
+            votes = vote_on(held, voting, extractors, scores, pasts, keeps_answers=keeps_answers)
             history.visit_groups(prompt_ids, [vote.tally for vote in votes], [vote.resolution for vote in votes])
             batch = batch_of(held, votes)
             stats = learner.update(batch)
@@ -387,13 +409,14 @@ class Span:
     """Whether the run saved a checkpoint at the end of this range, to which the replayed weights can be compared."""
 
 
-def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tuple[str, ...]]:
-    """Return the run's configuration with `overrides` applied, and the changed settings that can affect results.
+def replay_config(path: Path, overrides: Sequence[str], step: int = 0) -> tuple[RunConfig, tuple[str, ...]]:
+    """Return the run's settings at `step` with `overrides` applied, and the changed ones that can affect results.
 
     Raises:
         ConfigError: an override is invalid or does not apply to a replay, or the run has no learner.
     """
-    old = stored_config(path)
+    earlier = values_before(_stretches_after(path, step))
+    old = with_values(stored_config(path), earlier)
     if old.run.mode == "rollout_only":
         raise ConfigError(
             f"Run {path} did not train (run.mode=rollout_only), so it has no updates to replay. Use `quorum vote` "
@@ -406,7 +429,9 @@ def replay_config(path: Path, overrides: Sequence[str]) -> tuple[RunConfig, tupl
             f"A replay only votes and trains, so it cannot apply {', '.join(unsupported)}. It can override only these "
             f"settings: {', '.join(SETTABLE)}."
         )
-    new = stored_config(path, overrides, registries())
+    given = tuple(name.removesuffix(".") for name in names.values())
+    kept = {name: value for name, value in earlier.items() if not any(is_under(one, (name,)) for one in given)}
+    new = with_values(stored_config(path, overrides, registries()), kept)
     _check_votes(old.voting, new.voting)
     check_balance(new)
     if new.cluster.device != "auto":  # Otherwise, the device could change unnoticed, and with it the weights.
@@ -456,8 +481,14 @@ def find_span(path: Path, first: int, last: int | None) -> Span:
             f"earlier with `--steps {before}..{first + 1}`. To keep more checkpoints in future runs, set "
             "checkpoint.keep and checkpoint.every_steps."
         )
+    changes = [stretch.step for stretch in _stretches_after(path, first)]
+    if last is not None and changes and min(changes) < last:
+        raise ConfigError(
+            f"A replay uses one set of settings, but the run changed after step {min(changes)}. Replay up to there "
+            f"with `--steps {first}..{min(changes)}`."
+        )
     if last is None:
-        last = next((step for step in held if step > first), None)
+        last = min((step for step in (*held, *changes) if step > first), default=None)
     if last is None:
         last = max((step + 1 for step in closed_files(path)), default=first)
     if last <= first:

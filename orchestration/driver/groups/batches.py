@@ -24,6 +24,7 @@ from ..weight_sync import Weights
 from .adaptive import AdaptiveSampling
 from .buffer import Buffer
 from .group_state import Group
+from .label_schedule import LabelSchedule
 from .prompt_scheduler import PromptScheduler
 from .rollout_manager import RolloutManager
 from .votes import StepVote, has_too_few_answers, kept_states, prompt_data, prompt_histories, unread
@@ -47,8 +48,9 @@ class Batches:
         self._run, self._config, self._log, self._history = run, config, log, history
         self._voting, self._ledger = run.actors.voting, Ledger(run.run_dir.path, run.run_dir.info.incarnation)
         self._adaptive = AdaptiveSampling(config, history, checked.source.loss_weights if checked.source else ())
+        schedule = LabelSchedule(*state.label_schedule) if state.label_schedule else None
         self.rollout = RolloutManager(
-            config, run.actors, log, run.signals.check, checked.dispenser, weights, tracer, self._adaptive
+            config, run.actors, log, run.signals.check, checked.dispenser, weights, tracer, self._adaptive, schedule
         )
         limits = config.rollout.prompts_per_step, config.rollout.max_off_policy_steps, config.rollout.carried_groups
         buffer = Buffer(*limits, state.next_group_id, frozenset(state.ended_ahead), self.rollout.groups)

@@ -22,9 +22,11 @@ from quorum.types import (
     RolloutMetadata,
     ScoreReceipt,
     Tally,
+    TermValues,
 )
 from quorum.voting.decide import Decision
 
+from ...records.group_log import StoredRewards
 from ...records.group_table import StepRecord
 
 
@@ -72,6 +74,8 @@ class Group:
     """The pending result of counting the votes. None before counting starts and after the result has been read."""
     tally: Tally | None = None
     """The extracted answers and their vote counts. None until they are counted, and for a teacher's completions."""
+    stored_terms: tuple[TermValues, ...] = ()
+    """The values of reward functions that an earlier stretch of the run has computed for these completions."""
     resolution: Resolution | None = None
     """The vote result, including the pseudo-label."""
     rewards: ScoreReceipt | None = None
@@ -147,11 +151,15 @@ class Group:
         self._enter(GroupState.STORED)
         self.ref = ref
 
-    def restore(self, receipt: RolloutMetadata, ref: Any, tally: Tally | None) -> None:
+    def restore(self, receipt: RolloutMetadata, ref: Any, tally: Tally | StoredRewards | None) -> None:
         """Accept saved completions. The older their weights are, the sooner a step must take the group."""
         assert self.request is not None
         self.store(ref)
-        self.receipt, self.tally = receipt, tally
+        self.receipt = receipt
+        if isinstance(tally, StoredRewards):
+            self.stored_terms = tally.terms
+        else:
+            self.tally = tally
         self.admitted_at -= self._staleness(self.request.required_version)
 
     def resubmit(self) -> None:

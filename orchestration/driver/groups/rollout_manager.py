@@ -27,6 +27,7 @@ from ..weight_sync import Weights
 from .adaptive import AdaptiveSampling
 from .generation_task import GenerationTask
 from .group_state import Group, Groups, GroupState
+from .label_schedule import LabelSchedule
 from .vote_scheduler import VoteScheduler
 
 _LOG = logging.getLogger(__name__)
@@ -60,6 +61,7 @@ class RolloutManager:
         weights: Weights | None = None,
         tracer: Tracer | None = None,
         adaptive: AdaptiveSampling | None = None,
+        schedule: LabelSchedule | None = None,
     ) -> None:
         """Create a manager for the run's actors and write-ahead log.
 
@@ -69,13 +71,14 @@ class RolloutManager:
             weights: polled by `poll`, so that new samplers receive weights and scaling requests are handled.
             tracer: records the arrival of each group from its sampler.
             adaptive: decides how many completions each training prompt gets.
+            schedule: gives the step for which `dispenser` is asked.
         """
         self._config, self._actors, self._log = config, actors, log
         self._check_signals, self._weights, self._tracer = check_signals, weights, tracer
         self.groups, self.adaptive = Groups(), adaptive or AdaptiveSampling(config)
         for pool in actors.pools:  # The pools outlive the log, which each restart replaces.
             pool.join = log.join
-        self._votes = VoteScheduler(config, actors.voting, dispenser, self.groups)
+        self._votes = VoteScheduler(config, actors.voting, dispenser, self.groups, schedule)
         self._inbox = Inbox()
         self._log_queue = GroupWriteQueue(
             log.writer,

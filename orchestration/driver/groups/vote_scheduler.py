@@ -13,6 +13,7 @@ from quorum.voting.service import VoteFuture, VotingService
 from quorum.voting.sources import make_source
 
 from .group_state import Group, Groups
+from .label_schedule import LabelSchedule
 from .votes import prompt_data
 
 
@@ -24,13 +25,21 @@ class VoteScheduler:
     blocks. It stores the pending result in `Group.tally_future`.
     """
 
-    def __init__(self, config: RunConfig, voting: VotingService, dispenser: Dispenser | None, groups: Groups) -> None:
+    def __init__(
+        self,
+        config: RunConfig,
+        voting: VotingService,
+        dispenser: Dispenser | None,
+        groups: Groups,
+        schedule: LabelSchedule | None = None,
+    ) -> None:
         """Create a scheduler.
 
         `dispenser` looks up labels in the ground truth or a label file, if the run uses them. `groups` tracks the
         completions of all prompts in progress.
         """
         self._config, self._voting, self._dispenser, self._groups = config, voting, dispenser, groups
+        self._schedule = schedule or LabelSchedule(config.rollout.prompts_per_step)
         self._source, _ = make_source(config.voting.labels)
         self._needs_scores = needs_scores(config)
 
@@ -72,8 +81,7 @@ class VoteScheduler:
 
     def _given_label(self, group: Group) -> dict[str, Any]:
         """Return the arguments of `_request` for a ground-truth or table label, if training may use one."""
-        # Labels can be limited to certain steps. Deriving the step from the ID keeps that independent of timing.
-        step = group.key.group_id // self._config.rollout.prompts_per_step
+        step = self._schedule.step_of(group.key.group_id)
         label = None if self._dispenser is None else self._dispenser.reveal(group.prompt.prompt_id, step)
         return {"provenance": label.provenance, "revealed": (label,)} if label else {}
 
@@ -105,5 +113,6 @@ class VoteScheduler:
             provenance=provenance,
             scores=group.scores,
             prompt=prompt_data(group.prompt, self._config.voting),
+            terms=group.stored_terms,
             **options,
         )

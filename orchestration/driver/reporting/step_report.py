@@ -143,16 +143,8 @@ class StepReporter:
     def report_evaluation(self, step: int, values: dict[str, float]) -> dict[str, float]:
         """Write and display the evaluation at `step`. Return its metrics, with any available ground-truth accuracy."""
         values["guard/score"] = self._guard.see(step, values)  # The guard must not see ground-truth scores.
-        audit = self._run.audit
-        found: dict[str, float] | None = {}
-        if audit is not None:
-            place = self._branch, self._incarnation
-            found = audit.wait_for(step, Role.EVAL, self._config.deadlines.vote_seconds, place)
-            if audit.failure:
-                _LOG.warning(audit.failure)
-        values = {**(found or {}), **values}  # Prefer the driver's values, which also cover unlabeled prompts.
+        values = with_audit_scores(self._run, step, self._branch, values)
         self.write(step, values)
-        _LOG.info(format_evaluation(step, values, found))
         return values
 
     def write_audited(self, seconds: float = 0.0) -> dict[str, float]:
@@ -259,6 +251,19 @@ class StepReporter:
             span = StepSpan(step, clock.began, time.monotonic(), clock.spans, list(running))
             name = f"step-{step:06d}.b{self._branch:02d}.i{self._incarnation:02d}"
             self._tracer.end_step(name, span, self._rollout.num_on_the_way)
+
+
+def with_audit_scores(run: Run, step: int, branch: int, values: Mapping[str, float]) -> dict[str, float]:
+    """Add the audit's scores to the metrics of the evaluation that this attempt has just stored, and log them."""
+    found: dict[str, float] | None = {}
+    if run.audit is not None:
+        place = branch, run.run_dir.info.incarnation
+        found = run.audit.wait_for(step, Role.EVAL, run.config.deadlines.vote_seconds, place)
+        if run.audit.failure:
+            _LOG.warning(run.audit.failure)
+    merged = {**(found or {}), **values}  # Prefer the driver's values, which also cover unlabeled prompts.
+    _LOG.info(format_evaluation(step, merged, found))
+    return merged
 
 
 def format_evaluation(step: int, values: Mapping[str, float], scores: Mapping[str, float] | None) -> str:

@@ -38,6 +38,7 @@ from ...records.group_table import ClosedFiles, GroupFile, closed_files, count_g
 from ...records.jsonl import append_rows, read_rows, stream_rows
 from ...records.run_config import stored_config
 from ...records.run_reader import RunReader
+from ...records.stretches import first_graded_attempt
 from .answer_count import few_answers_notes
 from .audit_scores import (
     PromptHistory,
@@ -50,7 +51,7 @@ from .audit_scores import (
     threshold_row,
 )
 from .grader import Grader
-from .protocol import ANSWERS_HASH, FILES, FINISH, PROMPTS_FILE, THRESHOLDS_FILE, WAKE
+from .protocol import ANSWERS_HASH, FILES, FINISH, GRADING, PROMPTS_FILE, THRESHOLDS_FILE, WAKE
 from .stale_scores import remove_scores, stale_files
 
 # The training driver shows these messages, so they must not quote ground truth.
@@ -83,6 +84,7 @@ class Auditor:
             self._folder.mkdir(exist_ok=True)
         import_plugins(config.run.plugins)
         self._grader = Grader(config.voting, run=config)
+        self._grading = {GRADING: first} if (first := first_graded_attempt(run_dir)) else {}
         self._references: dict[Role, References] = {}
         self._done = {
             (role, row["step"], row["branch"], row["incarnation"])
@@ -175,7 +177,7 @@ class Auditor:
             row = place | {"role": file.role.value} | threshold_row(scores)
             append_rows(self._folder / THRESHOLDS_FILE, [row])
         answers = {ANSWERS_HASH: self._answers(file.role).content_hash}
-        append_rows(self._folder / FILES[file.role], [place | answers | result])
+        append_rows(self._folder / FILES[file.role], [place | answers | self._grading | result])
         self._done.add((file.role, file.step, file.branch, file.incarnation))
 
     def close(self) -> None:
@@ -198,7 +200,9 @@ def discard_stale_scores(run_dir: Path, config: RunConfig, held_out_hash: str) -
             continue
         if files := stale_files(run_dir, role, _load_answers(config, role), held_out_hash):
             remove_scores(run_dir, role, files)
-            _LOG.warning(f"The {data} answers have changed, so Quorum scores {counted(len(files), noun)} again.")
+            _LOG.warning(
+                f"The {data} answers or their grading have changed, so Quorum scores {counted(len(files), noun)} again."
+            )
 
 
 def follow(auditor: Auditor, driver: int) -> None:

@@ -15,7 +15,7 @@ import numpy as np
 from quorum.errors import DataError
 from quorum.types import Outcome, Role
 
-from ...records.evaluation_identity import attempts_with_other_prompts
+from ...records.evaluation_identity import attempts_with_other_scores
 from ...records.group_table import read_file
 from ...records.run_reader import RunReader
 
@@ -139,7 +139,7 @@ def transitions(
             f"Cannot compare the {role.value} steps of {run_dir}, because no prompt was scored against ground truth "
             "in those steps. Use prompts that have ground-truth answers."
         )
-    others = attempts_with_other_prompts(Path(run_dir)) if role is Role.EVAL else frozenset()
+    others = attempts_with_other_scores(Path(run_dir)) if role is Role.EVAL else frozenset()
     alike = [step for step, found in rows.items() if next(iter(found.values()))["incarnation"] not in others] or [*rows]
     first = alike[0] if before is None else before
     last = alike[-1] if after is None else after

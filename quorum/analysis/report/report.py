@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from html import escape
 from itertools import groupby
 from operator import itemgetter
@@ -141,7 +142,7 @@ def render(view: RunView, between: Between = None) -> str:
             + table(TABLE_HEAD, found.rows, {1, 2, 3}, css="verdict")
             + _paragraph(found.notes, "note"),
         ),
-        section("Curves", _plots(view)),
+        section("Curves", _plots(view), "A dashed line marks each change of the run." if view.changes else ""),
         section("Evaluation", _evaluation_table(view), "Accuracy in percent, with 95% intervals over prompts."),
         section(
             "The same prompts, before and after",
@@ -196,12 +197,17 @@ def _tiles(view: RunView) -> str:
 
 
 def _plots(view: RunView) -> str:
+    chart = partial(line_chart, marks=view.changes)
     cards = [_evaluation_plot(view)]
-    cards += [card(title, line_chart(_lines(view, names)), note) for title, names, note in reward_plots(view)]
+    for curve in view.earlier_evaluations():
+        title = f"Held-out accuracy, as measured up to step {curve[-1]['step']}"
+        note = "A resume then changed the held-out prompts or their sampling. Do not compare the two curves."
+        cards.append(card(title, chart(_accuracy_lines(curve), shown=share), note))
+    cards += [card(title, chart(_lines(view, names)), note) for title, names, note in reward_plots(view)]
     for title, curves in groupby(CURVES, key=itemgetter(0)):
         names = {metric: label for _, label, metric in curves}
         shown = share if any(METRICS[name].unit == "share" for name in names) else number
-        cards.append(card(title, line_chart(_lines(view, names), shown=shown), NOTES.get(title, "")))
+        cards.append(card(title, chart(_lines(view, names), shown=shown), NOTES.get(title, "")))
     parts = {f"time/{part}_seconds": part for part in TIME_PARTS}
     cards += [
         _stacked("Step time by phase", _lines(view, parts), "In seconds. The phases add up to the step time."),
@@ -238,21 +244,25 @@ def _interval(stored: Sequence[float], figures: Row) -> Sequence[float]:
     return stored if high - low > 1e-9 else mean_interval([value] * count, [""] * count)
 
 
-def _evaluation_plot(view: RunView) -> str:
+def _accuracy_lines(evaluations: Sequence[Row]) -> list[Series]:
     lines = []
-    if view.evaluations:
-        n = view.evaluations[-1]["macro"]["num_completions"]
-        for kind, title in (("average", f"avg@{n}"), ("majority", f"maj@{n}"), ("greedy", "greedy")):
-            name = f"{kind}_accuracy"
-            rows = [row for row in view.evaluations if name in row["macro"]]
-            if points := [(row["step"], *_interval(row["macro"][name], row["macro"])) for row in rows]:
-                lines.append(Series(title, *zip(*points, strict=True)))
+    n = evaluations[-1]["macro"]["num_completions"]
+    for kind, title in (("average", f"avg@{n}"), ("majority", f"maj@{n}"), ("greedy", "greedy")):
+        name = f"{kind}_accuracy"
+        rows = [row for row in evaluations if name in row["macro"]]
+        if points := [(row["step"], *_interval(row["macro"][name], row["macro"])) for row in rows]:
+            lines.append(Series(title, *zip(*points, strict=True)))
+    return lines
+
+
+def _evaluation_plot(view: RunView) -> str:
+    lines = _accuracy_lines(view.evaluations) if view.evaluations else []
     lines.append(Series("eval/health", [*view.health], [*view.health.values()]))
     note = (
         "Bands are 95% intervals. eval/health estimates avg@n without labels. It is too high if the base "
         "model is systematically wrong."
     )
-    return card("Held-out accuracy", line_chart(lines, shown=share), note)
+    return card("Held-out accuracy", line_chart(lines, shown=share, marks=view.changes), note)
 
 
 STEPS_POOLED = 50

@@ -10,16 +10,19 @@ from statistics import fmean
 
 from pydantic import TypeAdapter
 
+from quorum.configs.schema import RunConfig
 from quorum.data.prompts.preview import PromptSample
 from quorum.orchestration.guard.guard import health_of_run
 from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.transitions import Transitions, transitions
 from quorum.orchestration.monitoring.vote_metrics import by_cluster, majority_of
-from quorum.orchestration.records.evaluation_identity import attempts_with_other_prompts
+from quorum.orchestration.records.evaluation_identity import attempts_with_other_scores
 from quorum.orchestration.records.group_table import GroupFile, read_file
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import SAMPLE_FILE
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.records.stretches import Stretch, values_before, with_values
+from quorum.orchestration.setup.stretch_text import describe_stretch, stretches_in_force
 
 from ...types import Role
 from ...utils.terminal import counted
@@ -111,6 +114,20 @@ class RunView(RunReader):
         """
         return health_of_run(self.path)
 
+    @cached_property
+    def changes(self) -> list[tuple[int, str]]:
+        """The number of steps before each change of the settings or rules, with a sentence that describes it."""
+        return [(stretch.step, describe_stretch(stretch)) for stretch in self._stretches]
+
+    def config_at(self, step: int) -> RunConfig:
+        """Return the settings with which the run has trained `step`, counted from 0."""
+        later = [stretch for stretch in self._stretches if stretch.step > step]
+        return with_values(self.config, values_before(later))
+
+    @cached_property
+    def _stretches(self) -> list[Stretch]:
+        return stretches_in_force(self.path)
+
     def end_steps(self, name: str) -> tuple[list[int], list[int]]:
         """Return the first five and the last five steps that logged a metric, or the two halves of fewer than ten."""
         steps = [*self.series(name)]
@@ -176,11 +193,11 @@ class RunView(RunReader):
     def threshold_curves(self, role: Role) -> list[Row]:
         """Return one curve per scored step, showing the accuracy on prompts whose agreement reaches each threshold.
 
-        `role` selects training or evaluation prompts. Each curve is a row of `audit/thresholds.jsonl`. If a resumed run
-        changed its evaluation prompts, the evaluations on the old prompts are left out.
+        `role` selects training or evaluation prompts. Each curve is a row of `audit/thresholds.jsonl`. Evaluations that
+        were generated or graded in another way than the latest one are left out.
         """
         rows = [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
-        others = attempts_with_other_prompts(self.path) if role is Role.EVAL else ()
+        others = attempts_with_other_scores(self.path) if role is Role.EVAL else ()
         return [row for row in rows if row["incarnation"] not in others]
 
     @cached_property

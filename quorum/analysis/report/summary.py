@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import textwrap
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 from statistics import fmean
 
@@ -48,6 +48,7 @@ def sentences(view: RunView) -> list[str]:
     The run does not need to have evaluations or ground-truth scores.
     """
     parts = [*describe_selection(view), _describe_training(view), *describe_rewards(view)]
+    parts += [sentence for _, sentence in view.changes]
     if agreement := view.ends("vote/agreement_mean"):
         parts.append(f"Agreement with the majority answer {describe_change(*agreement)} during training.")
     if similarities := [*view.series("eval/reference_similarity").values()]:
@@ -96,10 +97,11 @@ def _describe_training(view: RunView) -> str:
     config, steps = view.config, view.steps_done
     if not steps:
         return f"No training step was completed. Run status: {ending(view)}."
-    groups = sum(view.series("rollout/num_groups").values())  # A step may sample more prompts than it keeps.
-    groups += sum(view.series("rollout/num_skipped_groups").values())
+    groups = Counter(view.series("rollout/num_groups"))  # A step may sample more prompts than it keeps.
+    groups.update(view.series("rollout/num_skipped_groups"))
+    planned = sum(count * view.config_at(step).rollout.completions_per_prompt for step, count in groups.items())
     saved = sum(view.series("rollout/num_saved_completions").values())
-    completions = f"It generated {round(groups * config.rollout.completions_per_prompt - saved):,} completions"
+    completions = f"It generated {round(planned - saved):,} completions"
     if seconds := view.series("time/step_seconds").values():
         completions += f", and the steps took {clock(sum(seconds))} in total"
     status = "" if ending(view) == "finished" else f" Run status: {ending(view)}."
@@ -109,10 +111,13 @@ def _describe_training(view: RunView) -> str:
             f"{completions}. Nothing was learned, because run.mode is rollout_only.{status}"
         )
     method = describe_run(view.path, config)
-    size = f"{'up to ' if config.rollout.adaptive else ''}{config.rollout.completions_per_prompt}"
+    first = view.config_at(0).rollout
+    size = f"{'up to ' if first.adaptive else ''}{first.completions_per_prompt}"
+    batch = (first.prompts_per_step, first.completions_per_prompt)
+    when = "" if batch == (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) else " at first"
     return (
         f"{config.model.path} was trained for {steps} of {config.run.num_steps} steps {method}, using "
-        f"{config.rollout.prompts_per_step} prompts x {size} completions per step. "
+        f"{first.prompts_per_step} prompts x {size} completions per step{when}. "
         f"{completions}.{status}"
     )
 

@@ -1,0 +1,106 @@
+"""Stores the points at which a resume has changed a run's settings or rules, in `stretches.json`.
+
+A stretch begins at a checkpoint and with a new attempt. A stored record therefore belongs to the last stretch that
+began no later than the record's attempt (`incarnation`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel, TypeAdapter, ValidationError
+
+from quorum.configs.identity import GRADING, SAMPLING, VOTING, is_under
+from quorum.configs.schema import RunConfig
+from quorum.configs.sections import changed, parse_setting
+from quorum.errors import DataError, one_line
+from quorum.utils.storage import write_atomic
+
+FILE_NAME = "stretches.json"
+
+
+class Stretch(BaseModel, frozen=True):
+    """What one resume has changed."""
+
+    incarnation: int
+    """The first attempt of the stretch."""
+    step: int
+    """The number of steps in the checkpoint at which the stretch began."""
+    changes: dict[str, tuple[Any, Any]] = {}
+    """The old and the new JSON value of each changed setting, by dotted name."""
+    code: tuple[str, ...] = ()
+    """The titles of the edited code that reads or compares answers, such as "plug-in module mine"."""
+    earlier_rules: int | None = None
+    """The version of Quorum's rules before the stretch, or None if it has not changed."""
+    has_other_prompts: bool = False
+    """Whether the training prompts are rendered differently."""
+
+    @property
+    def resamples(self) -> bool:
+        """Whether earlier training groups were generated with other settings or prompts."""
+        return self.has_other_prompts or self._changes_any(SAMPLING)
+
+    @property
+    def recounts(self) -> bool:
+        """Whether earlier groups need a new vote."""
+        return self.regrades or self._changes_any(VOTING)
+
+    @property
+    def regrades(self) -> bool:
+        """Whether earlier evaluations were graded in another way."""
+        return self.earlier_rules is not None or bool(self.code) or self._changes_any(GRADING)
+
+    @property
+    def shifts_training_metrics(self) -> bool:
+        """Whether metrics such as agreement can jump at the start of the stretch."""
+        return self.resamples or self.recounts or "rollout.prompts_per_step" in self.changes
+
+    def _changes_any(self, roots: tuple[str, ...]) -> bool:
+        return any(is_under(name, roots) for name in self.changes)
+
+
+_STRETCHES = TypeAdapter(list[Stretch])
+
+
+def read_stretches(run_path: str | Path, after: int = -1) -> list[Stretch]:
+    """Return the stretches that began after the attempt `after`, oldest first."""
+    path = Path(run_path) / FILE_NAME
+    try:
+        stretches = _STRETCHES.validate_json(path.read_bytes())
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+    except (OSError, ValidationError) as error:
+        raise DataError(f"Cannot read {path} ({one_line(error)}). Restore the file.") from error
+    return [stretch for stretch in stretches if stretch.incarnation > after]
+
+
+def record_stretch(run_path: Path, incarnation: int, stretch: Stretch | None) -> None:
+    """Store the stretch with which the attempt `incarnation` begins, in place of that of a resume that never began."""
+    stored = read_stretches(run_path)
+    stretches = [one for one in stored if one.incarnation < incarnation]
+    if stretch is not None:
+        stretches.append(stretch)
+    if stretches != stored:
+        write_atomic(run_path / FILE_NAME, _STRETCHES.dump_json(stretches, indent=2).decode() + "\n")
+
+
+def values_before(stretches: Sequence[Stretch]) -> dict[str, Any]:
+    """Return the JSON value that each changed setting had before these stretches."""
+    return {name: old for stretch in reversed(stretches) for name, (old, _) in stretch.changes.items()}
+
+
+def with_values(config: RunConfig, values: dict[str, Any]) -> RunConfig:
+    """Return `config` with settings replaced by these JSON values."""
+    return changed(config, {name: parse_setting(config, name, value) for name, value in values.items()})
+
+
+def config_of_attempt(run_path: Path, config: RunConfig, incarnation: int) -> RunConfig:
+    """Return the settings with which an attempt has trained, given the run's current `config`."""
+    return with_values(config, values_before(read_stretches(run_path, after=incarnation)))
+
+
+def first_graded_attempt(run_path: Path) -> int:
+    """Return the first attempt that has read and graded answers as the run does now."""
+    return max((stretch.incarnation for stretch in read_stretches(run_path) if stretch.regrades), default=0)

@@ -1,0 +1,111 @@
+"""Turns the changes of a resume into a new stretch of the run, or refuses those under which it cannot continue."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+from pydantic_core import to_jsonable_python
+
+from quorum.configs.identity import STEERABLE, identity_differences, is_under
+from quorum.configs.load import follows_other_rules
+from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import hide_secrets
+from quorum.configs.sections import changed
+from quorum.errors import ConfigError
+from quorum.utils.terminal import shell_quote
+
+from ..planning.memory import keeps_average
+from ..records.checkpoint import checkpoint_steps
+from ..records.code_record import edited_readers
+from ..records.run_config import setting_changes, stored_config
+from ..records.run_dir import read_info
+from ..records.stretches import Stretch, config_of_attempt
+from .labels import needs_pairs
+from .model_versions import renamed_models
+
+
+def refuse_fixed_changes(path: Path, old: RunConfig, new: RunConfig, overrides: Sequence[str]) -> None:
+    """Raise ConfigError if the run in `path` cannot continue from the settings `old` under `new`."""
+    different = set(identity_differences(old, new)) - renamed_models(path, old, new)
+    fixed = sorted(name for name in different if not _can_carry_on(name, old, new))
+    if fixed:
+        commands = "\n".join(f"  {command}" for command in _commands_for_new_run(path, old, fixed, overrides))
+        raise ConfigError(
+            f"Cannot resume with different values for {', '.join(fixed)}, because the optimizer or the position in the "
+            f"data would not carry on. Keep those settings with `{read_info(path).resume_command(path)}`, or start a "
+            f"new run with them:\n{commands}"
+        )
+
+
+def _can_carry_on(name: str, old: RunConfig, new: RunConfig) -> bool:
+    if not is_under(name, STEERABLE):
+        return False
+    if name.startswith("rollout."):  # Another run has generated the groups of `train_only`.
+        return new.run.mode != "train_only"
+    if name == "learner.kl.coefficient" and new.learner.kl.target is not None:  # The checkpoint has the adapted value.
+        return False
+    if name.startswith(("voting.labels.", "learner.kl.")):  # They decide the order of the prompts and the saved models.
+        return (needs_pairs(old), keeps_average(old)) == (needs_pairs(new), keeps_average(new))
+    return True
+
+
+def _commands_for_new_run(path: Path, old: RunConfig, fixed: Collection[str], overrides: Sequence[str]) -> list[str]:
+    """Return the commands that start a new run with `overrides`, from the run's weights unless they name a model."""
+    commands, words = [], [f"run.dir={path}-new"]
+    if old.run.copy_to:
+        words.append(f"run.copy_to={old.run.copy_to.rstrip('/')}-new")
+    has_weights = old.run.mode != "rollout_only" and bool(checkpoint_steps(path))
+    if has_weights and "model.path" not in fixed:
+        model = f"{path}-model"
+        commands.append(f"quorum export {shell_quote(path)} {shell_quote(model)}")
+        words += [f"model.path={model}", f"run.seed={old.run.seed + 1}"]  # The old seed would repeat the same prompts.
+    if old.model.revision and (has_weights or "model.path" in fixed):
+        words.append("model.revision=null")
+    words += [word for word in overrides if not word.startswith(("run.dir=", "run.copy_to="))]
+    return [*commands, " ".join(map(shell_quote, ["quorum", "train", str(path / "config.yaml"), *words]))]
+
+
+def with_own_evaluation_limit(path: Path, old: RunConfig, new: RunConfig) -> RunConfig:
+    """Return `new` with the evaluations' earlier completion limit, which would otherwise follow that of training."""
+    is_following = new.evaluation.max_completion_tokens is None and old.evaluation.max_completion_tokens is None
+    limit = old.evaluation_completion_tokens
+    if is_following and new.evaluation_completion_tokens != limit and checkpoint_steps(path):
+        return changed(new, {"evaluation.max_completion_tokens": limit})
+    return new
+
+
+def new_stretch(path: Path, new: RunConfig, prompts_hash: str) -> Stretch | None:
+    """Return the stretch that a resume with the settings `new` begins, or None if it only continues the last one."""
+    info = read_info(path)
+    old = config_of_attempt(path, stored_config(path), info.incarnation)  # A killed resume may have changed the file.
+    stretch = Stretch(
+        incarnation=info.incarnation + 1,
+        step=max(checkpoint_steps(path), default=0),
+        changes=_steered_settings(old, new),
+        code=edited_readers(path, new),
+        earlier_rules=info.readers if follows_other_rules(path) else None,
+        has_other_prompts=prompts_hash != info.prompts_hash,
+    )
+    return stretch if stretch.changes or stretch.regrades or stretch.resamples else None
+
+
+def _steered_settings(old: RunConfig, new: RunConfig) -> dict[str, tuple[Any, Any]]:
+    """Return the old and the new JSON value of each changed setting. A file that has only moved is no change."""
+    different = identity_differences(old, new)
+    pairs = {
+        change.name: (change.old, change.new)
+        for change in setting_changes(old, new)
+        if is_under(change.name, STEERABLE) and any(is_under(name, (change.name,)) for name in different)
+    }
+    sets = {
+        "data.train": (old.data.train, new.data.train),
+        "evaluation.data": (old.evaluation.data, new.evaluation.data),
+    }
+    for name, (before, after) in sets.items():
+        for index, (one, other) in enumerate(zip(before, after, strict=False)):
+            if one.extractor != other.extractor:
+                pairs[f"{name}.{index}.extractor"] = one.extractor, other.extractor
+    shown = hide_secrets(to_jsonable_python(pairs))
+    return {name: (before, after) for name, (before, after) in shown.items()}
