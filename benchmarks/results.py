@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, TypeGuard
 
 from quorum.errors import ConfigError, DataError, StageError
+from quorum.migration import completions_per_step
 from quorum.orchestration.records.run_dir import commit
 from quorum.utils.result_line import SCHEMA, result_line
 from quorum.utils.result_line import describe_machine as this_machine
@@ -228,23 +229,13 @@ def _batch_ratio(before: Mapping[str, Any], after: Mapping[str, Any]) -> float:
     """Return the batch of the `quorum bench run` figures `after`, as a multiple of the batch of `before`."""
     if "prompts_per_step" in before and "prompts_per_step" in after:
         return float(after["prompts_per_step"] / before["prompts_per_step"])
-    completions_before = _completions_per_step(before)
-    completions_after = _completions_per_step(after)
+    completions_before = completions_per_step(before)
+    completions_after = completions_per_step(after)
     if not completions_before or not completions_after:
         return 1.0
     ratio = completions_after / completions_before
     is_noise = 1 / _BATCH_NOISE < ratio < _BATCH_NOISE
     return 1.0 if is_noise else ratio
-
-
-def _completions_per_step(figures: Mapping[str, Any]) -> float:
-    """Estimate a step's completions, because releases up to 0.7.0 did not store the batch. Return 0 if unknown."""
-    counts = []
-    for point in figures.get("points", ()):
-        if mean_length := point.get("completion_tokens_mean"):
-            step_tokens = point["tokens_per_second"] * point["step_seconds"]
-            counts.append(step_tokens / mean_length)
-    return statistics.fmean(counts) if counts else 0.0
 
 
 def _is_number(value: object) -> TypeGuard[float]:

@@ -269,7 +269,7 @@ def format_summary(figures: Mapping[str, Any]) -> str:
     """Return a table with one row per number of samplers, followed by the bottleneck and the advice."""
     lines = [format_table(_table_rows(figures["points"]), of_numbers=True), "", _describe_bottleneck(figures)]
     lines += [f"  {sentence}" for sentence in figures["advice"]]
-    return "\n".join(lines + tradeoff_lines(figures.get("tradeoffs", ())))  # A cluster may run an older release.
+    return "\n".join(lines + tradeoff_lines(figures["tradeoffs"]))
 
 
 def format_chart_page(figures: Mapping[str, Any], title: str, machine: str) -> str:

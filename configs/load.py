@@ -19,6 +19,7 @@ import yaml
 from pydantic import BaseModel, ValidationError
 
 from quorum.errors import ConfigError, nearest
+from quorum.migration import has_other_rules, migrated_config, migrated_settings
 from quorum.registry import Registry
 from quorum.utils.text_files import read_text
 
@@ -26,6 +27,7 @@ from . import trust
 from .aliases import canonical_name, canonicalize_names
 from .auto_holdout import with_auto_holdout
 from .places import Places
+from .saved_values import named_settings, with_saved_fields, without_values
 from .schema import Plugin, RunConfig, is_commit
 from .secrets import HIDDEN, find_secrets, hide_secrets, refuse_secrets
 from .sections import flattened, merged
@@ -179,8 +181,9 @@ def load_config(
             the next free index appends.
         registries: Plug-in registries keyed by the dotted name of their setting, such as "voting.rule". The modules in
             `run.plugins` are imported before lookup. If None, plug-ins are not validated.
-        stored: For a resume, (run directory, overrides that the run saved from its earlier commands). These are
-            applied before `overrides`. If they execute code, download or upload, the user must approve the run.
+        stored: For a resume, (run directory, overrides that the run saved from its earlier commands). The run's
+            settings then replace the defaults and the built-in presets. The user's files, the saved overrides and
+            `overrides` apply in this order. If the run adds code, a download or an upload, the user must approve it.
 
     Returns:
         The immutable configuration.
@@ -199,7 +202,10 @@ def load_config(
     base = deepcopy(tree)
     if trust.run_of_config(source) and not problems:
         _drop_commit_of_other_model(tree, overrides)
-    problems += _apply_overrides(tree, [*(stored[1] if stored else ()), *overrides])
+    if stored and source is not None and not problems:
+        tree, problems = _resumed_tree(source, stored, overrides)
+    else:
+        problems += _apply_overrides(tree, overrides)
     if problems and not tree:
         raise ConfigError(problems)
     config, found = _validate(tree)
@@ -210,14 +216,77 @@ def load_config(
             config = read_places(home).with_moved_paths(home, config, overrides)
         if stored:
             trust.ask_about_stored(stored[0], config, _with_placeholders(base, overrides), overrides)
-        if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
-            trust.ask(config, source, overrides, is_used=registries is not None)
-        elif overrides and registries is not None:
-            trust.agree_to_named(trust.needs(config), overrides)
+        _ask_for_approval(config, source, overrides, is_used=registries is not None)
         problems.extend(_check_plugins(config, registries) if registries is not None else [])
     if problems or config is None:
         raise ConfigError(list(dict.fromkeys(problems)))
     return config
+
+
+def _ask_for_approval(
+    config: RunConfig, source: str | Path | RunConfig | None, overrides: Sequence[str], *, is_used: bool
+) -> None:
+    if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
+        trust.ask(config, source, overrides, is_used=is_used)
+    elif overrides and is_used:
+        trust.agree_to_named(trust.needs(config), overrides)
+
+
+def _resumed_tree(
+    source: str | Path | RunConfig, stored: tuple[Path, Sequence[str]], overrides: Sequence[str]
+) -> tuple[dict[str, Any], list[str]]:
+    """Apply the user's own settings to those of a stored run. Return (nested settings, error messages)."""
+    home, earlier_overrides = stored
+    saved, problems = _read_source(home / "config.yaml")
+    _drop_commit_of_other_model(saved, overrides)
+    tree = _merge_trees(deepcopy(saved), _own_tree(source))
+    for override in earlier_overrides:
+        apply_override(tree, override)  # This fails for an item of a list that a later override has shortened.
+    problems += _apply_overrides(tree, overrides)
+    return with_saved_fields(tree, saved), problems
+
+
+def _own_tree(source: str | Path | RunConfig) -> dict[str, Any]:
+    """Return the settings of `source` that do not come from a built-in preset.
+
+    A loaded configuration does not know its preset. Only the values of the preset `auto` are recognized in it.
+    """
+    if isinstance(source, RunConfig):
+        tree = _read_source(source)[0]
+        preset = _read_source("auto")[0] if source.run.auto else {}
+        return without_values(tree, preset | {"run": {}})
+    tree = _read_chain(find_file(source), with_presets=False)[0]
+    _anchor_shipped_paths(tree)
+    return tree
+
+
+def preset_values(source: str | Path | RunConfig, overrides: Sequence[str]) -> dict[str, Any]:
+    """Return the values of the built-in preset behind `source` by dotted name, except those that the user replaces."""
+    if isinstance(source, RunConfig):
+        return {}
+    tree = _read_source(source)[0]
+    config = _with_placeholders(tree, overrides)
+    if config is None:
+        return {}
+    in_source = tuple(f"{name}." for name in named_settings(tree))
+    replaced = [*named_settings(_own_tree(source)), *map(canonical_name, override_values(overrides))]
+    in_own = tuple(f"{name}." for name in replaced)
+    values = flattened(config.model_dump(mode="json", exclude_unset=True))
+    given = {name: value for name, value in values if f"{name}.".startswith(in_source)}
+    return {name: value for name, value in given.items() if not f"{name}.".startswith(in_own)}
+
+
+def migrated_overrides(overrides: Sequence[str]) -> tuple[str, ...]:
+    """Return stored overrides in today's form. An override that needs no migration keeps its text."""
+    words = []
+    for override in overrides:
+        values = {canonical_name(name): value for name, value in override_values([override]).items()}
+        migrated = migrated_settings(values)
+        if migrated == values:
+            words.append(override)
+        else:
+            words += [f"{name}={write_yaml_value(value)}" for name, value in migrated.items()]
+    return tuple(words)
 
 
 def _drop_commit_of_other_model(tree: dict[str, Any], overrides: Sequence[str]) -> None:
@@ -258,16 +327,6 @@ def own_value(source: str | Path | RunConfig | None, name: str) -> Any:
     return value if isinstance(source, RunConfig) else None
 
 
-def inherited_from_auto(source: str | Path | RunConfig, overrides: Sequence[str]) -> dict[str, Any]:
-    """Return the values of the preset `auto` by dotted name, without those that the user's files or overrides set."""
-    preset = PRESET_DIR / "auto.yaml"
-    own = {} if isinstance(source, RunConfig) else _read_chain(find_file(source), ignored=preset)[0]
-    for override in overrides:
-        apply_override(own, override)
-    own_names = {name for name, _ in flattened(own)}
-    return {name: value for name, value in flattened(read_tree(preset)[0]) if name not in own_names}
-
-
 def own_source_options(source: str | Path | RunConfig | None, name: str) -> dict[str, Any]:
     """Return the user's options for the first data set in `name` that also apply to a data set that replaces it."""
     match own_value(source, name):
@@ -281,7 +340,7 @@ def _with_placeholders(tree: dict[str, Any], overrides: Sequence[str]) -> RunCon
 
     Required settings that are missing, such as `model.path`, get dummy values.
     """
-    tree = merged(deepcopy(_MINIMAL_CONFIG), tree)
+    tree = deepcopy(merged(_MINIMAL_CONFIG, tree))
     _apply_overrides(tree, overrides)
     return _validate(tree)[0]
 
@@ -429,8 +488,35 @@ def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset
 def read_tree(path: Path) -> tuple[dict[str, Any], list[str]]:
     """Read a YAML file and return (its sections as nested dicts, messages for any YAML errors).
 
-    Raises ConfigError if the file cannot be read or its top level is not a mapping.
+    The `config.yaml` of a run is migrated. Raises ConfigError if the file cannot be read or is not a mapping.
     """
+    tree, problems = _read_sections(path)
+    if tree and "extends" not in tree and _is_stored_config(path):
+        tree = migrated_config(tree, _read_run_info(path.parent))
+    return tree, problems
+
+
+def follows_other_rules(home: Path) -> bool:
+    """Return whether the run in `home` rendered prompts or read answers by other rules than a resume would apply."""
+    return has_other_rules(_read_sections(home / "config.yaml")[0], _read_run_info(home))
+
+
+def _is_stored_config(path: Path) -> bool:
+    """Return whether a run wrote the file `path`. A partial copy of a run may have group files but no run.json."""
+    if path.name != "config.yaml":
+        return False
+    return trust.run_of_config(path) is not None or any(path.parent.glob("groups/*step-*.parquet"))
+
+
+def _read_run_info(home: Path) -> dict[str, Any]:
+    """Return the fields of a run's run.json. A damaged file counts as empty, because its own reader reports it."""
+    try:
+        return dict(json.loads(read_text(home / "run.json")))
+    except (OSError, ValueError, TypeError):
+        return {}
+
+
+def _read_sections(path: Path) -> tuple[dict[str, Any], list[str]]:
     try:
         tree = read_yaml(read_text(path))
     except OSError as error:
@@ -458,14 +544,14 @@ def _read_source(source: str | Path | RunConfig) -> tuple[dict[str, Any], list[s
 
 
 def _read_chain(
-    path: Path, chain: tuple[Path, ...] = (), ignored: Path | None = None
+    path: Path, chain: tuple[Path, ...] = (), *, with_presets: bool = True
 ) -> tuple[dict[str, Any], list[str]]:
     """Read a configuration file, including the settings that it inherits through its `extends` key.
 
-    Return (settings as nested dicts, error messages). `chain` lists the files read so far, to detect cycles. The file
-    `ignored` counts as empty.
+    Return (settings as nested dicts, error messages). `chain` lists the files read so far, to detect cycles. Unless
+    `with_presets` is set, a built-in preset counts as empty.
     """
-    if path == ignored:
+    if not with_presets and path.resolve().is_relative_to(PRESET_DIR.resolve()):
         return {}, []
     if path.resolve() in chain:
         names = " -> ".join(one.name for one in (*chain, path))
@@ -489,7 +575,7 @@ def _read_chain(
             "the path in `extends`."
         )
     base, problems = _read_chain(
-        path.parent / parent if is_file else find_file(parent), (*chain, path.resolve()), ignored
+        path.parent / parent if is_file else find_file(parent), (*chain, path.resolve()), with_presets=with_presets
     )
     return _merge_trees(base, tree), problems
 

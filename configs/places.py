@@ -52,7 +52,7 @@ class Places(BaseModel):
 
     @classmethod
     def of_run(cls, home: Path, read_settings: Callable[[], Mapping[str, Any]]) -> Self:
-        """Read the places of the run in `home`. For an older run, infer them from its stored settings.
+        """Read the places of the run in `home`. If the file is missing, infer them from the stored settings.
 
         Raises:
             DataError: The file is damaged.
@@ -124,7 +124,7 @@ def moved_paths(settings: Mapping[str, Any], config: RunConfig) -> dict[str, str
 
 
 def _inferred_places(home: Path, settings: Mapping[str, str]) -> Iterator[Place]:
-    """Yield the places of a run from a release that did not record them."""
+    """Yield the places of a run that has no record of them."""
     run_dir = Path(settings.get("run.dir", ""))
     if run_dir.is_absolute():
         yield Place(run_dir=run_dir)

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.errors import ConfigError, DataError
+from quorum.migration import is_approved_by_name
 from quorum.utils.terminal import shell_quote
 
 from .reward_sections import is_file_source
@@ -98,12 +99,8 @@ class ApprovalRequest:
         return [self.key, self._relative_key, self._pinned_key] if self.content else [self.key]
 
     def is_approved(self, held: set[str]) -> bool:
-        """Return whether the stored hashes `held` approve this action.
-
-        Earlier releases approved a saved function by its name. Such an approval holds until its first use, which
-        replaces it with an approval of the content.
-        """
-        by_name = replace(self, content="").key in held and self._pinned_key not in held
+        """Return whether the stored hashes `held` approve this action."""
+        by_name = is_approved_by_name(held, replace(self, content="").key, self._pinned_key)
         return by_name or self.key in held or self._relative_key in held
 
 
@@ -246,19 +243,19 @@ def run_of_config(source: str | Path | RunConfig | None) -> Path | None:
 
 
 def ask_about_stored(home: Path, config: RunConfig, supplied: RunConfig | None, words: Sequence[str]) -> None:
-    """Require the user's approval for downloads, uploads or code that a resumed run's saved overrides add.
+    """Require the user's approval for downloads, uploads or code that a resumed run's saved settings add.
 
     Args:
-        home: The run directory, which stores the overrides of the run's earlier commands.
-        config: The configuration with the saved overrides applied.
-        supplied: The configuration without the saved overrides, or None if that configuration is invalid.
+        home: The run directory, which stores the settings and the overrides of the run's earlier commands.
+        config: The configuration with the saved settings applied.
+        supplied: The configuration without the saved settings, or None if that configuration is invalid.
         words: The overrides on the current command line. A model, data set or URL in them counts as approved.
 
     Raises:
         ConfigError: An added action has not been approved.
     """
     own = needs(supplied) if supplied is not None else []
-    _require(home, [need for need in needs(config) if need not in own], words)
+    _require(home, [need for need in needs(config, home) if need not in own], words)
 
 
 def agree_to_named(wanted: Sequence[ApprovalRequest], words: Sequence[str]) -> None:

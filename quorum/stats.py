@@ -77,6 +77,20 @@ def source_mean(scores: Sequence[float], sources: Sequence[str], questions: Sequ
     return round(float(_weights(sources, questions) @ scores), 12) + 0.0  # Rounding keeps an exact tie at 0.
 
 
+def fraction_standard_error(count: int, of: int) -> float:
+    """Return the standard error of the fraction `count / of`.
+
+    One success and one failure are added (Laplace smoothing), so that a small sample with a fraction of 0 or 1 does not
+    get a standard error of 0.
+
+    Example:
+        >>> round(fraction_standard_error(8, 8), 2)
+        0.11
+    """
+    likely = (count + 1) / (of + 2)
+    return math.sqrt(likely * (1 - likely) / of)
+
+
 def mean_interval(scores: Sequence[float], sources: Sequence[str], questions: Sequence[str] = ()) -> Interval:
     """Return the mean score with a 95% interval, from a normal approximation with four added prompts.
 

@@ -18,7 +18,7 @@ NOTHING = ""
 
 
 def count_ineligible(answers: Iterable[str | None] | None) -> dict[str, int]:
-    """Return how often each ineligible answer occurs. `answers` is None for a vote that an older release stored."""
+    """Return how often each ineligible answer occurs. `answers` is None if a stored vote has none."""
     return dict(Counter(answer for answer in answers or () if answer is not None))
 
 

@@ -17,6 +17,7 @@ import numpy as np
 
 from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError, one_line
+from quorum.migration import fixed_suffixes
 from quorum.types import Int32Array, Message
 from quorum.utils.text_files import read_text
 from quorum.utils.tokenizer import encode_texts
@@ -46,8 +47,6 @@ EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
 Such a template adds the run's prompt suffix, system prompt and template arguments itself. Do not reword the line,
 because Quorum recognizes existing exports by its exact text.
 """
-# Earlier releases exported chat templates that always add the prompt suffix. This pattern finds that suffix.
-_FIXED_SUFFIXES = re.compile(r'\{%- set added = (".*") if asked\.form else (".*") -%\}')
 _ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
 """Texts of the test messages that are rendered to analyze a chat template.
 
@@ -159,16 +158,12 @@ class ChatTemplate:
         return found.group() if found and in_the_middle.strip().startswith(found.group()) else ""
 
     def _fixed_suffix(self) -> str:
-        """Return the unwanted prompt suffix that the chat template adds to this run's suffix, or "" if it adds none.
-
-        This happens with models exported by earlier releases, whose templates always add the suffix used in training.
-        """
+        """Return the unwanted prompt suffix that the chat template adds to this run's suffix, or "" if it adds none."""
         if self._instructions.suffix is None:
             return ""
         question = _ASKED + self._instructions.suffix
         rest = self._try_render([Message(role="user", content=question)]).partition(question.strip())[2]
-        texts = [str(json.loads(text)) for pair in _FIXED_SUFFIXES.findall(self.text) for text in reversed(pair)]
-        return next((text for text in texts if text.strip() and text.strip() in rest), "")
+        return next((text for text in fixed_suffixes(self.text) if text.strip() and text.strip() in rest), "")
 
     def render(self, messages: Sequence[Message], *, with_header: bool = True, tools: Tools = ()) -> str:
         """Render a chat, followed by the generation prompt if `with_header` is set. Template errors propagate.

@@ -9,6 +9,7 @@ from typing import Any
 
 from quorum.configs.schema import DataSource
 from quorum.errors import DataError, nearest, one_line
+from quorum.migration import has_wrong_family_answers
 from quorum.reasoning_gym_tasks import has_pycosat, load_tasks
 
 PREFIX = "reasoning_gym:"
@@ -94,7 +95,7 @@ def wrong_answer_notes(source: DataSource) -> list[str]:
         return [f"{source.path}: {omitted_note(count)}"] if count else []
     manifest = Path(source.path.removesuffix(".parquet") + ".manifest.json")
     text = manifest.read_text("utf-8") if manifest.name.startswith("rg_family") and manifest.is_file() else ""
-    if FAMILY_TASK not in text or NUM_WRONG in text:
+    if not has_wrong_family_answers(text):
         return []
     return [
         f"{source.path}: an earlier release prepared this set, so its answers about in-laws are wrong. To leave those "

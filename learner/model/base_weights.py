@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from quorum.errors import DataError
+from quorum.migration import holds_base_weights
 from quorum.sync.wire import checksum, raw_bytes
 
 from ..checkpoint import BASE_HASH
@@ -46,7 +47,7 @@ class BaseModelCheck:
             DataError: the checkpoint's adapters were trained on other base weights.
         """
         expected = manifest.get(BASE_HASH)
-        if expected is None:  # An earlier release wrote this checkpoint, so it contains the base weights.
+        if holds_base_weights(manifest):
             if self._engine.has_layout(manifest["num_ranks"], manifest["zero_stage"]):
                 self._hash = None  # Loading will replace the policy's base weights with the stored ones.
                 return
@@ -64,7 +65,7 @@ class BaseModelCheck:
                 yield parameter.detach()
 
     def _stored_weights(self, directory: Path, manifest: Mapping[str, Any]) -> Iterator[Tensor]:
-        """Yield the frozen base weights from an old-format LoRA checkpoint, which stores them instead of their hash.
+        """Yield the frozen base weights from a LoRA checkpoint that stores them instead of their hash.
 
         If the checkpoint lacks a weight, an empty tensor is yielded in its place.
         """

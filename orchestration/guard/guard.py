@@ -20,6 +20,7 @@ from pydantic import Field, create_model
 
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError, DataError
+from quorum.migration import migrated_metrics
 from quorum.registry import Entry, Options, Registry, declare_built_ins
 
 from ..monitoring.metrics import METRICS, check_names, format_value
@@ -27,7 +28,6 @@ from ..records.evaluation_identity import incomparable_attempts
 from ..records.jsonl import current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from ..records.rollbacks import Rollbacks
 from ..records.run_reader import METRICS_FILE
-from .greedy_runs import without_greedy_health
 
 # ---- Detectors. The output of each depends only on the sequence of rows that it has received.
 
@@ -622,7 +622,7 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
     rollbacks = Rollbacks(path)
     rows = [
         row if names is None else supersession_fields(row) | {name: row[name] for name in names if name in row}
-        for row in without_greedy_health(stream_rows(path / METRICS_FILE))
+        for row in migrated_metrics(stream_rows(path / METRICS_FILE))
         if (rollbacks.keep_row(row) if branch is None else row.get("branch", 0) <= branch)
     ]
     left_out = incomparable_attempts(path)

@@ -20,14 +20,16 @@ from pathlib import Path
 
 import numpy as np
 
+from quorum.migration import HEALTH, has_greedy_baseline, migrated_baseline
+from quorum.stats import fraction_standard_error
 from quorum.types import Outcome, Tally
 from quorum.voting.ineligible import majority_cluster
 from quorum.voting.similarity import support
 
-from ..monitoring.vote_metrics import fraction_standard_error, modal_answers
+from ..monitoring.vote_metrics import modal_answers
 from ..records.evaluation_identity import attempts_with_other_prompts
 from ..records.jsonl import append_rows, current_rows, stream_rows, supersession_fields
-from .greedy_runs import began_with_greedy_baseline
+from ..records.run_reader import METRICS_FILE
 
 FILE_NAME = "probe.jsonl"
 MIN_ANSWER_VOTES, SMALL_GROUP_SIZE = 2, 4
@@ -224,11 +226,11 @@ class EvaluationAnswerLog:
     def __init__(self, run_path: Path, *, is_greedy: bool = False) -> None:
         """Open the evaluation answers that are saved in a run directory.
 
-        `is_greedy` says that the run measures accuracy with greedy or nearly greedy decoding. If an earlier release
-        saved such answers as the baseline for comparison, the next sampled evaluation replaces them.
+        `is_greedy` says that the run measures accuracy with greedy or nearly greedy decoding. If such answers
+        are the saved baseline for comparison, the next sampled evaluation replaces them.
         """
         self._path, self._outdated_attempts = run_path / FILE_NAME, attempts_with_other_prompts(run_path)
-        self._is_old_baseline_greedy = is_greedy or began_with_greedy_baseline(run_path)
+        self._is_greedy = is_greedy or has_greedy_baseline(stream_rows(run_path / METRICS_FILE, HEALTH))
         self._anchor: Answered | None = None
         # The step and the majority answers of the latest evaluation.
         self._last: tuple[int, Answers] | None = None
@@ -277,9 +279,9 @@ class EvaluationAnswerLog:
                     anchor = row
                 places.append(supersession_fields(row) | {"number": number})
         if anchor is not None:
-            is_sampled = anchor.get("is_sampled", not self._is_old_baseline_greedy)  # Old runs lack this field.
-            given = _as_sets(anchor.get("given", anchor["answers"])) if is_sampled else {}
-            self._anchor = Answered(_as_sets(anchor["answers"]), given, anchor.get("share", 1.0))
+            anchor = migrated_baseline(anchor, is_greedy=self._is_greedy)
+            given = _as_sets(anchor["given"]) if anchor["is_sampled"] else {}
+            self._anchor = Answered(_as_sets(anchor["answers"]), given, anchor["share"])
         earlier = [rows[-1] for at, rows in current_rows(places).items() if at < step]
         self._last = None
         if earlier:

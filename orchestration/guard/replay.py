@@ -19,16 +19,15 @@ import numpy as np
 from quorum.configs.schema import GuardSection, Plugin
 from quorum.data.sources.file_formats import csv_rows, text_of
 from quorum.errors import ConfigError, DataError, join_names
+from quorum.migration import migrated_metrics, with_supported_noise
 from quorum.registry import built_in_name
 from quorum.utils.text_files import read_text
 
 from ..monitoring.metrics import METRICS, check_names
-from ..monitoring.vote_metrics import fraction_standard_error
 from ..records.evaluation_identity import incomparable_attempts
 from ..records.jsonl import read_rows
 from ..records.run_config import stored_config
 from ..records.run_reader import EVALUATIONS_FILE, METRICS_FILE, RunReader
-from .greedy_runs import without_greedy_health
 from .guard import DETECTORS, Guard, Rows, in_order, rows_of_run
 
 ACCURACY = "eval/average_accuracy"
@@ -124,7 +123,7 @@ def replay(
     guard = Guard(detectors, alarm_at)
     alarm_step, reason = None, ""
     first: dict[str, int] = {}
-    for (step, _), row in zip(rows, without_greedy_health(row for _, row in rows), strict=True):
+    for (step, _), row in zip(rows, migrated_metrics(row for _, row in rows), strict=True):
         if row.keys() <= {ACCURACY}:
             continue
         verdict = guard.update(row, step)
@@ -270,7 +269,7 @@ def replay_series(series: Mapping[str, Mapping[int, float]], section: GuardSecti
     for name, values in series.items():
         for step, value in values.items() if not name.startswith("guard/") else ():
             rows.setdefault((step, not name.startswith("eval/")), {})[name] = value
-    ordered = [(step, _add_supported_noise(rows[step, is_step])) for step, is_step in sorted(rows)]
+    ordered = [(step, with_supported_noise(rows[step, is_step])) for step, is_step in sorted(rows)]
     return replay(ordered, section.detectors, section.alarm_at, counts_from_0=True)
 
 
@@ -283,21 +282,8 @@ def _read_run_rows(path: Path) -> Rows:
     scored = RunReader(path).rows(EVALUATIONS_FILE)
     known = {step for step, row in rows if ACCURACY in row}
     late = {step: row for step, (*_, row) in scored.items() if step not in known and row["incarnation"] not in left_out}
-    rows = [(step, _add_supported_noise(row)) for step, row in rows]
+    rows = [(step, with_supported_noise(row)) for step, row in rows]
     return rows + [(step, {ACCURACY: row[ACCURACY]}) for step, row in late.items() if ACCURACY in row]
-
-
-def _add_supported_noise(row: dict[str, float]) -> dict[str, float]:
-    """Add the standard error of eval/supported_share to a row of metrics, because old releases did not log it.
-
-    The row is returned unchanged if it lacks that metric or the number of prompts.
-    """
-    share, of = row.get("eval/supported_share"), int(row.get("eval/num_prompts", 0))
-    return (
-        row
-        if share is None or not of
-        else {"eval/supported_noise": fraction_standard_error(round(share * of), of)} | row
-    )
 
 
 def _read_json_rows(path: Path) -> list[dict[str, Any]]:

@@ -7,7 +7,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.load import apply_override, check_overrides, override_values, preset_names, show_override
+from quorum.configs.load import (
+    apply_override,
+    check_overrides,
+    migrated_overrides,
+    override_values,
+    preset_names,
+    show_override,
+)
 from quorum.configs.schema import DeadlineSection, RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.configs.trust import EVERYTHING, TRUSTED, consents
@@ -108,7 +115,8 @@ def submission_from_job(
     `submission_from_config` for the other arguments.
     """
     if not job.node or job.code in (DataError.exit_code, ResourceError.exit_code):
-        overrides = [*job.changes, *overrides]  # The earlier driver ended before storing its overrides.
+        # The earlier driver ended before storing its overrides.
+        overrides = [*migrated_overrides(job.changes), *overrides]
     check_overrides(overrides)
     merged_env = merge_runtime_envs(job.runtime_env, runtime_env or {})
     check_runtime_env(merged_env)  # Ray reads the requirements files again, and they may have changed.
@@ -117,7 +125,7 @@ def submission_from_job(
     return Submission(
         name=job.name,
         run=job.run,
-        words=tuple(map(show_override, job.words)),  # The stored run has any secret that an earlier release sent.
+        words=tuple(map(show_override, migrated_overrides(job.words))),  # The stored run has any secret in them.
         retries=retries,
         again=True,
         overrides=tuple(overrides),

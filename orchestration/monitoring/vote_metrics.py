@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from quorum.registry import built_in_name
+from quorum.stats import fraction_standard_error
 from quorum.types import Outcome, Resolution, ScoreReceipt, Tally
 from quorum.voting.ineligible import majority_cluster
 
@@ -67,20 +68,6 @@ def entropy(counts: Iterable[int]) -> float:
     positive = [count for count in counts if count > 0]
     total = sum(positive)
     return math.fsum(count / total * math.log(total / count) for count in positive)
-
-
-def fraction_standard_error(count: int, of: int) -> float:
-    """Return the standard error of the fraction `count / of`.
-
-    One success and one failure are added (Laplace smoothing), so that a small sample with a fraction of 0 or 1 does not
-    get a standard error of 0.
-
-    Example:
-        >>> round(fraction_standard_error(8, 8), 2)
-        0.11
-    """
-    likely = (count + 1) / (of + 2)
-    return math.sqrt(likely * (1 - likely) / of)
 
 
 def vote_metrics(

@@ -358,7 +358,7 @@ def _branch_of(checkpoint: Path) -> int:
 def read_labels(checkpoint: Path) -> dict[str, Any]:
     """Read each prompt's earlier pseudo-labels and votes from a checkpoint, keyed by prompt ID.
 
-    The result is empty for a checkpoint from an older release that did not save them.
+    The result is empty for a checkpoint without this file.
     """
     path = checkpoint / LABELS_FILE
     try:
@@ -376,7 +376,7 @@ def _pointer(folder: Path) -> str:
 def _verify(checkpoint: Path) -> None:
     """Check a checkpoint's files against its manifest, and raise DataError if one is missing or damaged.
 
-    Checkpoints from older releases have no manifest and are not checked.
+    A checkpoint without a manifest is not checked.
     """
     manifest = checkpoint / MANIFEST
     if not manifest.exists():

@@ -9,9 +9,10 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from quorum.configs.choices import Choice, ChoiceKind
+from quorum.configs.choices import Choice
 from quorum.configs.schema import RunConfig
 from quorum.errors import DataError
+from quorum.migration import migrated_choice
 from quorum.utils.storage import write_atomic
 
 from .jsonl import append_rows, read_rows
@@ -20,14 +21,6 @@ CHOICES = "choices.jsonl"
 """The record of which values Quorum chose, and of each choice's kind. `config.yaml` holds the values in force."""
 LEARNED_BUDGETS = "learned_budgets.json"
 """The file with the smaller micro-batch size that a run uses after an out-of-memory error."""
-_KINDS_BY_REASON: dict[str, ChoiceKind] = {
-    "this upper limit fits, and the pilot may lower it": "provisional",
-    "the run failed with tensor parallelism": "fallback",
-    "a worker failed": "fallback",
-    "the learner ran out of memory": "fallback",
-    "recomputing every layer saves memory": "fallback",
-}
-"""The first words of the reasons that 0.7 and earlier releases wrote. Their rows have no field `kind`."""
 
 
 def append_choices(run_path: Path, choices: Iterable[Choice]) -> None:
@@ -54,9 +47,8 @@ def logged_choices(run_path: Path, config: RunConfig) -> list[Choice]:
 
 
 def _choice_of(row: Mapping[str, Any]) -> Choice:
-    reason = row["reason"]
-    implied = [kind for words, kind in _KINDS_BY_REASON.items() if reason.startswith(words)]
-    return Choice(row["setting"], row["value"], reason, row.get("kind", implied[0] if implied else "planned"))
+    row = migrated_choice(row)
+    return Choice(row["setting"], row["value"], row["reason"], row["kind"])
 
 
 def write_learned_budget(run_path: Path, configured: int, reduced: int) -> None:

@@ -73,7 +73,7 @@ def on_this_node() -> Any:
 def read_log_stream(path: Path) -> list[pa.RecordBatch]:
     """Return the complete Arrow record batches in a write-ahead log file. A partly written last batch is ignored.
 
-    Columns that an older release did not write are filled with nulls.
+    Columns that the file lacks are filled with nulls.
 
     Raises:
         DataError: a column has a different type than this release expects.

@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.errors import DataError, StorageError
+from quorum.migration import migrated_groups
 from quorum.types import (
     Completion,
     EndState,
@@ -241,7 +242,7 @@ def row_groups(path: Path, columns: Sequence[str] = (), row: int | None = None) 
 
     Args:
         columns: the GROUP_SCHEMA columns to read, by default all. A name such as `completions.text` selects one field
-            of the completions. Columns that an older release did not write are null.
+            of the completions. Columns that the file lacks are null.
         row: the index of a single row to read, or None for all rows.
 
     Raises:
@@ -275,11 +276,8 @@ def count_groups(path: Path) -> int:
 
 
 def with_columns(rows: Any, names: Sequence[str]) -> Any:
-    """Select the named columns of a table or record batch. Columns that an older release did not write are null."""
-    for name in names:
-        if name not in rows.schema.names:
-            rows = rows.append_column(name, pa.nulls(len(rows), GROUP_SCHEMA.field(name).type))
-    return rows.select(names)
+    """Select the named columns of a table or record batch. Columns that it lacks are null."""
+    return migrated_groups(rows, map(GROUP_SCHEMA.field, names)).select(names)
 
 
 def read_file(path: Path, columns: Sequence[str] = (), row: int | None = None) -> pa.Table:
@@ -452,7 +450,7 @@ def tally_at(rows: pa.Table | pa.RecordBatch, index: int) -> Tally | None:
         return None
     held["outcomes"] = [Outcome(outcome) for outcome in held["outcomes"]]
     held["terms"] = [TermValues(**as_fields(term)) for term in held["terms"] or ()]
-    # Fields that an older release did not store keep their default values.
+    # Fields that are null keep their default values.
     return Tally(**as_fields({name: value for name, value in held.items() if value is not None}))
 
 

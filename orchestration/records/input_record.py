@@ -28,7 +28,7 @@ def write_inputs(run_path: Path, record: InputRecord) -> None:
 
 
 def read_inputs(run_path: Path) -> InputRecord:
-    """Return the run's record, which is empty for a run of an earlier release. Raise DataError for a damaged file."""
+    """Return the run's record, which is empty if the file is missing. Raise DataError for a damaged file."""
     return read_record(run_path / FILE_NAME, InputRecord) or InputRecord()
 
 

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from quorum.migration import migrated_label_entry
 from quorum.types import Resolution, Tally
 from quorum.voting.ineligible import majority_cluster
 from quorum.voting.resolve import (
@@ -134,13 +135,11 @@ class LabelHistory:
     def from_state(cls, state: Mapping[str, Any], memory: int = 0, *, keeps_votes: bool = False) -> LabelHistory:
         """Restore a history that the `state` method has serialized.
 
-        `memory` and `keeps_votes` may differ from those of the saved history. The shorter entries that older releases
-        saved are accepted too.
+        `memory` and `keeps_votes` may differ from those of the saved history.
         """
         history = cls(memory, keeps_votes=keeps_votes)
         for prompt_id, held in state.items():
-            entries: list[Any] = [held] if isinstance(held, str) else list(held)
-            label, flips, agreements, votes, first, streaks = entries + [None, "", (), {}, (), ()][len(entries) :]
+            label, flips, agreements, votes, first, streaks = migrated_label_entry(held)
             past = PromptPast(label, votes=votes if keeps_votes else {}, first=tuple(first))
             past = replace(past, streaks=tuple(Streak(*one) for one in streaks))
             if memory:

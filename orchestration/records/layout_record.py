@@ -29,5 +29,5 @@ def write_layout(run_path: Path, record: LayoutRecord) -> None:
 
 
 def read_layout(run_path: Path) -> LayoutRecord | None:
-    """Return the run's record, or None for a run of an earlier release. Raise DataError for a damaged file."""
+    """Return the run's record, or None if the file is missing. Raise DataError for a damaged file."""
     return read_record(run_path / FILE_NAME, LayoutRecord)

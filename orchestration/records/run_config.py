@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from quorum.configs.load import inherited_from_auto, load_config, read_places
+from quorum.configs.identity import is_path_setting
+from quorum.configs.load import given_value, load_config, preset_values, read_places
 from quorum.configs.schema import RunConfig
-from quorum.configs.sections import Plugin, Section, changed
-from quorum.errors import (
-    DataError,
-)
+from quorum.configs.sections import Plugin, Section, changed, flattened, without_settings
+from quorum.errors import ConfigError, DataError, join_names
 from quorum.registry import Registry
 from quorum.utils.ray_job import is_ray_job
 
 from .input_record import with_recorded_commit
 from .run_dir import read_info
+
+_LOG = logging.getLogger(__name__)
 
 
 def stored_config(
@@ -32,12 +34,12 @@ def stored_config(
         path: the run's directory.
         overrides: settings in the form `section.field=value`.
         registries: the plug-in registries, if the caller will run the plug-ins. These then need the user's approval.
-        source: a preset, file or configuration to start from, in place of the run's `config.yaml`. The overrides of
-            the run's earlier commands still apply.
+        source: a preset, file or configuration that a resume names. Only the user's own settings in it apply, followed
+            by the overrides of the run's earlier commands. The run keeps the values of all other settings.
 
     Raises:
         DataError: the directory has no `config.yaml`.
-        ConfigError: a setting is invalid or needs approval.
+        ConfigError: a setting is invalid or needs approval, or `source` has a preset for another model or other data.
     """
     file = path / "config.yaml"
     if not file.is_file():
@@ -45,10 +47,11 @@ def stored_config(
     if source is None:
         config = load_config(file, overrides, registries)
     else:
-        config = load_config(source, overrides, registries, stored=(path, read_info(path).overrides))
-        if read_info(path).readers < 4 or config.run.auto:
-            inherited = inherited_from_auto(source, [*read_info(path).overrides, *overrides])
-            config = _with_saved_settings(path, config, inherited, registries)
+        earlier = read_info(path).overrides
+        config = load_config(source, overrides, registries, stored=(path, earlier))
+        _check_preset(config, source, [*earlier, *overrides])
+        if is_ray_job() and given_value(source, [*earlier, *overrides], "cluster.address") is None:
+            config = without_settings(config, ["cluster.address"])  # The job's cluster replaces the saved one.
     return read_places(path).with_prompt_ids(with_recorded_commit(config, path))
 
 
@@ -91,33 +94,31 @@ def setting_changes(old: Section, new: Section, prefix: str = "") -> Iterator[Se
             yield SettingChange(prefix + name, before, after, name in new.model_fields_set)
 
 
-def _with_saved_settings(
-    path: Path, given: RunConfig, inherited: Mapping[str, Any], registries: Mapping[str, Registry] | None
-) -> RunConfig:
-    """Return the configuration for a resume: `given`, with every setting that it omits taken from the run in `path`.
+def _check_preset(config: RunConfig, source: str | Path | RunConfig, overrides: Sequence[str]) -> None:
+    """Refuse a resume whose preset names another model or other training data. Warn about its other differences.
 
-    This is needed for runs from early releases. They did not record their command-line overrides, so those values exist
-    only in the saved configuration. The same holds for the values that `run.auto` has chosen. The values that
-    `given` has `inherited` from the preset `auto` count as omitted, because each release may change that preset.
-
-    Raises:
-        ConfigError: the saved configuration names code that the user has not approved, or an unavailable plug-in.
+    A run does not record its preset, so another preset looks the same as one that a release has changed.
     """
-    saved = stored_config(path)
-    kept = {
-        change.name: change.old
-        for change in setting_changes(saved, given)
-        if not change.is_explicit or (saved.run.auto and _is_left_to_auto(change, inherited))
-    }
-    if is_ray_job():  # The job's cluster replaces the saved one.
-        kept.pop("cluster.address", None)
-    if kept:
-        stored_config(path, (), registries)  # Saved settings need the same approval as in a resume without a file.
-    return changed(given, kept)
+    kept = dict(flattened(config.model_dump(mode="json")))
+    preset = preset_values(source, overrides)
+    different = [name for name, value in preset.items() if name != "run.dir" and not _is_same(name, value, kept)]
+    if inputs := [name for name in different if is_path_setting(name) and name.startswith(("model.", "data."))]:
+        raise ConfigError(
+            f"Cannot resume with different values for {', '.join(inputs)}, because they affect what the run learns. "
+            f"Start a new run, or omit {source} to use the run's saved settings."
+        )
+    if different:
+        _LOG.warning(
+            f"The run keeps its saved values for {join_names(different)}, although the preset has other values. To "
+            "change a setting, give it as an override or in your own file."
+        )
 
 
-def _is_left_to_auto(change: SettingChange, inherited: Mapping[str, Any]) -> bool:
-    """Return whether a new value comes from the preset `auto`, or only repeats some options of the saved plug-in."""
-    if isinstance(change.new, Plugin) and "name" not in change.new.model_fields_set:
-        return bool(change.new.options.items() <= change.old.options.items())
-    return (change.name, change.new) in inherited.items()
+def _is_same(name: str, value: Any, kept: Mapping[str, Any]) -> bool:
+    """Return whether the setting `name` has this value in `kept`. Paths are compared by their last two parts."""
+    if name not in kept:
+        return not value and any(other.startswith(f"{name}.") for other in kept)  # The run added to an empty mapping.
+    if not is_path_setting(name):
+        return bool(value == kept[name])
+    ends = [reversed(PurePosixPath(str(path)).parts[-2:]) for path in (value, kept[name])]
+    return all(ours == theirs for ours, theirs in zip(*ends, strict=False))

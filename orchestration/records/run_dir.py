@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from quorum import __version__
-from quorum.configs.load import dump_config, read_places
+from quorum.configs.load import dump_config, migrated_overrides, read_places
 from quorum.configs.places import PLACES_FILE, Places
 from quorum.configs.schema import RunConfig
 from quorum.errors import (
@@ -353,7 +353,8 @@ def is_locked(path: Path) -> bool:
 def read_info(path: Path) -> RunInfo:
     """Read a run's `run.json`. Raises DataError if it is missing or malformed."""
     try:
-        return RunInfo(**as_fields(json.loads((path / "run.json").read_text(encoding="utf-8"))))
+        info = RunInfo(**as_fields(json.loads((path / "run.json").read_text(encoding="utf-8"))))
+        return replace(info, overrides=migrated_overrides(info.overrides))
     except (OSError, ValueError, TypeError, AttributeError) as exc:
         raise DataError(
             f"Run directory {path} has no readable run.json ({exc}). Check the path, or restore the file."

@@ -9,6 +9,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
+from quorum.migration import migrated_prompt_score
 from quorum.orchestration.monitoring.vote_metrics import majority_of
 from quorum.orchestration.records.group_table import row_groups
 from quorum.orchestration.records.jsonl import Row
@@ -162,9 +163,8 @@ def read_evaluation(run: RunReader, step: int, scores: Mapping[str, Row] | None 
         found.values["majority"][prompt_id] = float(row["is_correct"])
         if answered := found.values["answered"].get(prompt_id):
             found.values["right_if_answered"][prompt_id] = row["average_accuracy"] / answered
-        # Earlier releases stored no `greedy_correct`, not even for a greedy evaluation.
-        if found.is_greedy or "greedy_correct" in row:
-            found.values["greedy"][prompt_id] = float(row.get("greedy_correct", row["is_correct"]))
+        if (is_correct := migrated_prompt_score(row, is_greedy=found.is_greedy).get("greedy_correct")) is not None:
+            found.values["greedy"][prompt_id] = float(is_correct)
     _merge_copies(found)
     return found
 

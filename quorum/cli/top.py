@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from quorum.orchestration.guard.greedy_runs import COMPLETIONS, HEALTH, began_with_greedy_baseline
+from quorum.migration import HEALTH, migrated_metrics
 from quorum.orchestration.monitoring.alarms import RunAlarms
 from quorum.orchestration.monitoring.display import SHOWN, two_columns
 from quorum.orchestration.monitoring.metrics import METRICS, format_value
 from quorum.orchestration.monitoring.reward_metrics import reward_labels
-from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, supersession
+from quorum.orchestration.records.jsonl import current_rows, is_evaluation, read_last_rows, stream_rows, supersession
 from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info, resolve_run
@@ -123,8 +123,9 @@ def last_values(path: Path) -> tuple[int | None, dict[str, float]]:
     values = {name: value for row in steps[step] for name, value in row.items() if name in METRICS}
     evaluations = [row for row in read if (is_evaluation(row) or HEALTH in row) and row["branch"] == newest[0]]
     latest = evaluations[-1] if evaluations else {}
-    is_invalid = HEALTH in latest and COMPLETIONS not in latest and began_with_greedy_baseline(path)
-    values[HEALTH] = None if is_invalid else latest.get(HEALTH)
+    baseline = next(stream_rows(path / METRICS_FILE, f'"{HEALTH}"'), {})
+    _, latest = migrated_metrics([baseline, latest])
+    values[HEALTH] = latest.get(HEALTH)
     return step, {name: value for name, value in values.items() if value is not None}
 
 

@@ -18,6 +18,7 @@ import pyarrow.parquet as pq
 
 from quorum.configs.experiment import ExperimentConfig, arm_dir
 from quorum.configs.identity import result_fields, result_hash
+from quorum.migration import migrated_curves
 from quorum.orchestration.guard.replay import Replay
 from quorum.orchestration.monitoring.audit.audit import SCORE
 from quorum.orchestration.records.run_dir import read_info
@@ -649,7 +650,8 @@ def gather(
         if found is None:
             missing.add(run.arm)
         else:
-            held.setdefault(run.arm, []).append(_with_greedy(found, experiment))
+            series = migrated_curves(found.series, is_greedy=experiment.evaluation.temperatures[0] == 0)
+            held.setdefault(run.arm, []).append(replace(found, series=series))
     held = {arm: held[arm] for arm in experiment.arms if arm in held}
     done = [*chain.from_iterable(held.values())]
     manifest = experiment.evaluation
@@ -660,13 +662,6 @@ def gather(
     hours = round(sum(run.seconds for run in done) / 3600, 2)
     origin = Provenance(name, command, commits, config_hash(experiment, runs), "; ".join(machines) or machine, hours)
     return Results(experiment, held, decide(experiment.figures, held, missing), cells, origin)
-
-
-def _with_greedy(run: RunCurves, experiment: ExperimentConfig) -> RunCurves:
-    """Copy the accuracy of a run that was evaluated at temperature 0 to `eval/greedy_accuracy`, which old runs lack."""
-    if experiment.evaluation.temperatures[0] or ACCURACY not in run.series:
-        return run
-    return replace(run, series={**run.series, GREEDY: run.series[ACCURACY]})
 
 
 def _parent_id(run: ArmRun, earlier: Stored) -> str:

@@ -17,6 +17,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from quorum.configs.identity import has_result_fields
+from quorum.migration import migrated_experiment_run
 from quorum.orchestration.guard.replay import replay_series
 
 from ..errors import DataError, first_line
@@ -26,8 +27,10 @@ from .runner import ArmRun
 KEYS = {"arm": pa.string(), "seed": pa.int32(), "step": pa.int32()}
 NOTE = b"quorum.runs"
 """The key in the Parquet file's metadata under which the runs' settings and other details are stored as JSON."""
-_METADATA_FIELDS = ("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine")
-_OPTIONAL_FIELDS = ("prompt_sources", "caveat", "run_id", "parent_id")  # Files of earlier releases lack these fields.
+_METADATA_FIELDS = (
+    *("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine"),
+    *("prompt_sources", "caveat", "run_id", "parent_id"),
+)
 Stored = dict[tuple[str, int], RunCurves]
 """Stored run curves, keyed by (name of the experiment's configuration, seed)."""
 
@@ -45,7 +48,7 @@ def curves_table(runs: Runs) -> pa.Table:
             rows.append({"arm": run.arm, "seed": run.seed, "step": step} | there)
         ends = sorted(run.evaluations)
         sources = {step: run.evaluations[step].get("sources", {}) for step in ends[:1] + ends[-1:]}
-        note = {name: getattr(run, name) for name in (*_METADATA_FIELDS, *_OPTIONAL_FIELDS)}
+        note = {name: getattr(run, name) for name in _METADATA_FIELDS}
         notes.append(note | {"interventions": run.interventions, "sources": sources})
     metrics = dict.fromkeys(sorted({name for row in rows for name in row} - KEYS.keys()), pa.float64())
     return pa.Table.from_pylist(rows, schema=pa.schema(KEYS | metrics, {NOTE: json.dumps(notes)}))
@@ -63,9 +66,8 @@ def stored_runs(path: Path, runs: Sequence[ArmRun]) -> Stored:
         return {}
     try:
         table = pq.read_table(path)
-        notes = {
-            (note["arm"], note["seed"]): note for note in json.loads((table.schema.metadata or {}).get(NOTE, "[]"))
-        }
+        written = json.loads((table.schema.metadata or {}).get(NOTE, "[]"))
+        notes = {(note["arm"], note["seed"]): migrated_experiment_run(note) for note in written}
         return {
             (run.arm, run.seed): _curves(table, notes[run.arm, run.seed], run) for run in runs if _is_stored(run, notes)
         }
@@ -94,5 +96,5 @@ def _curves(table: pa.Table, note: dict[str, Any], run: ArmRun) -> RunCurves:
         evaluations={int(step): {"sources": sources} for step, sources in note["sources"].items()},
         guard=replay_series(series, run.config.guard),
         interventions=tuple(note["interventions"]),
-        **{name: note[name] for name in (*_METADATA_FIELDS, *note.keys() & _OPTIONAL_FIELDS)},
+        **{name: note[name] for name in _METADATA_FIELDS},
     )

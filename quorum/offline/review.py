@@ -24,6 +24,7 @@ from quorum.data.sources.identity import resolved, row_ids, source_identities
 from quorum.data.sources.questions import read_whole_question, whole_question_columns
 from quorum.data.sources.rows import columns_of, content_fingerprint, read_rows, source_format
 from quorum.learner.checkpoint import MANIFEST
+from quorum.migration import review_key_fields
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps
 from quorum.orchestration.records.checkpoint_files import STATE_FILE
@@ -283,13 +284,9 @@ def _answer_settings(config: RunConfig) -> dict[str, Any]:
     sources = [one.model_dump(mode="json", exclude=_GROUND_TRUTH_FIELDS) for one in config.evaluation.data]
     for source in sources:  # A file keeps its prompt IDs when it moves to another directory.
         source["path"] = Path(source["path"]).name
-        if source["part"] == "all":  # Earlier releases stored their answers without this setting.
-            del source["part"]
-        if source["prompt_template"] is None:
-            del source["prompt_template"]
     calls = config.rollout.tool_calls.model_dump(mode="json", exclude={"max_concurrent"})
     return {
-        "evaluation": sources,
+        "evaluation": list(map(review_key_fields, sources)),
         "model": config.model.model_dump(mode="json"),
         "data": config.data.model_dump(mode="json", exclude={"train"}),
         "limits": [config.evaluation_completion_tokens, config.rollout.stop],

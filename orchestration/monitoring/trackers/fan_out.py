@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import hide_secrets
 from quorum.errors import StorageError, first_line
+from quorum.migration import migrated_tracker
 from quorum.registry import Registry
 from quorum.utils.storage import write_atomic
 
@@ -229,11 +230,12 @@ def _parse_progress(known: Any, size: int) -> Place:
     """Return the point from which to continue sending metrics to a tracker after a resume.
 
     `known` is the tracker's saved entry in `sinks.json`, and `size` is the size of `metrics.jsonl` in bytes. If the
-    entry does not say how much was sent, as in older releases, the tracker receives only new rows.
+    entry does not say how much was sent, the tracker receives only new rows.
     """
     if not isinstance(known, dict):
         return Place({}, size)
-    kept, sent = (known["kept"], known.get("sent")) if isinstance(known.get("kept"), dict) else (known, None)
+    entry = migrated_tracker(known)
+    kept, sent = entry["kept"], entry["sent"]
     return Place(kept, size if sent is None or not kept else min(sent, size))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from html import escape
 from itertools import groupby
@@ -15,16 +15,14 @@ from quorum.configs.load import show_config
 from quorum.configs.schema import Plugin
 from quorum.data.prompts.preview import describe_requested_format, format_stop_conditions, format_tokens
 from quorum.data.sources.identity import extractors_by_prompt
-from quorum.orchestration.guard.greedy_runs import BASELINE_METRICS
+from quorum.migration import BASELINE_METRICS, migrated_interval
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, find_metric, format_value
 from quorum.orchestration.planning.measured_steps import run_tradeoffs
-from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.remote_fetch import fetch_records
 from quorum.voting.extract import ChainOptions, first_answer, make_extractor
 
 from ...errors import ConfigError, DataError
-from ...stats import mean_interval
 from ...types import Role
 from ...utils.outputs import has_text, require_replaceable
 from ...utils.storage import write_atomic
@@ -232,20 +230,14 @@ def _stacked(title: str, lines: list[Series], note: str, shown: Shown = number) 
     return card(title, stacked_chart(lines, shown=shown), note) if len({tuple(one.xs) for one in lines}) == 1 else ""
 
 
-def _interval(stored: Sequence[float], figures: Row) -> Sequence[float]:
-    """Return an accuracy's stored interval. Earlier releases stored one of zero width if all prompts scored alike."""
-    (value, low, high), count = stored, figures["num_prompts"]
-    return stored if high - low > 1e-9 else mean_interval([value] * count, [""] * count)
-
-
 def _evaluation_plot(view: RunView) -> str:
     lines = []
     if view.evaluations:
         n = view.evaluations[-1]["macro"]["num_completions"]
         for kind, title in (("average", f"avg@{n}"), ("majority", f"maj@{n}"), ("greedy", "greedy")):
             name = f"{kind}_accuracy"
-            rows = [row for row in view.evaluations if name in row["macro"]]
-            if points := [(row["step"], *_interval(row["macro"][name], row["macro"])) for row in rows]:
+            rows = [(row["step"], row["macro"]) for row in view.evaluations if name in row["macro"]]
+            if points := [(step, *migrated_interval(row[name], row["num_prompts"])) for step, row in rows]:
                 lines.append(Series(title, *zip(*points, strict=True)))
     lines.append(Series("eval/health", [*view.health], [*view.health.values()]))
     note = (
@@ -297,7 +289,8 @@ def _evaluation_table(view: RunView) -> str:
         for name, figures in figures_by_source(evaluation).items():
             k = str(figures["num_completions"])
             cells = [figures["average_accuracy"], figures["majority_accuracy"], figures["pass_accuracy"][k]]
-            shown = ["{:.1f}  [{:.1f}, {:.1f}]".format(*(100 * x for x in _interval(one, figures))) for one in cells]
+            intervals = [migrated_interval(one, figures["num_prompts"]) for one in cells]
+            shown = ["{:.1f}  [{:.1f}, {:.1f}]".format(*(100 * x for x in one)) for one in intervals]
             rows.append([str(evaluation["step"]), name, f"{figures['num_prompts']:,}", k, *shown])
     return table(["after step", "data source", "prompts", "n", "avg@n", "maj@n", "pass@n"], rows, {0, 2, 3, 4, 5, 6})
 

@@ -128,7 +128,7 @@ class RunView(RunReader):
         values, labels, references = map(self.series, (name, "audit/num_labels", "audit/num_references"))
 
         def describe(steps: list[int]) -> str:
-            # Earlier releases stored only a count that includes the prompts without a pseudo-label.
+            # Without a count of the labels, the number of prompts with ground truth is an upper limit.
             bound = "" if labels.keys() >= set(steps) else "at most "
             counts = [labels.get(step, references.get(step, 0)) for step in steps]
             mean = fmean([values[step] for step in steps], None if bound else counts)

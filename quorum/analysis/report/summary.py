@@ -124,7 +124,7 @@ def _describe_tools(view: RunView) -> list[str]:
     if not any(view.series(CALL_SHARE).values()):
         return [f"Warning: no training completion called a tool. {ADVICE[CALL_SHARE]}."]
     failures: defaultdict[int, float] = defaultdict(float)
-    for name in FAILURE_PARTS:  # Older runs did not store the sum.
+    for name in FAILURE_PARTS:
         for step, value in view.series(name).items():
             failures[step] += value
     parts = [

@@ -22,9 +22,10 @@ from quorum.orchestration.driver.groups.group_state import Group, GroupState
 from quorum.orchestration.driver.groups.votes import StepVote
 from quorum.orchestration.guard.guard import Guard
 from quorum.orchestration.monitoring.audit.audit_scores import PromptScore, label_metrics
-from quorum.orchestration.monitoring.vote_metrics import fraction_standard_error, vote_metrics
+from quorum.orchestration.monitoring.vote_metrics import vote_metrics
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.orchestration.setup.checks.adaptive_checks import adaptive_problems
+from quorum.stats import fraction_standard_error
 from quorum.types import GroupKey, Role, RolloutMetadata, TrainingBatch
 from quorum.voting.adaptive import (
     SamplingPlan,
