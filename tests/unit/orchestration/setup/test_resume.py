@@ -124,9 +124,9 @@ def test_file_that_contradicts_the_saved_settings_is_reported_or_refused(tmp_pat
         config_of_run(file, [], run)
 
 
-def test_setting_that_was_removed_from_the_file_of_a_current_run_is_reported(tmp_path: Path) -> None:
+def test_setting_that_the_file_omits_keeps_its_saved_value(tmp_path: Path) -> None:
     file, run = start(tmp_path, 4, "checkpoint.keep_best=2")
-    assert changes(run, file) == ["checkpoint.keep_best from 2 to 0."]
+    assert changes(run, file) == []
 
 
 def test_saved_settings_of_an_old_run_still_need_approval(tmp_path: Path) -> None:
