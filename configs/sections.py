@@ -186,7 +186,8 @@ def parse_setting(section: Section, name: str, value: Any) -> Any:
     """Convert the JSON value of the setting with this dotted name to the setting's type."""
     *parents, field = name.split(".")
     owner = reduce(_child, parents, section)
-    return TypeAdapter(type(owner).model_fields[field].annotation).validate_python(value)
+    kind: Any = type(owner).model_fields[field].annotation
+    return TypeAdapter(kind).validate_python(value)
 
 
 def without_settings(section: AnySection, names: Iterable[str]) -> AnySection:

@@ -148,7 +148,7 @@ class Evaluator:
         return self._measure(0, self._draw(passes, 0, 0, recovered))
 
     def regrade(self, step: int) -> dict[str, float]:
-        """Count and store the answers of the stored evaluation at `step` again, and return the metrics as `run` does."""
+        """Count and store the answers of the evaluation at `step` again, and return the metrics as `run` does."""
         stored = self._log.recover(self._branch, self.roles, step)
         passes = self._sampling(any(key.role is Role.GREEDY for key in stored))
         keys = [GroupKey(self._branch, role, index) for role in passes for index in range(len(self._prompts))]

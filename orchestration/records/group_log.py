@@ -363,10 +363,9 @@ class GroupLogWriter:
         found = self._found[key.role]
         held, row = found.places[key]
         if isinstance(held, Path):
-            path, rows = self._last_read.get(key.role, (None, None))
-            if path != held:
-                rows = read_file(held)
-                self._last_read[key.role] = held, rows
+            if key.role not in self._last_read or self._last_read[key.role][0] != held:
+                self._last_read[key.role] = held, read_file(held)
+            _, rows = self._last_read[key.role]
             group, tally = group_at(rows, row), tally_at(rows, row)
             counted_by = rows["incarnation"][row].as_py()
         else:

@@ -78,7 +78,7 @@ class RunInfo:
     message: str = ""
     """Why the run ended early. It is empty for a run that is running or done."""
     prompts_hash: str = ""
-    """Content hash of the training prompts, as the latest attempt rendered them. It is empty for an evaluation-only run."""
+    """Hash of the training prompts, as the latest attempt rendered them. It is empty for an evaluation-only run."""
     submitted_as: str = ""
     """The name under which the run was submitted as a cluster job, or empty if it was started directly."""
     commit: str = ""

@@ -150,11 +150,8 @@ class _Axes:
     def marks(self, marks: Iterable[tuple[float, str]]) -> list[str]:
         """Return a vertical line with a tooltip for each mark within the range of the x axis."""
         bottom, top = self._ticks[0], self._ticks[-1]
-        return [
-            f'<polyline class="mark" points="{self.band([x], [bottom], [top])}"><title>{escape(text)}</title></polyline>'
-            for x, text in marks
-            if self._low <= x <= self._high
-        ]
+        lines = [(self._points([(x, bottom), (x, top)]), text) for x, text in marks if self._low <= x <= self._high]
+        return [f'<polyline class="mark" points="{at}"><title>{escape(text)}</title></polyline>' for at, text in lines]
 
     def band(self, xs: Sequence[float], lows: Sequence[float], highs: Sequence[float]) -> str:
         """Return the SVG points of the polygon between a lower and an upper line."""
