@@ -69,7 +69,7 @@ lock: setup ## Resolve requirements/*.in into the lock files
 lock-check: setup ## Check that the lock files contain only pins and resolve on every supported Python and architecture
 	@$(BIN)/python scripts/lock.py --check
 
-bundle: setup ## Build an offline installer for a GPU machine (ARGS="--set NAME", --list, --verify)
+bundle: setup ## Build an offline installer for a GPU machine (ARGS="--list" or ARGS="--verify")
 	@$(BIN)/python scripts/bundle.py $(ARGS)
 
 gpu-check: ## Run GPU tests and benchmarks in resumable stages (python3, or PYTHON=...; ARGS="--list")

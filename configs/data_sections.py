@@ -11,7 +11,6 @@ from pydantic import (
     model_validator,
 )
 
-from .behavior import VersionedSection
 from .sections import (
     NonNegativeInt,
     PositiveInt,
@@ -49,7 +48,7 @@ class ColumnNames(Section):
     """
 
 
-class DataSource(VersionedSection):
+class DataSource(Section):
     """One data set of prompts."""
 
     path: UserPath
@@ -111,7 +110,7 @@ class DataSource(VersionedSection):
     @property
     def hidden_columns(self) -> tuple[str, ...]:
         """The run's `voting.columns`, which only `prompt_template` can add to a prompt."""
-        return self._hidden_columns if self.behavior.hides_voting_columns else ()
+        return self._hidden_columns
 
     def hiding(self, columns: tuple[str, ...]) -> DataSource:
         """Return a copy of this source with the given value of `hidden_columns`."""
@@ -133,8 +132,7 @@ class DataSection(Section):
     """Whether to shuffle the prompts in each epoch, using `run.seed`. If false, they are used in file order."""
     chat_template: str = "auto"
     """Chat template for the prompts. `auto` uses the tokenizer's template if it has one, and `never` uses plain text.
-    Any other value is a Jinja template or the path of one. `auto_1` and `never_1` are for old runs: they render prompts
-    as Quorum's first release did.
+    Any other value is a Jinja template or the path of one.
     """
     chat_template_kwargs: dict[str, Any] = {}
     """Keyword arguments for the chat template, such as `{enable_thinking: false}`."""
@@ -153,15 +151,7 @@ class DataSection(Section):
     @property
     def is_template_named(self) -> bool:
         """Whether `chat_template` is a keyword such as `auto`, as opposed to a template or a path."""
-        return self.chat_template in ("auto", "never", "auto_1", "never_1")
-
-    @property
-    def renders_as_first(self) -> bool:
-        """Whether to use the prompt rendering and stop tokens of Quorum's first release, which old runs need.
-
-        This is true if `chat_template` is `auto_1` or `never_1`.
-        """
-        return self.is_template_named and self.chat_template.endswith("_1")
+        return self.chat_template in ("auto", "never")
 
     @field_validator("system_prompt", "prompt_suffix", mode="before")
     @classmethod

@@ -144,8 +144,6 @@ class RolloutSection(Section):
     """Adaptive sampling, which generates fewer completions for prompts whose answers agree. It saves tokens but makes
     the gradient noisier. None turns it off, and `{}` turns it on with its defaults.
     """
-    speculate: Literal["auto", True, False] = False
-    """Has no effect. It is accepted so that older configurations still load."""
     max_completion_tokens: PositiveInt = 1024
     """Maximum completion length in tokens. Longer completions are truncated. On CPUs, the default is 256."""
     temperature: Temperature = 1.0

@@ -21,8 +21,6 @@ from pydantic import (
 
 from quorum.registry import built_in_name
 
-from . import learner_sections, rollout_sections, sections, voting_sections
-from .behavior import VersionedSection
 from .data_sections import ColumnNames as ColumnNames
 from .data_sections import DataSection as DataSection
 from .data_sections import DataSource as DataSource
@@ -51,7 +49,7 @@ def is_commit(revision: object) -> bool:
     return isinstance(revision, str) and re.fullmatch(r"[0-9a-f]{40}", revision) is not None
 
 
-class ModelSection(VersionedSection):
+class ModelSection(Section):
     """The base model, which is a Hugging Face causal language model."""
 
     path: UserPath
@@ -63,8 +61,7 @@ class ModelSection(VersionedSection):
 
     def with_path(self, path: str) -> ModelSection:
         """Return the settings for another model of the same run, such as its teacher."""
-        other = ModelSection(path=path, trust_remote_code=self.trust_remote_code)
-        return other.with_behavior(self.behavior)
+        return ModelSection(path=path, trust_remote_code=self.trust_remote_code)
 
 
 class SyncSection(Section):
@@ -674,11 +671,3 @@ class RunConfig(Section):
                 f"data.groups={groups} is used only with run.mode=train_only, got run.mode={mode}; change the mode or "
                 "remove data.groups"
             )
-
-
-def __getattr__(name: str) -> Any:
-    """Re-export the sections that are defined in other modules, so that all of them can be imported from here."""
-    for module in (learner_sections, rollout_sections, voting_sections, sections):
-        if hasattr(module, name) and not name.startswith("_"):
-            return getattr(module, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

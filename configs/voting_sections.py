@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Annotated, Literal
 
 from pydantic import Field, PrivateAttr, field_validator
 
 from quorum.registry import built_in_name
 
-from .behavior import SectionWithReleasedFlags
 from .reward_sections import SELF_CERTAINTY, TOTAL, VERIFIER, VOTE, RewardFunction, RewardTerm
 from .sections import (
     NonNegativeFloat,
@@ -248,7 +246,7 @@ class AlarmSection(Section):
     """
 
 
-class VotingSection(SectionWithReleasedFlags):
+class VotingSection(Section):
     """Settings for majority voting, which turns the completions of a prompt into a pseudo-label and rewards."""
 
     extractor: Plugin = Plugin(name="auto")
@@ -259,10 +257,8 @@ class VotingSection(SectionWithReleasedFlags):
     """
     truncated: Literal["abstain", "vote"] = "abstain"
     """Whether a completion that was truncated at the token limit abstains or votes."""
-    ineligible: Literal["block", "abstain"] = "block"
-    """Whether answers that cannot win, such as an empty list or a reply without a tool call, can block a label. With
-    `abstain`, they count as unparsed, and so do failing SQL queries. A single other answer can then win.
-    """
+    ineligible: Literal["block"] = "block"
+    """Answers that cannot win, such as an empty list or a reply without a tool call, can block a label."""
     equivalence: Plugin = Plugin(name="exact")
     """The check that decides whether two answers are equivalent."""
     labels: Plugin = Plugin(name="vote")
@@ -319,15 +315,9 @@ class VotingSection(SectionWithReleasedFlags):
             )
         return terms
 
-    @property
-    def counts_ineligible(self) -> bool:
-        """Whether answers that cannot win, such as an empty list, can stop another answer from winning."""
-        return self.ineligible == "block" and self.behavior.counts_ineligible
-
     def for_comparing(self, equivalence: Plugin) -> VotingSection:
-        """Return settings that only compare answers with `equivalence`, by the rules of this run's release."""
-        made = VotingSection(extractor=self.extractor, equivalence=equivalence, service=self.service)
-        return made.with_behavior(self.behavior)
+        """Return settings that only compare answers with `equivalence`."""
+        return VotingSection(extractor=self.extractor, equivalence=equivalence, service=self.service)
 
     @property
     def has_tools(self) -> bool:
@@ -343,15 +333,10 @@ class VotingSection(SectionWithReleasedFlags):
     @property
     def hidden_stop(self) -> tuple[str, ...]:
         """The strings of `rollout.stop` that a plug-in extractor is first called without, unless `keep_stop_string`."""
-        return self._stop if self.behavior.hides_stop_strings else ()
+        return self._stop
 
-    def hiding_stop(self, stop: tuple[str, ...] | None) -> VotingSection:
-        """Return a copy of these settings that knows the run's stop strings.
-
-        None is for a stored run whose plug-ins have always received the stop strings. Later calls do not undo it.
-        """
-        if stop is None:
-            return self.with_behavior(replace(self.behavior, hides_stop_strings=False))
+    def hiding_stop(self, stop: tuple[str, ...]) -> VotingSection:
+        """Return a copy of these settings that knows the run's stop strings."""
         copy = self.model_copy()
         copy._stop = stop
         return copy

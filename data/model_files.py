@@ -64,7 +64,7 @@ def load_tokenizer(model: ModelSection) -> Any:
     import transformers  # noqa: F401 - a missing package must not be reported as a damaged tokenizer
 
     try:
-        return open_tokenizer(model.path, model.revision, model.trust_remote_code, model.behavior.repairs_tokenizer)
+        return open_tokenizer(model.path, model.revision, model.trust_remote_code)
     except Exception as exc:  # tokenizers raises bare Exception for a damaged file.
         raise DataError(
             f"{model.path}: the tokenizer cannot be loaded ({one_line(exc)}). Copy the model's tokenizer files again."
@@ -250,7 +250,7 @@ def _require_tokenizer_files(model: ModelSection) -> None:
     def has(name: str) -> bool:
         return find_model_file(model.path, model.revision, name) is not None
 
-    if model.behavior.repairs_tokenizer and not has("tokenizer.json") and has("tekken.json"):
+    if not has("tokenizer.json") and has("tekken.json"):
         raise DataError(
             f"{model.path}: its only tokenizer is tekken.json, which has no chat template. Use a copy of the model "
             "that also has tokenizer.json, tokenizer_config.json and the chat template in Hugging Face's format."

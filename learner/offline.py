@@ -106,8 +106,7 @@ def train_offline(
     transformers.utils.logging.disable_progress_bar()
     disable_progress_bars()
     section = settings.model
-    repairs = section.behavior.repairs_tokenizer
-    tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code, repairs)
+    tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code)
     with tempfile.TemporaryDirectory(prefix="quorum-distill-") as scratch:
         trainer = _trainer(settings, columns, tokenizer, scratch)
         began = time.monotonic()

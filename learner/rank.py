@@ -120,7 +120,6 @@ class Rank:
         self._connections: dict[tuple[WeightsOf, str], Connection] = {}
         self._offloader: CpuOffloader | None = None
         self._recomputation: Recomputation | None = None
-        self._has_loaded_checkpoint = False
         self._log: WorkerLog | None = None
         self._peak = PeakMemory()
         self._text_tokens: list[int] = []
@@ -407,7 +406,6 @@ class Rank:
                 config.rollout.dtype,
                 min(config.sync.bucket_mib, DEVICES[self.settings.device].bucket_mib) << 20,
                 only_adapters=config.sync.lora == "adapters",
-                skips_untied=self._has_loaded_checkpoint,
             )
         self._published[of] = version
         return self._weights[of].manifest(version, incarnation)
@@ -510,7 +508,6 @@ class Rank:
         for file in sorted(directory.rglob("*.pt")):  # Every rank checks all files, so none has to wait for another.
             check_safe_to_load(file)
         state = self._models.load(directory, manifest)
-        self._has_loaded_checkpoint = True
         updater.num_updates = state["num_updates"]
         updater.kl_coefficient = state.get("kl_coefficient", updater.kl_coefficient)
         updater.rate_factor = state.get("rate_factor", updater.rate_factor)

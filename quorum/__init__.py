@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ._compat.importer import install as _install_compat
 from .caches import move_unwritable_caches as _move_unwritable_caches
 from .scratch import repair_temporary_directories as _repair_temporary_directories
 from .telemetry import opt_out as _opt_out
@@ -37,7 +36,6 @@ _HOMES = {
     "train": "api:train",
     "vote": "voting.api:vote",
 }
-_install_compat()
 # These calls set environment variables that libraries read when they are imported, in the driver and in every worker.
 _opt_out()
 _repair_temporary_directories()

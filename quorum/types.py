@@ -243,8 +243,6 @@ class GroupRequest:
 
     The sampler can then abort the remaining completions. The value is None if this early stopping is off.
     """
-    past: tuple[Any, ...] = ()
-    """Unused. The field remains for code that was written for earlier releases."""
 
     @property
     def drawn(self) -> tuple[int, ...]:

@@ -50,8 +50,6 @@ class SamplerSettings:
     """The engine's context length in tokens, for prompt and completion together."""
     revision: str | None = None
     trust_remote_code: bool = False
-    repairs_tokenizer: bool = True
-    """False selects the tokenizer of an older stored run."""
     dtype: Literal["bfloat16", "float16", "float32"] = "bfloat16"
     tensor_parallel_size: int = 1
     """The number of tensor-parallel worker processes in the engine. Each worker receives weight transfers itself."""
@@ -99,19 +97,12 @@ class SamplerSettings:
     The driver reads that variable from its own environment and passes it here, because actors on an existing Ray
     cluster do not inherit the driver's environment.
     """
-    speculates: bool = False
-    """Unused. The field remains for engine plug-ins that were written for earlier releases."""
     tools: ToolSettings | None = None
     """The tools that the model may call. The sampler runs them, and sends each turn to the engine as a request."""
     returns_routes: bool = False
     """Whether training groups carry the experts that the model chose for each token, for routing replay."""
     driver: tuple[str, int] | None = None
     """The driver's Ray node ID and process ID. A sampler on the driver's node exits when the driver process exits."""
-
-    @property
-    def predates_version_8(self) -> bool:
-        """The opposite of `repairs_tokenizer`, for engine plug-ins that were written for 0.7."""
-        return not self.repairs_tokenizer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,7 +252,7 @@ def version_spans(spans: Iterable[VersionSpan]) -> tuple[VersionSpan, ...]:
 def tokenizer_of(settings: SamplerSettings) -> Any:
     """Load the tokenizer with which the sampler's prompts were encoded."""
     with reading_cache(settings.model, settings.revision):
-        return open_tokenizer(settings.model, settings.revision, settings.trust_remote_code, settings.repairs_tokenizer)
+        return open_tokenizer(settings.model, settings.revision, settings.trust_remote_code)
 
 
 def group_of(

@@ -30,8 +30,6 @@ SET = "torch2.14"
 
 The target machine must already have Python 3.12 and an NVIDIA driver.
 """
-EARLIER_SET = "torch2.13"
-"""The set's name in earlier releases, which `--set` accepts as an alias."""
 LOCK, PRESENT, LEFT_OUT, SDISTS = (
     ROOT / "requirements" / name for name in ("gpu.lock", "bundle-present.txt", "bundle-left-out.txt", "sdists.txt")
 )
@@ -47,7 +45,6 @@ PACK_SECONDS, UV_SECONDS, UNPACK_SECONDS = 5400, 3600, 900
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--set", choices=[SET, EARLIER_SET], metavar=SET, help="the package set (there is only one)")
     parser.add_argument(
         "--out", type=Path, default=ROOT / "bundle" / SET, help=f"output folder (default: bundle/{SET})"
     )

@@ -1,7 +1,7 @@
 """Write voting/answers/scales.toml from Unicode's locale data: `pip install babel && python scripts/scale_words.py`.
 
-The table is stored because rewards must not depend on the installed version of a library. Changing it needs a new
-rule in `configs/behavior.py`.
+The table is stored because rewards must not depend on the installed version of a library. Raise
+`quorum.migration.RULES` when it changes.
 """
 
 from __future__ import annotations

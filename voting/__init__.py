@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import quorum  # noqa: F401  # Needed if a program imports this folder as a top-level package.
-
 if TYPE_CHECKING:
     from quorum.configs.schema import Plugin, VotingSection
     from quorum.registry import Entry, Options

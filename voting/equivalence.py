@@ -20,7 +20,6 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from quorum.configs.behavior import CURRENT, Behavior
 from quorum.configs.schema import Plugin
 from quorum.configs.validation import choose
 from quorum.errors import DataError
@@ -82,12 +81,9 @@ class Equivalence:
 
     If so, a later answer can never show that two earlier answers are the same, so a vote can safely stop early.
     """
-    behavior: Behavior = CURRENT
-    """The rules of the run whose answers are compared."""
 
-    def __init__(self, options: Any = None, *, is_first: bool = False) -> None:
-        """Store the options. `is_first` selects the behavior of the first release, which older runs need."""
-        self._options, self._is_first = options, is_first
+    def __init__(self, options: Any = None) -> None:
+        self._options = options
 
     @property
     def has_unique_answers(self) -> bool:
@@ -136,7 +132,7 @@ class Exact(Equivalence):
     is_by_key = True
 
     def key(self, answer: str) -> str | None:
-        return _key(answer, self._is_first, ignore_case=self._options.ignore_case)
+        return _key(answer, ignore_case=self._options.ignore_case)
 
 
 class Raw(Equivalence):
@@ -163,7 +159,7 @@ class Numeric(Equivalence):
     """Treats numbers within a tolerance as equivalent. Answers that are not numbers are compared as text."""
 
     def key(self, answer: str) -> str | None:
-        return _key(answer, self._is_first)
+        return _key(answer)
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         options: NumericOptions = self._options
@@ -173,9 +169,7 @@ class Numeric(Equivalence):
         values = [(i, numeric_value(key, percent=options.percent)) for i, key in enumerate(keys)]
         numbers = [(i, value) for i, value in values if value is not None]
         pairs = frozenset((i, j) for (i, one), (j, other) in combinations(numbers, 2) if are_equal(one, other))
-        return Relation(
-            (Outcome.ANSWERED,) * len(keys), pairs, apart=_NONE if self._is_first else conflicting_pairs(pairs)
-        )
+        return Relation((Outcome.ANSWERED,) * len(keys), pairs, apart=conflicting_pairs(pairs))
         yield  # Makes this method a generator.
 
 
@@ -205,8 +199,7 @@ class ReasoningGym(Equivalence):
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         function = "quorum.voting.answers.reasoning_gym_scorers:same_by_scorer"
-        found = yield from _compare_with_function(function, keys, first=(self._options.task,))
-        return replace(found, apart=_NONE) if self._is_first else found
+        return (yield from _compare_with_function(function, keys, first=(self._options.task,)))
 
 
 class MathVerifyOptions(Options):
@@ -237,21 +230,14 @@ class MathVerify(Equivalence):
     """The "module:function" path of the function that tests, in a worker process, whether an answer can be parsed."""
     equal = "quorum.voting.answers.comparison:equal"
 
-    def __init__(self, options: MathVerifyOptions, *, is_first: bool = False) -> None:
-        super().__init__(options, is_first=is_first)
-        if is_first:
-            self.check, self.equal = ("quorum.voting.answers.mathematics:" + name for name in ("check", "equal"))
-
     def key(self, answer: str) -> str | None:
-        return _key(answer, self._is_first, ignore_case=self._options.ignore_case)
+        return _key(answer, ignore_case=self._options.ignore_case)
 
     def relate(self, keys: Sequence[str]) -> Steps[Relation]:
         """Compare the normalized answers with math-verify. Answers too expensive to evaluate are compared as text."""
         short = [i for i, key in enumerate(keys) if len(key) <= self._options.max_answer_characters]
         comparable = [i for i in short if is_comparable(keys[i])]
         found = (yield from self._compare_amounts(keys, comparable)) if len(comparable) > 1 else _unrelated(keys)
-        if self._is_first:
-            return replace(found, apart=_NONE)
         forms: dict[str, list[int]] = {}
         for i in sorted({*short}.difference(comparable)):
             forms.setdefault(layout_free_key(keys[i]), []).append(i)
@@ -264,7 +250,7 @@ class MathVerify(Equivalence):
     def _compare_amounts(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
         """Compare the answers with their amounts in plain notation, and keep "3 cats" apart from "3 dogs"."""
         amounts = self._read_amounts(keys, comparable)
-        products = find_products(keys) if self.behavior.checks_scale_words and not self._is_first else set()
+        products = find_products(keys)
         amounts = {i: amount for i, amount in amounts.items() if i not in products}
         plain = {i: one.latex for i, one in amounts.items() if one.is_scaled or self._needs_rewriting(keys[i])}
         compared = [i for i in comparable if i in plain or i in products or self._is_compared(keys[i])]
@@ -273,14 +259,11 @@ class MathVerify(Equivalence):
         found = yield from self._compare_in_workers([plain.get(i, key) for i, key in enumerate(keys)], compared)
         rewritten = (pair for pair in combinations(amounts, 2) if not plain.keys().isdisjoint(pair))
         apart = {(i, j) for i, j in rewritten if amounts[i].counts_other_things(amounts[j])}
-        if self.behavior.checks_units and not self._is_first:
-            apart |= find_false_matches(keys)
+        apart |= find_false_matches(keys)
         return replace(found, pairs=found.pairs - apart, apart=found.apart | apart)
 
     def _read_amounts(self, keys: Sequence[str], comparable: Sequence[int]) -> dict[int, Amount]:
-        if self._is_first or not self.behavior.reads_amounts:
-            return {}
-        amounts = {i: read_amount(keys[i], self.behavior) for i in comparable if not keys[i].isdigit()}
+        amounts = {i: read_amount(keys[i]) for i in comparable if not keys[i].isdigit()}
         return {i: amount for i, amount in amounts.items() if amount is not None}
 
     def _is_compared(self, key: str) -> bool:
@@ -315,8 +298,8 @@ class Value(MathVerify):
         return not _is_value(key)
 
     def _is_compared(self, key: str) -> bool:
-        if _is_value(key) or not self.behavior.reads_amounts:
-            return _is_value(key)
+        if _is_value(key):
+            return True
         value, unit = split_unit(standardize_wording(key))  # Such as "1/2 cup" or "2 hours 10 minutes".
         return bool(unit) and _is_value(value) and (not unit.startswith(UNKNOWN) or "/" in value)
 
@@ -497,15 +480,8 @@ EQUIVALENCES: Registry = {
     "reasoning_gym": Entry(ReasoningGym, ReasoningGymOptions),
     "sql": Entry(Sql, SqlOptions),
     "value": Entry(Value, MathVerifyOptions),
-    "exact_1": Entry(partial(Exact, is_first=True), ExactOptions),
-    "math_verify_1": Entry(partial(MathVerify, is_first=True), MathVerifyOptions),
-    "numeric_1": Entry(partial(Numeric, is_first=True), NumericOptions),
-    "reasoning_gym_1": Entry(partial(ReasoningGym, is_first=True), ReasoningGymOptions),
 }
-"""The registry of equivalences. Calling `target(options)` on an entry returns an `Equivalence`.
-
-Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
-"""
+"""The registry of equivalences. Calling `target(options)` on an entry returns an `Equivalence`."""
 declare_built_ins("equivalence", EQUIVALENCES)
 
 
@@ -524,8 +500,8 @@ def make_equivalence(plugin: Plugin) -> Equivalence:
     return made
 
 
-def _key(answer: str, is_first: bool, *, ignore_case: bool = False) -> str | None:
-    return normalize(answer if is_first else to_halfwidth(answer), ignore_case=ignore_case) or None
+def _key(answer: str, *, ignore_case: bool = False) -> str | None:
+    return normalize(to_halfwidth(answer), ignore_case=ignore_case) or None
 
 
 def _unrelated(keys: Sequence[str]) -> Relation:

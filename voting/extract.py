@@ -12,19 +12,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field, PrivateAttr
 
-from quorum.configs.behavior import CURRENT, Behavior, following
-from quorum.configs.legacy import without_solution_tags
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import check_plugin, choose, unknown_name
 from quorum.registry import Entry, Options, Registry, built_in_name, declare_built_ins
 
 from .answers.comparison import is_no_answer
-from .extractors import legacy
 from .extractors.auto import AutoOptions, extract_auto, read_unmarked_record
 from .extractors.boxed import extract_boxed, extract_boxed_raw
 from .extractors.json_record import JsonOptions, extract_json, json_advice, read_empty_record
@@ -83,7 +80,7 @@ class ExtractorEntry(Entry[ExtractorFunction]):
     is_verbatim: bool = False
     """Whether the extractor returns part of the text unchanged, without checking that it looks like an answer."""
     allows_repetition: bool = False
-    """Whether an answer counts even if it comes from endless repetition. A name that ends in `_1` implies this."""
+    """Whether an answer counts even if it comes from endless repetition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,23 +95,10 @@ class BoundExtractor:
     ineligible: ExtractorFunction | None = field(default=None, repr=False)
     stop: tuple[str, ...] = ()
     """The stop strings to hide from a plug-in extractor (see `_hiding_stop`)."""
-    behavior: Behavior = field(default=CURRENT, repr=False)
     # `ExtractorEntry` describes the following fields.
     is_canonical: bool = False
     is_verbatim: bool = False
     allows_repetition: bool = False
-
-    def with_behavior(self, behavior: Behavior) -> BoundExtractor:
-        """Return this extractor with the rules of a stored run."""
-        if behavior == self.behavior:
-            return self
-        apply_rules = following(behavior)
-        ineligible = None if self.ineligible is None else apply_rules(self.ineligible)
-        earlier = replace(self, function=apply_rules(self.function), ineligible=ineligible, behavior=behavior)
-        is_renamed = built_in_name("extractor", self.name) != self.name
-        if is_renamed and not behavior.knows_renamed_plugins:
-            return replace(earlier, is_canonical=False, is_verbatim=False, allows_repetition=False)
-        return earlier
 
     @property
     def preload(self) -> tuple[str, ...]:
@@ -136,9 +120,8 @@ class BoundExtractor:
         """Return the answer in a completion's text, or None if it has none.
 
         A model can get stuck repeating itself. The result is None if the answer is such a repetition. It is also None
-        if the text ends in a repetition whose removal changes the answer. The extractors `json`, `boxed_raw` and those
-        ending in `_1` skip both checks. A JSON record may rightly repeat a value, and the others must reproduce
-        existing code.
+        if the text ends in a repetition whose removal changes the answer. The extractors `json` and `boxed_raw` skip
+        both checks. A JSON record may rightly repeat a value, and `boxed_raw` must reproduce existing code.
         """
         return self._read_answer(text)[0]
 
@@ -157,7 +140,7 @@ class BoundExtractor:
     def _read_answer(self, text: str) -> tuple[str | None, str | None]:
         """Return (answer, None), or (None, answer) if the answer is given only inside a loop."""
         answer = self.function(text, self.options)
-        if not isinstance(answer, str) or self.allows_repetition or self.name.endswith("_1"):
+        if not isinstance(answer, str) or self.allows_repetition:
             return answer, None
         if len(answer) >= MIN_LOOP_CHARACTERS and without_loop(answer) is not None:
             return None, None
@@ -214,22 +197,13 @@ class ChainOptions(Options):
         return tuple(make_extractor(plugin, self._stop) for plugin in self.of)
 
 
-class LegacyChainOptions(ChainOptions):
-    """Options of the `chain_1` extractor, which keeps the behavior of the first release."""
-
-    of: tuple[Annotated[Plugin, AfterValidator(_check_member)], ...] = Field(
-        default=(Plugin(name="boxed_1"), Plugin(name="final_answer_1"), Plugin(name="last_number_1")), min_length=1
-    )
-    """The extractors to try, in order. Give each as a name or as `{name, options}`."""
-
-
 @around_reasoning
 def extract_chain(text: str, options: ChainOptions | None = None) -> str | None:
     r"""Try several extractors in order and return the first answer found.
 
-    A result that cannot be an answer, such as a placeholder, is skipped. Only the legacy `chain_1` extractor keeps such
-    results. The default chain follows TTRL (test-time reinforcement learning, arXiv 2504.16084): it tries the last box,
-    then the text after "answer is", then the last number. It finds an answer in almost every completion.
+    A result that cannot be an answer, such as a placeholder, is skipped. The default chain follows TTRL (test-time
+    reinforcement learning, arXiv 2504.16084): it tries the last box, then the text after "answer is", then the last
+    number. It finds an answer in almost every completion.
 
     Example:
         >>> extract_chain(r"The answer is 3. \boxed{7}"), extract_chain("It is 3."), extract_chain("?")
@@ -243,8 +217,7 @@ def first_answer(text: str, options: ChainOptions) -> tuple[str, str] | None:
     """Return the name and the answer of the first extractor in the chain that finds a usable answer, or None."""
     for member in options.members:
         answer = member(text)
-        is_taken = isinstance(options, LegacyChainOptions) or member.is_verbatim
-        if answer and (is_taken or not is_no_answer(answer)):
+        if answer and (member.is_verbatim or not is_no_answer(answer)):
             return member.name, answer
     return None
 
@@ -258,8 +231,6 @@ def _first_ineligible(text: str, options: ChainOptions) -> str | None:
 def _is_linear_chain(options: ChainOptions) -> bool:
     return all(member.is_linear for member in options.members)
 
-
-_legacy_entry = partial(ExtractorEntry, allows_repetition=True)
 
 EXTRACTORS: Registry = {
     "auto": ExtractorEntry(extract_auto, AutoOptions, is_linear=True, ineligible=read_unmarked_record),
@@ -294,19 +265,8 @@ EXTRACTORS: Registry = {
     ),
     "label": ExtractorEntry(extract_label, LabelOptions, is_linear=True, is_canonical=True),
     "chain": ExtractorEntry(extract_chain, ChainOptions, is_linear=_is_linear_chain, ineligible=_first_ineligible),
-    "boxed_1": _legacy_entry(legacy.extract_boxed, is_linear=True),
-    "answer_tags_1": _legacy_entry(legacy.extract_answer_tags, TagOptions, is_linear=True),
-    "final_answer_1": _legacy_entry(legacy.extract_final_answer, is_linear=True),
-    "last_number_1": _legacy_entry(legacy.extract_last_number, is_linear=True),
-    "choice_1": _legacy_entry(legacy.extract_choice, ChoiceOptions, is_linear=True),
-    "reasoning_gym_1": _legacy_entry(legacy.extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
-    "json_field_1": _legacy_entry(legacy.extract_json_field, JsonFieldOptions),
-    "chain_1": _legacy_entry(extract_chain, LegacyChainOptions, is_linear=_is_linear_chain),
 }
-"""The registry of answer extractors. Calling `target(text, options)` on an entry returns a string or None.
-
-Names that end in `_1` keep the behavior of the first release, for runs that were started with it.
-"""
+"""The registry of answer extractors. Calling `target(text, options)` on an entry returns a string or None."""
 declare_built_ins("extractor", EXTRACTORS)
 
 _BUILT_IN = tuple(entry.target for entry in EXTRACTORS.values())
@@ -322,9 +282,7 @@ def extractor_of(section: VotingSection, name: str | None = None) -> BoundExtrac
     """Build the extractor of the voting settings, or the extractor `name` that a data source selects instead."""
     plugin = Plugin(name=name) if name and name != section.extractor.name else section.extractor
     stop = () if section.keep_stop_string else section.hidden_stop
-    if not section.behavior.reads_solution_tags:
-        plugin = without_solution_tags(plugin)
-    return make_extractor(plugin, stop).with_behavior(section.behavior)
+    return make_extractor(plugin, stop)
 
 
 def strict_options(plugin: Plugin) -> dict[str, Any] | None:
@@ -364,11 +322,7 @@ def make_extractor(plugin: Plugin, stop: tuple[str, ...] = ()) -> BoundExtractor
 
 
 def extract_with(
-    name: str,
-    options: dict[str, Any],
-    text: str,
-    stop: Sequence[str] = (),
-    rules_off: Sequence[str] = (),
+    name: str, options: dict[str, Any], text: str, stop: Sequence[str] = ()
 ) -> tuple[str | None, str | None]:
     """Return one completion's answer and its ineligible answer, given an extractor's name and JSON options.
 
@@ -379,8 +333,7 @@ def extract_with(
         ('7', None)
     """
     extractor = _bound(name, json.dumps(options, sort_keys=True), tuple(stop))
-    behavior = CURRENT.without(rules_off)
-    return extractor.with_behavior(behavior).read(text)
+    return extractor.read(text)
 
 
 @lru_cache(maxsize=64)

@@ -50,18 +50,14 @@ class GroundTruth:
     def __init__(self, text: str, extract: BoundExtractor, *, reads_amounts: bool = True) -> None:
         """Store the ground truth. `reads_amounts` accepts each reading of a local notation, such as "70.000"."""
         self._text = text
-        self._behavior = extract.behavior
-        reads_amounts = reads_amounts and self._behavior.reads_amounts
-        self._amount = read_amount(normalize(text), self._behavior) if reads_amounts else None
-        forms = _extracted_forms(text, extract) if self._behavior.grades_other_spellings else set()
+        self._amount = read_amount(normalize(text)) if reads_amounts else None
+        forms = _extracted_forms(text, extract)
         self._extracted = set(map(_standard_form, forms))
 
     def matches(self, answer: str) -> bool:
         """Return whether an extracted answer states this ground truth."""
         if matches_ground_truth(self._text, answer):
             return True
-        if not self._behavior.grades_other_spellings:
-            return False
         given = _standard_form(answer)
         return given in self._extracted or _is_same(_standard_form(self._text), given) or self._is_amount(answer)
 
@@ -70,9 +66,9 @@ class GroundTruth:
         return self._is_amount(answer, first=1)
 
     def _is_amount(self, answer: str, first: int = 0) -> bool:
-        if (truth := self._amount) is None or (given := read_amount(answer, self._behavior)) is None:
+        if (truth := self._amount) is None or (given := read_amount(answer)) is None:
             return False
-        if self._behavior.checks_units and find_false_matches([self._text, answer]):
+        if find_false_matches([self._text, answer]):
             return False
         may_be_lists = all(_PAIR.fullmatch(one) for one in (self._text, answer))
         has_same_unit = truth.unit == given.unit or (not truth.unit and given.unit != "%")

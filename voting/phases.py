@@ -16,7 +16,7 @@ from quorum.errors import ConfigError
 from quorum.types import FinishReason, GroupScores, Resolution, RolloutGroup, ScoredGroup, Tally
 
 from .answers.comparison import is_doubtful
-from .equivalence import MathVerify, make_equivalence
+from .equivalence import make_equivalence
 from .extract import BoundExtractor, extractor_of
 from .resolve import check
 from .rewards.reward_calls import Function
@@ -63,8 +63,6 @@ class Phases:
         self._rule, self._rule_options = make_rule(section.rule)
         self._source, _ = make_source(section.labels)
         self.equivalence = make_equivalence(section.equivalence)
-        if isinstance(self.equivalence, MathVerify):
-            self.equivalence.behavior = section.behavior
         preload = ("quorum.voting.extract", *self.equivalence.preload, *self._rule.preload, *plugins)
         self.pool = WorkerPool(
             num_workers=section.service.num_workers,
@@ -144,7 +142,6 @@ class Phases:
             truncated=self._section.truncated,
             jury=jury,
             jury_alone=self._source.electorate == "jury",
-            counts_ineligible=self._section.counts_ineligible,
         )
         return await self.run(steps)
 

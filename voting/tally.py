@@ -48,7 +48,6 @@ def tally(
     truncated: Literal["abstain", "vote"] = "abstain",
     jury: Jury | None = None,
     jury_alone: bool = False,
-    counts_ineligible: bool = True,
 ) -> Steps[Tally]:
     """Extract the answer of each completion and cluster equivalent answers.
 
@@ -63,8 +62,6 @@ def tally(
         jury: Votes from outside the group, such as a teacher's answers. They are clustered with the group's own.
         jury_alone: Whether only the outside votes select the label. If True, the group's own answers affect neither the
             clustering of the outside answers nor the spelling of the label.
-        counts_ineligible: Whether to record ineligible answers. If False, their completions count as unparsed, and so
-            do those with invalid answers.
     """
     jury, extract = jury or Jury(""), extract.for_prompt(group.columns)
     voters = [*group.completions, *(completion for other in jury.groups for completion in other.completions)]
@@ -86,10 +83,8 @@ def tally(
         jury_alone=jury_alone,
         jury_provenance=jury.provenance,
         labels=[] if extract.is_canonical else list(truths),
-        ineligible=ineligible_of_finished(voters, ineligible) if counts_ineligible else {},
+        ineligible=ineligible_of_finished(voters, ineligible),
     )
-    if not counts_ineligible:
-        made = replace(made, outcomes=tuple(Outcome.UNPARSED if o is Outcome.INVALID else o for o in made.outcomes))
     advice = extract.advice([completion.text for completion in group.completions])
     return replace(made, advice=advice) if advice else made
 
@@ -150,7 +145,7 @@ def read_answers(
     if texts:
         options = extract.options.model_dump(mode="json")
         asked = tuple((extract.name, options, text) for text in texts)
-        settings = (extract.stop, extract.behavior.rules_off)
+        settings = (extract.stop,)
         results = yield Ask("quorum.voting.extract:extract_with", asked, settings, is_remembered=False)
         by_text = dict(zip(texts, results, strict=True))
         for i in read:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from pydantic import ValidationError
@@ -61,8 +60,7 @@ def with_options(
     """Return validated voting settings, built from the dictionary `tree` with a new vote rule and changed values.
 
     `rule` is the name of the new rule, or None to keep the current one. `options` maps setting names to new values.
-    `base` is the section that `tree` came from. If it belongs to an older run, the result reads answers as that run
-    did, unless `options` selects an extractor.
+    `base` is the section that `tree` came from.
     """
     if rule is not None:
         tree["rule"] = {"name": rule, "options": {}}
@@ -87,15 +85,7 @@ def with_options(
         raise ConfigError(describe(error, prefix=("voting",))) from error
     if problems := check(made):
         raise ConfigError(problems)
-    return made if "extractor" in (options or {}) else _with_rules_of(base, made, options or {})
-
-
-def _with_rules_of(base: VotingSection, made: VotingSection, options: Mapping[str, Any]) -> VotingSection:
-    """Return `made` with the rules of an earlier release that `base` keeps and `options` does not replace."""
-    behavior = base.behavior
-    if options.get("ineligible") == "block":
-        behavior = replace(behavior, counts_ineligible=True)
-    return made.with_behavior(behavior)
+    return made
 
 
 def _option_paths(own: Iterable[str]) -> dict[str, tuple[str, ...]]:

@@ -21,7 +21,7 @@ rollout:
   temperature: 1.0
   top_p: 1.0
 voting:
-  extractor: chain_1
+  extractor: {name: chain, options: {of: [boxed_raw, final_answer, last_number]}}
   equivalence: raw
   truncated: vote
   rule: ttrl_compat

@@ -145,8 +145,8 @@ def last_box(text: str) -> str | None:
 
 # ---- Detecting the answer format that a prompt requests: a box, a line after "####", tags and so on
 #
-# The detected format decides how much of the suffix is appended, so a change here changes the rendered prompts. A
-# resumed run must keep its original prompts, so any change needs a new rule in `configs.behavior`.
+# The detected format decides how much of the suffix is appended, so a change here changes the rendered prompts. Raise
+# `quorum.migration.RULES` with any such change.
 
 AUTO_EXTRACTOR = "auto"
 """Name of the answer extractor that accepts every answer format."""

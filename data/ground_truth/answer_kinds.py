@@ -44,9 +44,7 @@ def answer_kind(section: VotingSection, extractor: str | None = None) -> AnswerK
 
     If given, `extractor` is the name of an answer extractor to assume instead of `voting.extractor`.
     """
-    name = extractor or section.extractor.name
-    if section.behavior.knows_renamed_plugins:
-        name = built_in_name("extractor", name)
+    name = built_in_name("extractor", extractor or section.extractor.name)
     if name in _BY_EXTRACTOR:
         return _BY_EXTRACTOR[name]
     if section.runs_queries:

@@ -38,7 +38,7 @@ class ChoiceRow(NamedTuple):
 
 def has_choices(source: DataSource) -> bool:
     """Return whether any of a source's first rows has choices."""
-    if not source.behavior.reads_truth_by_layout or source_format(source) == "reasoning_gym":
+    if source_format(source) == "reasoning_gym":
         return False
     return any(read_choices(first_rows_of(source)))
 

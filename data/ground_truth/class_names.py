@@ -14,7 +14,7 @@ from ..sources.rows import arrow_schema
 
 def class_names(source: DataSource, columns: Sequence[str]) -> tuple[str, ...]:
     """Return the class names of the first of `columns` that has them, or an empty tuple."""
-    if not source.behavior.reads_truth_by_layout or (schema := arrow_schema(source)) is None:
+    if (schema := arrow_schema(source)) is None:
         return ()
     for column in columns:
         with suppress(KeyError, TypeError, ValueError, AttributeError):  # Most files have no such metadata.

@@ -38,8 +38,6 @@ def with_fallback_answers(sources: Sequence[DataSource], voting_columns: Collect
 
 def _seems_labeled(source: DataSource) -> bool:
     """Return whether a source without usual ground truth has choices, class names or an empty answer column."""
-    if not source.behavior.reads_truth_by_layout:
-        return False
     has_empty_column = first_column(columns_of(source), ANSWER_COLUMNS) is not None
     return has_empty_column or has_choices(source) or bool(class_names(source, FALLBACK_COLUMNS))
 
@@ -49,7 +47,7 @@ def _has_usual_answers(source: DataSource) -> bool:
         return True
     names, there = top_level(ANSWER_COLUMNS), columns_of(source)
     other_column = first_column(there, (*FALLBACK_COLUMNS, *KEY_COLUMNS, *TARGET_COLUMNS))
-    if not other_column or not source.behavior.reads_truth_by_layout:
+    if not other_column:
         return first_column(there, sorted(names)) is not None
     rows = read_rows(source if source.part == "all" else changed(source, {"part": "all", "size": None}), names)
     return any(not is_no_answer(cell) for row in rows for cell in row.values.values())
@@ -58,13 +56,12 @@ def _has_usual_answers(source: DataSource) -> bool:
 def _find_column(source: DataSource, voting_columns: Collection[str]) -> str | None:
     named = [*voting_columns, *template_fields(source.prompt_template), *(name for _, name in source.columns if name)]
     used, there, is_choice = set(map(fold, top_level(named))), columns_of(source), has_choices(source)
-    uses_layout = source.behavior.reads_truth_by_layout
     names = [*(KEY_COLUMNS if is_choice else ()), *FALLBACK_COLUMNS]
-    if is_choice or (uses_layout and first_column(there, ("input", "inputs"))):
+    if is_choice or first_column(there, ("input", "inputs")):
         names += TARGET_COLUMNS
     found = [name for one in names if one not in used and (name := first_column(there, [one]))]
-    for name in found if uses_layout else found[:1]:
-        rows = read_rows(first_rows_of(source) if uses_layout else source, frozenset([name]))
+    for name in found:
+        rows = read_rows(first_rows_of(source), frozenset([name]))
         cells = (row.values.get(name) for row in islice(rows, SAMPLE_ROWS))
         values = {str(cell).strip().lower().removesuffix(".0") for cell in cells if not is_no_answer(cell)}
         # Preference flags and unnamed class numbers are not what a model writes, so they would give a wrong accuracy.

@@ -189,7 +189,7 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
     identities = source_identities(sources)
     for given, identity in zip(sources, identities, strict=True):
         answers |= _read_answers(resolved(given), identity, voting)
-    if answers and (len(sources) == 1 or not sources[0].behavior.reads_truth_by_layout):
+    if answers and len(sources) == 1:
         return References(answers)
     others = with_fallback_answers(sources, voting.columns if voting else ())
     for given, other, identity in zip(sources, others, identities, strict=True):
@@ -266,8 +266,6 @@ def _spelled_out(
     answers: dict[str, tuple[str, ...]], kind: AnswerKind, voting: VotingSection, path: str
 ) -> dict[str, tuple[str, ...]]:
     """Replace class numbers with class names, and BFCL's lists of allowed values with the calls that they allow."""
-    if not voting.behavior.decodes_ground_truth:
-        return answers
     if kind is AnswerKind.TOOL_CALL:
         return {key: tuple(chain.from_iterable(map(allowed_calls, given))) for key, given in answers.items()}
     classes = voting.extractor.options.get("classes", ()) if kind is AnswerKind.LABEL else ()
@@ -369,7 +367,7 @@ def _answer_source(source: DataSource) -> DataSource:
             "the prompts by ID. Set columns.id=COLUMN with the ID column that both files share."
         )
     columns = source.columns.model_copy(update={"answer": source.columns.answer or ANSWER_COLUMN})
-    return DataSource(path=source.references, columns=columns).with_behavior(source.behavior)
+    return DataSource(path=source.references, columns=columns)
 
 
 def first_answer(values: Mapping[str, Any], names: Sequence[str]) -> Any:

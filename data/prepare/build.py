@@ -18,7 +18,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.behavior import Behavior
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.errors import DataError, one_line
 from quorum.types import Message
@@ -37,6 +36,7 @@ from ..sources.columns import (
     first_column,
     lookup,
     missing_header_hint,
+    read_question,
 )
 from ..sources.conversation import ParsedPrompt, read_prompt
 from ..sources.hub_datasets import load_hub_dataset
@@ -288,8 +288,6 @@ def _make_examples(
         )
     names = {"prompt": columns.get("prompt", origin.prompt), "answer": columns.get("answer", origin.answer)}
     source = DataSource(path=recipe.name, columns=ColumnNames(**names), prompt_template=template)
-    if not recipe.is_own:  # The prompts of a catalog set stay as its paper has them.
-        source = source.with_behavior(Behavior(reads_whole_questions=False))
     if template is not None:
         whole = [Row(recipe.name, "", row, tuple(row)) for row in kept]
         check_template(source, whole, has_choices=any(find_choices(part_cells(row, source)) for row in whole))
@@ -302,7 +300,11 @@ def _make_examples(
                 f"{where}: column {names['prompt']!r} has no prompt. The row's columns are {', '.join(map(str, row))}. "
                 "Select the right ones with --columns prompt=COLUMN,answer=COLUMN."
             )
-        prompt = _as_text(read_whole_question(Row(where, str(index), row, tuple(row)), source).asked).strip()
+        if recipe.is_own or template is not None:
+            asked = read_whole_question(Row(where, str(index), row, tuple(row)), source).asked
+        else:  # The prompts of a catalog set stay as its paper has them.
+            asked = read_question(row, value, names["prompt"], where)
+        prompt = _as_text(asked).strip()
         answer = read_reference(lookup(row, names["answer"]), is_whole=not recipe.is_own)
         if answer is None and not recipe.is_own:
             raise DataError(

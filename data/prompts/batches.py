@@ -99,7 +99,7 @@ class BatchRenderer:
 
     def _render(self, row: Row, setting: str, findings: Findings) -> _View:
         _check_text_only(row)
-        question = read_whole_question(row, self.source, setting, is_text=self.section.renders_as_first)
+        question = read_whole_question(row, self.source, setting)
         findings.shown_columns.update(question.columns)
         findings.withheld_columns.update(question.withheld)
         asked = self._with_tools(question.asked, row, findings)

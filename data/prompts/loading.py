@@ -165,7 +165,7 @@ def load_prompts(
         stop: Stop strings. Those that are special tokens become stop token IDs.
         folder: Cache folder for large rendered data sets. None disables the cache.
         extractor: The value of `voting.extractor`. It is used to omit the suffix's format instruction from prompts that
-            already request an answer format. None always appends the full suffix, as older runs did.
+            already request an answer format. None always appends the full suffix.
         columns: The value of `voting.columns`, which names the data columns to store in `Prompt.columns`.
         tools: Tool definitions that the chat template inserts into every prompt.
 
@@ -250,8 +250,7 @@ class _Loader:
         """Return the name of the answer extractor to which the source's prompt suffix is adapted, if any."""
         if not self._extractor:
             return self._extractor
-        name = source.extractor or self._extractor
-        return built_in_name("extractor", name) if source.behavior.knows_renamed_plugins else name
+        return built_in_name("extractor", source.extractor or self._extractor)
 
     def _in_batches(
         self, rows: Iterator[Row], source: DataSource, identity: str, may_repeat: bool
@@ -273,7 +272,7 @@ class _Loader:
             self._num_missing[source.path, name] += count
         self._findings.add(findings)
         self._notes += wrong_answer_notes(source)
-        self._notes += other_column_notes(source, known_columns, is_text=self._section.renders_as_first)
+        self._notes += other_column_notes(source, known_columns)
 
     def _check_unique(self, rows: Sequence[Row], source: DataSource, identity: str) -> None:
         for row in rows:

@@ -95,7 +95,7 @@ class Instructions(NamedTuple):
         own = (source.prompt_suffix, source.system_prompt) if source is not None else (None, None)
         shared = (section.prompt_suffix or None, section.system_prompt or None)
         texts = (default if text is None else text for text, default in zip(own, shared, strict=True))
-        return cls(*(text if not text or section.renders_as_first else restore_backslashes(text) for text in texts))
+        return cls(*(text and restore_backslashes(text) for text in texts))
 
     def switches(self) -> dict[str, bool]:
         """Return chat template arguments, such as `{"add_prompt_suffix": False}`, for each text that is not None.
@@ -324,9 +324,8 @@ class Renderer:
         """
         self._tokenizer = tokenizer
         self.template = ChatTemplate(tokenizer, section, source) if uses_chat_template(tokenizer, section) else None
-        self._is_legacy = section.renders_as_first
         self._suffix, self._system = (text or "" for text in Instructions.of(section, source))
-        self.end_token_ids = () if self._is_legacy else self._ends(stop)
+        self.end_token_ids = self._ends(stop)
         self._end_ids = frozenset((*self.end_token_ids, getattr(tokenizer, "eos_token_id", None)))
 
     def _ends(self, stop: Sequence[str]) -> tuple[int, ...]:
@@ -350,12 +349,10 @@ class Renderer:
             DataError: The prompt is not valid text, or the chat template rejects it.
         """
         found = {Remark.ANSWER_LEFT_OUT: asked.is_answer_left_out}
-        rendered = None
-        if not self._is_legacy:
-            turns = tuple(replace(one, content=validate_text(one.content, where)) for one in asked.messages)
-            text, begun = asked.text and validate_text(asked.text, where), validate_text(asked.begun, where)
-            asked = asked._replace(text=text, messages=turns, begun=begun)
-            rendered = self._render_pretemplated(asked, extractor, found)
+        turns = tuple(replace(one, content=validate_text(one.content, where)) for one in asked.messages)
+        text, begun = asked.text and validate_text(asked.text, where), validate_text(asked.begun, where)
+        asked = asked._replace(text=text, messages=turns, begun=begun)
+        rendered = self._render_pretemplated(asked, extractor, found)
         rendered = rendered or self._render_turns(asked, where, extractor, found)
         if any(tool["function"]["name"] not in rendered.text for tool in asked.tools):
             found[Remark.TOOLS_IGNORED] = True
@@ -377,7 +374,7 @@ class Renderer:
         if self.template is None:
             text = _append_begun("\n\n".join(message.content for message in messages), asked, "\n\n")
             beginning = getattr(self._tokenizer, "bos_token", None)
-            is_whole = not self._is_legacy and bool(beginning) and text.startswith(str(beginning))
+            is_whole = bool(beginning) and text.startswith(str(beginning))
             return RenderedText(text, messages if asked.messages else (), is_whole)
         found[Remark.NO_HEADER] = self.template.signs.lacks_header
         found[Remark.TOOLS_IGNORED] = bool(asked.tools) and self.template.ignores_tools

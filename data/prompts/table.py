@@ -21,8 +21,8 @@ import numpy as np
 import pyarrow as pa
 from pydantic import TypeAdapter
 
-from quorum.configs.behavior import active_behavior
 from quorum.configs.schema import DataSection, DataSource
+from quorum.migration import RULES
 from quorum.types import Message, Prompt
 from quorum.utils.storage import replacing
 
@@ -155,15 +155,9 @@ def write_cache(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[
 
 
 def _source_key(source: DataSource) -> dict[str, Any]:
-    """Return the settings of a source that belong in the cache key. An older run keeps the key that it had."""
+    """Return the settings of a source that belong in the cache key."""
     fields = source.model_dump(mode="json", exclude={"path", "references"})
-    if source.prompt_template is None:
-        del fields["prompt_template"]
-    if source.behavior.hides_voting_columns:
-        fields["hidden_columns"] = source.hidden_columns
-    if source.behavior.reads_whole_questions:
-        fields["whole_questions"] = True
-    return fields
+    return fields | {"hidden_columns": source.hidden_columns}
 
 
 def cache_path(
@@ -186,6 +180,6 @@ def cache_path(
     read_by = [backend.to_str(), type(tokenizer).__name__, tokenizer.chat_template, tokenizer.special_tokens_map]
     asked = [section.model_dump(mode="json", exclude={"train", "shuffle", "groups"}), custom_template(section), *others]
     data = list(map(_source_key, sources))
-    asked.append(active_behavior().repairs_latex)
+    asked.append(RULES)
     key = json.dumps([FORMAT, read_by, asked, data, [hashes for _, hashes in contents]], sort_keys=True, default=str)
     return folder / f"{hashlib.blake2b(key.encode(), digest_size=16).hexdigest()}.arrow"

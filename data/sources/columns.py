@@ -154,7 +154,6 @@ def read_question(
     prompt_column: str,
     where: str,
     *,
-    is_text: bool = False,
     is_continued: bool = False,
 ) -> ParsedPrompt:
     """Parse a row's prompt, and add the system prompt and the Alpaca-style `input` column if the row has them.
@@ -164,7 +163,6 @@ def read_question(
         value: The row's prompt or its paraphrase.
         prompt_column: Name of the prompt column. The `input` column is added only if this is `instruction`.
         where: Location of the row, for error messages.
-        is_text: Treat a string as plain text, even if it looks like a chat in JSON.
         is_continued: Treat a final assistant turn as the start of the model's answer.
 
     Raises:
@@ -174,9 +172,7 @@ def read_question(
     instruction_input = beside.pop(_INPUT_COLUMN, None)
     if isinstance(value, str) and isinstance(instruction_input, str) and instruction_input.strip():
         value = f"{value}\n\n{instruction_input}"
-    asked = read_prompt(
-        value, where, is_record=fold(prompt_column) in RECORDS, is_text=is_text, is_continued=is_continued
-    )
+    asked = read_prompt(value, where, is_record=fold(prompt_column) in RECORDS, is_continued=is_continued)
     return asked._replace(system=next((str(one) for one in beside.values() if one), ""))
 
 

@@ -99,16 +99,13 @@ def is_conversation(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(_keys_of(turn) is not None for turn in value)
 
 
-def read_prompt(
-    value: Any, where: str, *, is_record: bool = False, is_text: bool = False, is_continued: bool = False
-) -> ParsedPrompt:
+def read_prompt(value: Any, where: str, *, is_record: bool = False, is_continued: bool = False) -> ParsedPrompt:
     """Parse the value of a prompt column: plain text, or a list of turns that may be serialized as JSON or Python.
 
     Args:
         value: The cell to parse.
         where: Location of the row, for error messages.
         is_record: Whether the column holds complete conversations. Trailing assistant turns are then removed.
-        is_text: Treat every string as plain text, even if it looks like a chat in JSON. Old runs need this.
         is_continued: Treat a final assistant turn as the start of the model's answer, whatever it contains.
 
     Raises:
@@ -117,7 +114,7 @@ def read_prompt(
     if isinstance(value, bytes):
         value = value.decode("utf-8", "replace")
     if isinstance(value, str):
-        turns = None if is_text else _parse_serialized_turns(value, where)
+        turns = _parse_serialized_turns(value, where)
         if turns is None and value.strip():
             return ParsedPrompt(value)
         value = turns or []

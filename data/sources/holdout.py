@@ -13,9 +13,9 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from quorum.caches import cache_folders
-from quorum.configs.behavior import CURRENT_VERSION, active_behavior
 from quorum.configs.schema import DataSource
 from quorum.errors import DataError, StorageError
+from quorum.migration import RULES
 from quorum.utils.storage import write_atomic
 
 from .columns import Row
@@ -37,10 +37,6 @@ class Split:
     first_copies: tuple[int, ...]
     is_by_line: bool
     """Whether each row is on the line of the same number, so that the other lines need not be parsed."""
-
-    def evaluated_rows(self, source: DataSource) -> tuple[int, ...]:
-        """Return the indices of the rows that the part `held_out` consists of."""
-        return self.first_copies if source.behavior.evaluates_one_copy else self.held_out
 
 
 def find_split(source: DataSource, rows: Iterable[Row]) -> Split:
@@ -73,8 +69,7 @@ def split_path(source: DataSource, content: Sequence[str]) -> Path:
     The file is in the user's cache, because the audit and most commands read data without a folder for runs.
     """
     settings = source.model_dump(mode="json", exclude=_IRRELEVANT_SETTINGS)
-    rules = (CURRENT_VERSION, source.behavior.rules_off, active_behavior().repairs_latex)
-    key = json.dumps([content, settings, source.hidden_columns, rules], sort_keys=True)
+    key = json.dumps([content, settings, source.hidden_columns, RULES], sort_keys=True)
     name = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
     return cache_folders()["XDG_CACHE_HOME"] / "quorum" / "splits" / f"{name}.json"
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import re
 
-from quorum.configs.behavior import active_behavior
-
 # A backslash that does not follow another one.
 _BACKSLASH = r"\\(?<!\\\\)"
 # The pattern for the end of a command's name. An accented letter may be written as an escape, such as `\u00e9`.
@@ -53,7 +51,7 @@ def escape_latex(text: str) -> str:
         >>> print(escape_latex(r'"Let x \neq \sqrt{2}.\nequal?"'))
         "Let x \\neq \\sqrt{2}.\nequal?"
     """
-    if "\\" not in text or not active_behavior().repairs_latex:
+    if "\\" not in text:
         return text
     repaired = _COMMAND.sub(r"\\\\", _ENVIRONMENT.sub(_double_row_breaks, text))
     # If all other LaTeX is escaped correctly, a short command such as `\nu` is a real line break before a letter.

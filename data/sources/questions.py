@@ -1,6 +1,6 @@
 """Assembles the whole question of a row from its prompt, passage, input and choices.
 
-A stored run must keep its prompts, so any change to the assembled text needs a new rule in `configs.behavior`.
+Raise `quorum.migration.RULES` with any change to the assembled text.
 """
 
 from __future__ import annotations
@@ -44,33 +44,31 @@ class Question(NamedTuple):
 def whole_question_columns(source: DataSource, others: Iterable[str] = ()) -> frozenset[str]:
     """Return the columns that `read_whole_question` needs, together with `others`."""
     wanted = prompt_columns(source).union(others)
-    parts = PART_COLUMNS if source.behavior.reads_whole_questions else ()
     # A column is read under one spelling only, and a setting's spelling takes precedence.
-    for names in (top_level(template_fields(source.prompt_template)), parts):
+    for names in (top_level(template_fields(source.prompt_template)), PART_COLUMNS):
         taken = set(map(fold, wanted))
         wanted |= {name for name in names if fold(name) not in taken}
     return wanted
 
 
-def read_whole_question(row: Row, source: DataSource, setting: str = "prompt", *, is_text: bool = False) -> Question:
+def read_whole_question(row: Row, source: DataSource, setting: str = "prompt") -> Question:
     """Return a row's question, built from the source's template or else from the columns of a known layout.
 
     Args:
         setting: "prompt" or "paraphrase", which selects the column that holds the question itself.
-        is_text: Treat a string as plain text, even if it looks like a chat in JSON.
 
     Raises:
         DataError: The prompt is missing or invalid, or the template includes an answer.
     """
     if source.prompt_template is not None:
-        return _from_template(row, source, setting, is_text=is_text)
-    whole = _from_layout(row, source, setting, is_text=is_text)
+        return _from_template(row, source, setting)
+    whole = _from_layout(row, source, setting)
     shown, withheld = whole, list[str]()
     for name in source.hidden_columns:
         is_asked = any(one and f"{fold(one)}.".startswith(f"{fold(name)}.") for _, one in source.columns)
         if not is_asked and not PART_COLUMNS.isdisjoint(fold(name).split(".")):
             row = row._replace(values=_without_field(row.values, fold(name)))
-            if (rest := _from_layout(row, source, setting, is_text=is_text)).asked != shown.asked:
+            if (rest := _from_layout(row, source, setting)).asked != shown.asked:
                 shown, withheld = rest, [*withheld, name]
     if whole.choices and not shown.choices:  # The ground truth may still be an index into the choices.
         shown = shown._replace(choices=whole.choices, labels=labels_in(_user_text(shown.asked), whole.choices))
@@ -99,9 +97,9 @@ def _without_field(cell: Any, path: str) -> Any:
     return {key: _without_field(one, rest) if fold(key) == first else one for key, one in kept.items()}
 
 
-def _from_layout(row: Row, source: DataSource, setting: str, *, is_text: bool) -> Question:
-    asked = _read_prompt_column(row, source, setting, is_text=is_text)
-    if not source.behavior.reads_whole_questions or not (cells := part_cells(row, source)):
+def _from_layout(row: Row, source: DataSource, setting: str) -> Question:
+    asked = _read_prompt_column(row, source, setting)
+    if not (cells := part_cells(row, source)):
         return Question(asked)
     is_instruction, choices = fold(source.columns.prompt) == "instruction", find_choices(cells)
     if is_instruction and not asked.system and isinstance(cells.get("system"), str):
@@ -138,21 +136,21 @@ def part_cells(row: Row, source: DataSource) -> dict[str, Any]:
     return {fold(name): value for path, name, value in cells if fold(path) not in taken}
 
 
-def _read_prompt_column(row: Row, source: DataSource, setting: str, *, is_text: bool) -> ParsedPrompt:
+def _read_prompt_column(row: Row, source: DataSource, setting: str) -> ParsedPrompt:
     value = require(row, getattr(source.columns, setting), setting)
-    if source.behavior.reads_whole_questions and isinstance(record := decode_cell(value), Mapping):
+    if isinstance(record := decode_cell(value), Mapping):
         value = record.get("stem", value)
     values = row.values if source.prompt_template is None else {**row.values, "input": None}
     is_continued = source.continue_final_message
-    return read_question(values, value, source.columns.prompt, row.where, is_text=is_text, is_continued=is_continued)
+    return read_question(values, value, source.columns.prompt, row.where, is_continued=is_continued)
 
 
-def _from_template(row: Row, source: DataSource, setting: str, *, is_text: bool) -> Question:
+def _from_template(row: Row, source: DataSource, setting: str) -> Question:
     names = tuple(map(fold, template_fields(source.prompt_template)))
     asked, own = ParsedPrompt("", system=cell_text(row.values.get("system_prompt"))), None
     value = lookup(row.values, source.columns.prompt)
     if fold(source.columns.prompt) in names and value is not MISSING and value and not isinstance(value, int | float):
-        asked = _read_prompt_column(row, source, setting, is_text=is_text)
+        asked = _read_prompt_column(row, source, setting)
         own = _user_text(asked)
     text, choices = fill_template(row, source, own, find_choices(part_cells(row, source)))
     if not text.strip():

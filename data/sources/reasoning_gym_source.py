@@ -87,8 +87,6 @@ def has_wrong_answer(entry: Mapping[str, Any], task: str, options: Mapping[str, 
 
 def wrong_answer_notes(source: DataSource) -> list[str]:
     """Return a note if a source omits problems with wrong answers, or was prepared by a release that kept them."""
-    if not source.behavior.omits_wrong_problems:
-        return []
     if source.path.removeprefix(PREFIX) == FAMILY_TASK:
         count = sum(has_wrong_answer(entry, FAMILY_TASK, source.task_options) for entry in generate_rows(source))
         return [f"{source.path}: {omitted_note(count)}"] if count else []

@@ -83,7 +83,7 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 def _rows_of_part(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
     kind, split = source_format(source), _split_of(source)
     is_held_out = source.part == "held_out"
-    indices = frozenset(split.evaluated_rows(source) if is_held_out else split.held_out)
+    indices = frozenset(split.first_copies if is_held_out else split.held_out)
     is_one_file = kind == "jsonl" and not glob.has_magic(source.path)
     if is_held_out and is_one_file and split.is_by_line and (rows := _rows_on_lines(source, wanted, indices)):
         return iter(rows)
@@ -316,9 +316,8 @@ def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) ->
             "Set format=FORMAT with the file's real format."
         )
     named = top_level([source.columns.prompt, *template_fields(source.prompt_template)])
-    header = wanted or frozenset()
-    if source.behavior.reads_whole_questions:  # A name such as "a" or "table" may also be a cell above the header.
-        header = (header - PART_COLUMNS) | named
+    # A name such as "a" or "table" may also be a cell above the header.
+    header = ((wanted or frozenset()) - PART_COLUMNS) | named
     with text_of(path) as text:
         rows = csv_rows(text, path, header) if kind == "csv" else json_rows(text, path, source.split, named)
         columns: tuple[str, ...] = ()
@@ -425,7 +424,7 @@ def _generated_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterat
     """Yield the entries of a reasoning-gym task with the columns `prompt` and `answer`, discarding their metadata."""
     task, options = source.path.removeprefix(PREFIX), json.dumps(source.task_options, sort_keys=True)
     for index, entry in enumerate(_generate_problems(source)):
-        if source.behavior.omits_wrong_problems and has_wrong_answer(entry, task, source.task_options):
+        if has_wrong_answer(entry, task, source.task_options):
             continue
         values = {"prompt": entry["question"], "answer": entry["answer"]}
         kept = {name: value for name, value in values.items() if wanted is None or name in wanted}

@@ -32,7 +32,6 @@ def with_distinct_names(sources: Sequence[DataSource]) -> list[DataSource]:
 
 def _named(source: DataSource, name: str) -> DataSource:
     named = NamedSource(**dict(source), distinct_name=name)
-    named = named.with_behavior(source.behavior)
     return named.with_id_path(source.id_path).hiding(source.hidden_columns)
 
 

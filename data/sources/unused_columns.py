@@ -72,12 +72,12 @@ def withheld_column_note(row: Row, source: DataSource, withheld: Collection[str]
     )
 
 
-def other_column_notes(source: DataSource, known: Sequence[str], *, is_text: bool = False) -> list[str]:
+def other_column_notes(source: DataSource, known: Sequence[str]) -> list[str]:
     """Return a note that names the text columns whose content is missing from one of the first prompts.
 
     Answers, IDs, the columns that a setting names and the columns in `known` are not named.
     """
-    if not source.behavior.reads_whole_questions or source_format(source) == "reasoning_gym":
+    if source_format(source) == "reasoning_gym":
         return []
     sample = first_rows_of(source)
     there = list(dict.fromkeys(name for row in read_rows(sample, frozenset()) for name in row.columns))
@@ -92,7 +92,7 @@ def other_column_notes(source: DataSource, known: Sequence[str], *, is_text: boo
     wanted = whole_question_columns(source)
     others = set(map(fold, filter(is_candidate, there))) - set(map(fold, wanted))
     for row in read_rows(sample, wanted | others):
-        question = read_whole_question(row, source, is_text=is_text)
+        question = read_whole_question(row, source)
         prompt = "\n".join(turn.content for turn in question.asked.turns())
         included = {part for name in question.columns for part in name.split(".")}
         for name, value in _cells(row, source).items():

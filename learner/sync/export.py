@@ -375,11 +375,7 @@ def _write_tokenizer(section: ModelSection, directory: Path) -> Any:
     """Save the tokenizer that training used, and return it."""
     from transformers.models.auto.tokenization_auto import get_tokenizer_config
 
-    repairs = section.behavior.repairs_tokenizer
-    tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code, repairs)
-    if type(tokenizer).__name__ == "MistralCommonBackend":  # An older run prompted with a BOS token and plain text.
-        tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code)
-        tokenizer.chat_template, tokenizer.add_bos_token = None, True
+    tokenizer = open_tokenizer(section.path, section.revision, section.trust_remote_code)
     tokenizer.save_pretrained(directory)
     named = get_tokenizer_config(section.path, revision=section.revision).get("tokenizer_class")
     is_misnamed = named and named.removesuffix("Fast") != type(tokenizer).__name__.removesuffix("Fast")

@@ -299,7 +299,6 @@ def _sampler_settings(config: RunConfig, size: SamplerPlan, slot: int, initial_v
         model=config.model.path,
         revision=config.model.revision,
         trust_remote_code=config.model.trust_remote_code,
-        repairs_tokenizer=config.model.behavior.repairs_tokenizer,
         dtype=config.rollout.dtype,
         max_model_len=config.max_model_len,
         tensor_parallel_size=size.tensor_parallel_size,

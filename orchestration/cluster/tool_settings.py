@@ -29,7 +29,7 @@ def tool_settings(config: RunConfig) -> ToolSettings | None:
             problems += error.problems
     if problems:
         raise ConfigError(problems)
-    has_tags = rollout.tool_calls.format == "tags" or data.chat_template in ("never", "never_1")
+    has_tags = rollout.tool_calls.format == "tags" or data.chat_template == "never"
     arguments = None if has_tags else {"chat_template": custom_template(data), **data.chat_template_kwargs}
     return ToolSettings(
         functions=rollout.tools, schemas=tuple(schemas), calls=rollout.tool_calls, template_arguments=arguments

@@ -178,8 +178,6 @@ class Evaluator:
 
     def _without_copies(self, tallies: Mapping[int, Tally]) -> Mapping[int, Tally]:
         """Keep the first copy of each question, because the guard's estimates of noise assume independent prompts."""
-        if not all(source.behavior.evaluates_one_copy for source in self._config.evaluation.data):
-            return tallies  # The stored baseline has all copies.
         first: dict[str, int] = {}
         for index in sorted(tallies):
             first.setdefault(question_key(self._prompts[index].text, self._prompts[index].prompt_id), index)

@@ -34,14 +34,11 @@ class SharedBaseline:
     def __init__(self, config: RunConfig, prompts: Sequence[Prompt], passes: Mapping[Role, SamplingSettings]) -> None:
         self._run_path, self._num_prompts = config.run_path, len(prompts)
         self._folder = (config.run_path / config.run.baseline_dir).resolve()
-        self.paths: dict[Role, Path] = {}
-        for role, sampling in passes.items():
-            # Earlier versions hashed a local model's path as it was written, and their files are still used.
-            as_written, resolved = (
-                self._folder / f"{role.value}-{_pass_hash(model, config, prompts, sampling)}.parquet"
-                for model in (config.model.path, _resolved_name(config.model))
-            )
-            self.paths[role] = as_written if as_written.is_file() else resolved
+        model = _resolved_name(config.model)
+        self.paths = {
+            role: self._folder / f"{role.value}-{_pass_hash(model, config, prompts, sampling)}.parquet"
+            for role, sampling in passes.items()
+        }
 
     def load(self, branch: int) -> list[RecoveredGroups]:
         """Return the groups of each pass that a run has stored. `branch` is the number of rollbacks so far."""

@@ -169,7 +169,6 @@ def bench(
         bool, typer.Option("--schedule", help="Mode `pipeline`: compare synchronous with asynchronous training.")
     ] = False,
     tools: Annotated[bool, typer.Option("--tools", help="Mode `pipeline`: time slow tool calls.")] = False,
-    speculate: Annotated[bool, typer.Option("--speculate", help="Has no effect. Older scripts may pass it.")] = False,
     calibrate: Annotated[bool, typer.Option("--calibrate", help="Mode `rollout`: check the cost model.")] = False,
     layouts: Annotated[bool, typer.Option("--layouts", help="Mode `scale`: simulate GPU layouts.")] = False,
     against: Against = None,
@@ -197,8 +196,6 @@ def bench(
     """
     from quorum.benchmarks.results import read_baseline
 
-    if speculate:
-        print_status("--speculate no longer has an effect, because Quorum has no speculative decoding of its own.")
     files = [file for file in against or [] if file != "trl"]
     flags = {"--schedule": schedule, "--tools": tools, "--against trl": "trl" in (against or [])}
     flags |= {"--calibrate": calibrate, "--layouts": layouts, "--tune": tune}

@@ -43,9 +43,6 @@ _Arm = Annotated[
         "in parallel processes.",
     ),
 ]
-_Cold = Annotated[
-    bool, typer.Option("--cold", hidden=True, help="Has no effect, because every run starts with new processes.")
-]
 _Publish = Annotated[
     bool,
     typer.Option(
@@ -85,7 +82,6 @@ def experiment(
     seeds: _Seeds = None,
     out: _Out = None,
     arm: _Arm = None,
-    cold: _Cold = False,
     publish: _Publish = False,
     dry_run: _DryRun = False,
     list_all: Annotated[bool, typer.Option("--list", help="List the built-in experiments.")] = False,

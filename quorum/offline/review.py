@@ -273,7 +273,7 @@ def _read_questions(config: RunConfig) -> dict[str, str]:
         source = detect_prompt_column(given, columns_of(given))
         for row in read_rows(source, whole_question_columns(source)):
             for prompt_id, setting in zip(row_ids(row, source, identity), ("prompt", "paraphrase"), strict=False):
-                asked = read_whole_question(row, source, setting, is_text=config.data.renders_as_first).asked
+                asked = read_whole_question(row, source, setting).asked
                 found[prompt_id] = asked.turns()[-1].content.strip()
     return found
 

@@ -562,7 +562,7 @@ class Votes:
         for choice in choices:
             section = choice.section
             reading = section.model_dump_json(include={*READING, "rewards", "verifier", "keep_stop_string"})
-            unstored = section.behavior, section.hidden_stop, section.has_tools
+            unstored = section.hidden_stop, section.has_tools
             by_reading.setdefault(f"{choice.has_extractor} {unstored} {reading}", []).append(choice)
         self._alike = [(self._open.enter_context(_make_voting(alike, plugins)), alike) for alike in by_reading.values()]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Sequence
-from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -15,27 +14,22 @@ PLAIN_MARKER = "{#- This model is prompted with plain text. -#}\n"
 _PROBE = "What is 0 plus 3?\nSay why."
 
 
-def open_tokenizer(path: str, revision: str | None, trust_remote_code: bool, repairs: bool = True) -> Any:
+def open_tokenizer(path: str, revision: str | None, trust_remote_code: bool) -> Any:
     """Load the tokenizer of a directory or Hub model. Errors of transformers propagate.
 
     Most tokenizer classes take only the vocabulary from tokenizer.json, so a wrongly named class loses text. The whole
-    file is used in that case. Without `repairs`, the result is the tokenizer of an older run, even a wrong one.
+    file is used in that case.
     """
-    from transformers import AutoTokenizer, LlamaTokenizer, PreTrainedTokenizerFast
+    from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
     if not Path(path).is_dir():
         use_cache_if_offline(path, revision)
     options: dict[str, Any] = {"revision": revision, "trust_remote_code": trust_remote_code}
-    if not repairs:
-        tokenizer = AutoTokenizer.from_pretrained(path, **options)
-        if type(tokenizer) is PreTrainedTokenizerFast and _had_llama_class(path, revision):
-            tokenizer = LlamaTokenizer.from_pretrained(path, revision=revision)
-    else:
-        # Mistral's own class has no chat template, and encodes markers such as [INST] as ordinary text.
-        tokenizer = AutoTokenizer.from_pretrained(path, mistral_format=False, **options)
-        if not keeps_text(tokenizer, _PROBE) and find_model_file(path, revision, "tokenizer.json"):
-            generic = PreTrainedTokenizerFast.from_pretrained(path, revision=revision)
-            tokenizer = generic if keeps_text(generic, _PROBE) else tokenizer
+    # Mistral's own class has no chat template, and encodes markers such as [INST] as ordinary text.
+    tokenizer = AutoTokenizer.from_pretrained(path, mistral_format=False, **options)
+    if not keeps_text(tokenizer, _PROBE) and find_model_file(path, revision, "tokenizer.json"):
+        generic = PreTrainedTokenizerFast.from_pretrained(path, revision=revision)
+        tokenizer = generic if keeps_text(generic, _PROBE) else tokenizer
     if str(tokenizer.chat_template).startswith(PLAIN_MARKER):
         tokenizer.chat_template = None
     return tokenizer
@@ -57,22 +51,6 @@ def _is_plain_and_fast(tokenizer: Any) -> bool:
 
     methods = ("__call__", "_encode_plus")  # A class that replaces one of them may treat some texts specially.
     return all(getattr(type(tokenizer), name, None) is getattr(PreTrainedTokenizerFast, name) for name in methods)
-
-
-def _had_llama_class(path: str, revision: str | None) -> bool:
-    """Return whether transformers 5.19, which earlier releases installed, chose `LlamaTokenizer` for this model."""
-    from transformers import PreTrainedConfig
-    from transformers.models.auto import tokenization_auto as auto
-
-    config = PreTrainedConfig.get_config_dict(path, revision=revision)[0]
-    named = auto.get_tokenizer_config(path, revision=revision).get("tokenizer_class", config.get("tokenizer_class"))
-    family = config.get("model_type", "")
-    was_corrected = (
-        family.startswith(("deepseek_v", "step3p5"))
-        or auto.TOKENIZER_MAPPING_NAMES.get(family) in ("TokenizersBackend", "MistralCommonBackend")
-        or any(fnmatch(path.lower(), pattern) for pattern in auto.MODEL_IDS_TO_TOKENIZERS_BACKEND)
-    )
-    return named in ("LlamaTokenizer", "LlamaTokenizerFast") and not was_corrected
 
 
 def find_model_file(path: str, revision: str | None, name: str) -> Path | None:

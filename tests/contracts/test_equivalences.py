@@ -18,7 +18,7 @@ from tests.support.votes import Pool, pool_of
 _ANSWERS = ["7", " 7.", "$7$", "8", "1/2", "0.5", "50%", "50", "Paris", "x+1", "", r"\{1,2\}", "}{", "7", None]
 
 
-_NEEDED = dict.fromkeys(("reasoning_gym", "reasoning_gym_1"), {"task": "chain_sum"})
+_NEEDED = {"reasoning_gym": {"task": "chain_sum"}}
 """Values for required options that have no default."""
 
 _NAMES = sorted(set(EQUIVALENCES) - {"sql"})

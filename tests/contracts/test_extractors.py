@@ -12,12 +12,12 @@ from quorum.voting.extract import EXTRACTORS, extract_with
 from tests.support.votes import default_extractor
 
 _MAY_BE_EMPTY_OR_PADDED = {"boxed_raw"}
-_CHOICES = {"choice", "choice_1"}
+_CHOICES = {"choice"}
 _READ_NO_PART_OF_THE_TEXT = {"text"}
 _NEED_A_QUERY = {"sql"}
 _READ_RECORDS = {"json", "tool_call"}
 """These extractors read no single value. tests/unit/voting/test_records.py checks the same properties for them."""
-_READ_THINKING_TOO = {"boxed_raw", "reasoning_gym", "reasoning_gym_1", "regex", "text"}
+_READ_THINKING_TOO = {"boxed_raw", "reasoning_gym", "regex", "text"}
 _PIECES = [
     *(
         "\\boxed{",

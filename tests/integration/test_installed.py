@@ -108,7 +108,7 @@ def run(project, *command, **env):
 
 def test_the_wheel_has_one_package(wheel):
     names = {name.partition("/")[0] for name in zipfile.ZipFile(wheel).namelist()}
-    assert {name for name in names if not name.endswith(".dist-info")} == {"quorum", "quorum-old-names.pth"}
+    assert {name for name in names if not name.endswith(".dist-info")} == {"quorum"}
 
 
 def test_the_wheel_has_the_files_that_quorum_install_reads(wheel):
@@ -119,13 +119,6 @@ def test_the_wheel_has_the_files_that_quorum_install_reads(wheel):
 def test_the_wheel_has_the_cluster_recipes(wheel):
     recipes = {f"quorum/configs/cluster/{file.name}" for file in (ROOT / "configs/cluster").iterdir()}
     assert recipes <= set(zipfile.ZipFile(wheel).namelist())
-
-
-def test_old_import_names_work_unless_another_package_uses_them(python, tmp_path):
-    code = "from voting import vote; import quorum, orchestration; print(vote is quorum.vote, quorum.__file__)"
-    same, file = run(tmp_path, python, "-c", code).split()
-    assert same == "True" and Path(file).is_relative_to(python.parents[1])
-    assert "Usage: quorum" in run(tmp_path, python, "-m", "orchestration", "--help")
 
 
 PLUGGED = ("run.plugins=[my_votes]", "voting.extractor=mine", *SMALL)

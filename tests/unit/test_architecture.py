@@ -40,7 +40,6 @@ LAYERS = (
 LEVELS = {part: level for level, parts in enumerate(LAYERS) for part in parts}
 ENTRY_POINTS = ("quorum/__init__.py", "quorum/__main__.py", "orchestration/__init__.py")
 """Package files that belong to no layer. They load the other parts only on first use."""
-COMPAT = "quorum/_compat/"
 HEAVY = ("torch", "ray", "vllm", "deepspeed", "transformers", "datasets", "reasoning_gym", "tensorboard", "psutil")
 MAX_CODE_LINES, MAX_FUNCTION_LINES = 600, 80
 
@@ -63,7 +62,7 @@ def part_of(path: Path) -> str:
 
 
 def layered_sources() -> list[Path]:
-    return [path for path in rules.sources() if not name(path).startswith((*ENTRY_POINTS, COMPAT))]
+    return [path for path in rules.sources() if not name(path).startswith(ENTRY_POINTS)]
 
 
 def test_every_source_file_belongs_to_a_layer() -> None:
@@ -322,30 +321,10 @@ def test_exported_names_exist() -> None:
     assert [entry for entry in voting.__all__ if not hasattr(voting, entry)] == []
 
 
-def test_only_the_package_init_refers_to_the_compatibility_code() -> None:
-    users = [name(path) for path in rules.sources() if re.search(r"(\.|import )_compat", path.read_text("utf-8"))]
-    assert [user for user in users if not user.startswith(COMPAT)] == ["quorum/__init__.py"]
-
-
-def test_public_api_loads_without_the_compatibility_code() -> None:
-    """Mypy checks the import statements. This also covers the lazy exports, which name their modules in strings."""
-    code = """
-import sys, types
-sys.modules["quorum._compat.importer"] = types.SimpleNamespace(install=lambda: None)
-import quorum, quorum.voting
-for package in (quorum, quorum.voting):
-    for name in package.__all__:
-        getattr(package, name)
-assert "quorum._compat.names" not in sys.modules
-"""
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120, cwd=ROOT)
-    assert done.returncode == 0, done.stderr[-2000:]
-
-
 def test_importing_the_package_loads_no_subpackage() -> None:
     code = "import sys, quorum; print(sorted(name for name in sys.modules if name.startswith('quorum.')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=ROOT)
-    loaded = [module for module in ast.literal_eval(done.stdout) if "._compat" not in module]
+    loaded = ast.literal_eval(done.stdout)
     assert loaded == ["quorum.caches", "quorum.scratch", "quorum.telemetry"]
 
 

@@ -7,8 +7,6 @@ from pathlib import Path
 import pytest
 
 from quorum import load_config
-from quorum.configs.behavior import behavior_of
-from quorum.configs.schema import VotingSection
 from quorum.data.ground_truth.answer_kinds import answer_kind
 from quorum.errors import ConfigError
 from quorum.learner.algorithms import ALGORITHMS, Algorithm
@@ -20,7 +18,7 @@ from quorum.orchestration.planning.operations import learner_flops_per_token
 from quorum.orchestration.setup.checks.adaptive_checks import settings_that_need_full_groups
 from quorum.orchestration.setup.checks.database_checks import sql_notes
 from quorum.registry import _REGISTRIES, Entry, built_in_name
-from quorum.voting import EXTRACTORS, Jury, as_groups, vote
+from quorum.voting import Jury, as_groups, vote
 from quorum.voting.answer_endings import reads_closing_marks
 from quorum.voting.extract import extractor_of
 from tests.support.published_models import shape_of
@@ -44,7 +42,7 @@ def metrics(config):
 @pytest.mark.parametrize(
     ("setting", "name", "observe"),
     [
-        *(("voting.extractor", name, reading) for name in ("json", "tool_call", "text", "sql", "boxed_raw", "boxed_1")),
+        *(("voting.extractor", name, reading) for name in ("json", "tool_call", "text", "sql", "boxed_raw")),
         *(("voting.labels", name, metrics) for name in ("teacher", "cross_view", "ground_truth")),
         ("voting.labels", "vote", lambda config: vote([["7", "7"]], config.voting)[0].rewards.tolist()),
         ("voting.rule", "random", lambda config: len(settings_that_need_full_groups(config))),
@@ -84,12 +82,6 @@ def test_conflicts_are_found_after_the_module_has_registered_the_name(tmp_path, 
     with pytest.raises(ConfigError, match="mine divides by the standard deviation"):
         load_config("demo", words)
     del sys.modules["renamed_grpo"]
-
-
-def test_an_older_run_keeps_the_rules_of_its_renamed_extractor(monkeypatch):
-    monkeypatch.setitem(EXTRACTORS, "mine", EXTRACTORS["boxed_raw"])
-    section = VotingSection(extractor="mine")
-    assert [extractor_of(one)(LOOP) for one in (section, section.with_behavior(behavior_of(6)))] == ["12", None]
 
 
 @pytest.mark.all

@@ -11,8 +11,6 @@ from importlib.resources import files
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from quorum.configs.behavior import CURRENT, Behavior
-
 from .ambiguity import has_false_scale, is_product
 from .spelling import to_halfwidth
 from .units import UNKNOWN, WORDS, canonical_unit, split_unit
@@ -90,7 +88,7 @@ class Amount(NamedTuple):
 
 
 @lru_cache(maxsize=4096)
-def read_amount(answer: str, behavior: Behavior = CURRENT) -> Amount | None:
+def read_amount(answer: str) -> Amount | None:
     r"""Parse a whole answer as one amount, or return None if it is anything else.
 
     Example:
@@ -104,7 +102,7 @@ def read_amount(answer: str, behavior: Behavior = CURRENT) -> Amount | None:
     text = re.sub(r" (?=[\uac00-\ud7af])", "", " ".join(text.split()))
     if (found := _AMOUNT.fullmatch(text)) is None:
         return None
-    if behavior.checks_scale_words and (is_product(text) or has_false_scale(text)):
+    if is_product(text) or has_false_scale(text):
         return None
     sign, currency, code, scaled, number, space, words = found.groups("")
     values = _readings(number) if number else () if (value := scaled_value(scaled)) is None else (value,)

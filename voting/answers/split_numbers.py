@@ -12,7 +12,7 @@ from .ground_truth import LEADING_ZERO
 from .numeric import Number, numeric_value
 
 _LOG = logging.getLogger(__name__)
-_COMPARE_TEXT = ("exact", "exact_1", "raw")
+_COMPARE_TEXT = ("exact", "raw")
 
 
 class SplitNumberWarning:

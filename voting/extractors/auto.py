@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from functools import partial
 
-from quorum.configs.behavior import active_behavior
 from quorum.registry import Options
 
 from ..answers.spelling import to_halfwidth
@@ -344,7 +343,7 @@ def _try_formats(text: str, is_strict: bool = False) -> str | None:
     text = with_english_scales(text)
     for form in forms:
         if (answer := form(text)) is not None:
-            if form is extract_conclusion and active_behavior().checks_claims:
+            if form is extract_conclusion:
                 answer = check_claim(text, answer, is_strict=is_strict)
             return _clean_answer(answer)
     return None
@@ -499,7 +498,7 @@ def _read_statement(text: str, start: int, is_strict: bool) -> str | None:
     if not value or value.endswith("="):
         return None
     answer = _shorten_value(value, text)
-    if answer in ("", value) or not active_behavior().checks_claims:
+    if answer in ("", value):
         return answer
     return check_claim(statement, answer, is_marked=not is_strict)
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from quorum.configs.behavior import active_behavior
-
 from ..answers.spelling import to_halfwidth
 from .sentence import MARK, Clause, phrase, phrases, read_clause
 
@@ -62,7 +60,7 @@ def check_claim(text: str, answer: str, *, is_strict: bool = False, is_marked: b
     if _IS_NOT.match(after) or _DENIED.search(before):
         return instead
     is_measure = answer.endswith("%") or f"${answer}" in text.replace(f"${answer}$", "")
-    is_described = active_behavior().reads_result_subjects and _DESCRIBES_RESULT.search(after)
+    is_described = _DESCRIBES_RESULT.search(after)
     may_be_result = is_described or _COMPARES.search(after)
     is_result = is_measure or _IDENTIFIES.search(after) or (may_be_result and not (verdict or is_strict))
     is_result = is_result or (is_marked and not verdict)

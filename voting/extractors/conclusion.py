@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from fractions import Fraction
 
-from quorum.configs.behavior import active_behavior
-
 from ..answers.numeric import numeric_value
 from ..answers.spelling import to_halfwidth
 from .sentence import (
@@ -100,7 +98,7 @@ def extract_conclusion(text: str) -> str | None:
         cut = max(map(text.rfind, ("\n", ". ")))
         found = _single_calculation_result(text[:cut])
         return None if found and re.search(rf"\b{re.escape(found)}(?: more)? ?[-+*/×÷ ]", text[cut:]) else found
-    if active_behavior().reads_derived_results and (derived := _derived_result(whole)):
+    if derived := _derived_result(whole):
         return derived
     if asked := UNANSWERED.search(said):
         return _single_calculation_result(said[: asked.start()])

@@ -8,10 +8,7 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from quorum.configs.behavior import active_behavior
 from quorum.utils.reasoning import Parts, split_reasoning
-
-from . import version_6
 
 _Extractor = TypeVar("_Extractor", bound=Callable[..., str | None])
 _TAG = "reasoning>"
@@ -55,8 +52,6 @@ def split_explanation(text: str) -> Parts | None:
     first_closing = text.find(">")
     if first_closing < 0 or text.find(_TAG, max(0, first_closing - len(_TAG))) < 0:
         return None
-    if not active_behavior().reads_around_reasoning:
-        return None
     size = len(split_reasoning(text.replace(_TAG, _TAG.upper())).reply)
     parts = split_reasoning(text[len(text) - size :])
     return parts if len(parts.reply) < size else None
@@ -78,14 +73,10 @@ def after_thinking(text: str) -> str:
         >>> after_thinking("<think>5? No.</think> It is 6."), after_thinking("It is 6."), after_thinking("<think>5?")
         (' It is 6.', 'It is 6.', '')
     """
-    if not active_behavior().shares_reasoning_markers:
-        return version_6.after_thinking(text)
     return current_parts(text).reply
 
 
 def split_thinking(text: str) -> tuple[str, str]:
     """Split a completion into (reasoning, reply). Everything before the reply counts as reasoning."""
-    if not active_behavior().shares_reasoning_markers:
-        return version_6.split_thinking(text)
     parts = current_parts(text)
     return parts.preamble + parts.reasoning, parts.reply

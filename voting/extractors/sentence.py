@@ -17,8 +17,6 @@ from functools import lru_cache
 from importlib.resources import files
 from itertools import pairwise
 
-from quorum.configs.behavior import active_behavior
-
 from ..answers.ambiguity import BELOW_ZERO, has_false_scale, is_english, is_product, without_minutes
 from ..answers.amounts import SCALED, may_be_scaled, scaled_value
 from .last_number import extract_last_number
@@ -268,28 +266,23 @@ class Clause:
 
 def with_english_scales(text: str) -> str:
     """Rewrite the scale words that a text's language uses differently, such as the German "Billion" for 10^12."""
-    behavior = active_behavior()
-    if behavior.checks_scale_words:
-        text = without_minutes(text)
-    if "lion" not in text or not behavior.reads_amounts or _ENGLISH.search(text):
+    text = without_minutes(text)
+    if "lion" not in text or _ENGLISH.search(text) or is_english(text):
         return text
-    if behavior.checks_scale_words and is_english(text):
-        return text
-    evidence = _ENGLISH_NAMES.sub("", text) if behavior.checks_scale_words else text
+    evidence = _ENGLISH_NAMES.sub("", text)
     return _BILLION.sub("trillion", text) if _LONG_SCALE.search(evidence) else text
 
 
 def read_clause(text: str) -> Clause:
     """Extract the quantities of a text: "Tom has $5" gives the pattern "Tom has ¤" and the values ("5",)."""
-    behavior = active_behavior()
     values: list[str] = []
 
     def mark(found: re.Match[str]) -> str:
         if not found.lastgroup or _QUANTITY.fullmatch(found[0]):
-            below_zero = BELOW_ZERO.match(found.string, found.end()) if behavior.checks_units else None
+            below_zero = BELOW_ZERO.match(found.string, found.end())
             number = _plain(found[0])
             values.append(f"{number} {below_zero[1]}" if below_zero else number)
-        elif behavior.checks_scale_words and _is_algebra(found[0], given):
+        elif _is_algebra(found[0], given):
             values.append(found[0])
         elif (has_english_word and _SHORT_WORD.fullmatch(found[0])) or _has_false_scale(found, text):
             return _QUANTITY.sub(mark, found[0])  # "5 bin bags" is not Turkish for 5000.
@@ -303,14 +296,12 @@ def read_clause(text: str) -> Clause:
     if " / " in text:
         text = _UNREDUCED.sub(r"\1/\2", text)
     text = _PLAIN_MATH.sub(lambda math: (math[1] or math[2] or math[3] or "").strip(), text)
-    is_scaled = behavior.reads_amounts and may_be_scaled(text)
+    is_scaled = may_be_scaled(text)
     has_english_word = is_scaled and _ENGLISH.search(text) is not None
     return Clause((_WHOLE_QUANTITY if is_scaled else _QUANTITY).sub(mark, text), tuple(values))
 
 
 def _has_false_scale(amount: re.Match[str], sentence: str) -> bool:
-    if not active_behavior().checks_scale_words:
-        return False
     rest = amount.string[amount.end() : amount.end() + _CONTEXT_CHARACTERS]
     return has_false_scale(amount[0], rest, sentence[-_SENTENCE_CHARACTERS:])
 
@@ -408,8 +399,6 @@ def _result_clause(sentence: str) -> Clause:
 
 def _with_scale_word(bold: str, sentence: str) -> str:
     """Extend a sentence's bold passage to the end of its amount, as in "**2** million"."""
-    if not active_behavior().reads_amounts:
-        return bold
     text = bold + sentence.partition(f"{bold}**")[2]
     amounts = (one for one in _WHOLE_QUANTITY.finditer(text) if one.lastgroup and one.start() < len(bold) < one.end())
     return next((text[: one.end()] for one in amounts if not _has_false_scale(one, sentence)), bold)

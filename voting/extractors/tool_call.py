@@ -14,14 +14,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any, Literal
 
-from quorum.configs.behavior import active_behavior
 from quorum.errors import ConfigError
 from quorum.registry import Options
 from quorum.utils.response_templates import FORMATS, find_format, load_templates, parameter_schemas, parse_calls
 from quorum.utils.strict_json import parse_json
 
 from ..ineligible import NOTHING
-from . import version_6
 from .json_record import MAX_CHARACTERS, RECORD_START, bracket_end, canonical_json
 from .repetition import without_loop
 from .reply import around_reasoning, current_parts
@@ -126,7 +124,7 @@ def extract_tool_call(text: str, options: ToolCallOptions | None = None) -> str 
     calls: list[str] = []
     size = 0
     try:
-        for call in _all_calls(_reply(text, options), options):
+        for call in _all_calls(_reply(text), options):
             calls.append(canonical_json(call))
             size += len(calls[-1])
             if size > MAX_CHARACTERS:
@@ -145,16 +143,13 @@ def read_declined_call(text: str, options: ToolCallOptions | None = None) -> str
         >>> [read_declined_call(text) for text in ("No tool can do that.", "[]", "weather(city=", " ")]
         ['', '', None, None]
     """
-    reply = _reply(text, options)
+    reply = _reply(text)
     has_content = "[]" in reply or any(map(str.isalnum, reply))
     return NOTHING if has_content and not _ATTEMPTED_CALL.search(reply) and without_loop(reply) is None else None
 
 
-def _reply(text: str, options: ToolCallOptions | None) -> str:
+def _reply(text: str) -> str:
     """Return a completion without its reasoning."""
-    if not active_behavior().shares_reasoning_markers:
-        has_channels = options is not None and options.parser == "transformers"
-        return version_6.after_thinking(version_6.without_channels(text) if has_channels else text)
     parts = current_parts(text)
     return parts.reply and parts.preamble + parts.reply
 

@@ -41,7 +41,7 @@ from .reward_signatures import (
     unfilled_parameters,
     usual_label_names,
 )
-from .transcripts import encode_messages, transcript_ids, transcript_messages, unparsed_messages
+from .transcripts import encode_messages, transcript_ids, transcript_messages
 
 RETRY_SECONDS = 1.0
 """The pause before the first retry of a failed call. It doubles with each retry, up to the call's time limit."""
@@ -269,8 +269,7 @@ class RewardFunctions:
         )
         has_tools = self._section.has_tools or any(completion.observations for completion in group.completions)
         if has_tools and not isinstance(request["prompt"], str):
-            as_messages = transcript_messages if self._section.behavior.passes_parsed_messages else unparsed_messages
-            request["messages"] = [encode_messages(as_messages(completion)) for completion in completions]
+            request["messages"] = [encode_messages(transcript_messages(completion)) for completion in completions]
         call = self._call_in_thread if settings.function in self._callables else self._call_in_worker
         late = f"did not return within {service.reward_seconds:g} s (setting voting.service.reward_seconds)."
         result = await call(function, request) or ScoringResult(error=f"{function.title} {late}")

@@ -181,7 +181,7 @@ def is_decided(
         return False
     normalize = str if extract.is_canonical else equivalence.key
     counts = Counter(key for answer in answers if answer is not None and (key := normalize(answer)) is not None)
-    if remaining and counts and section.counts_ineligible:
+    if remaining and counts:
         given = ineligible_of_finished(whole, ineligible).values()
         against = count_ineligible(answer and (normalize(answer) or None) for answer in given)
         # Giving all unfinished completions to a rival has the same effect as taking as many votes from the leader.

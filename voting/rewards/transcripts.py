@@ -41,16 +41,6 @@ def transcript_messages(completion: Completion) -> list[Message]:
     return [*messages, _assistant_message(completion.text)]
 
 
-def unparsed_messages(completion: Completion) -> list[Message]:
-    """Return the messages of a stored run up to version 6, in which every `content` is the unchanged text."""
-    messages: list[Message] = []
-    for observation in completion.observations:
-        calls = list(map(_tool_call, observation.results))
-        messages.append({"role": "assistant", "content": observation.turn_text, "tool_calls": calls})
-        messages += [{"role": "tool", "name": one.name, "content": one.output} for one in observation.results]
-    return [*messages, {"role": "assistant", "content": completion.text}]
-
-
 def _assistant_message(text: str) -> Message:
     parts = split_reasoning(text)
     message = {"role": "assistant", "content": (parts.preamble + parts.reply).strip()}

@@ -67,7 +67,7 @@ class Grader:
         # These equivalences cannot read all LaTeX. The workers of math-verify start only when they are first needed.
         self._latex: Voting | None = None
         is_short = answer_kind(section) is AnswerKind.SHORT
-        if equivalence in ("exact", "numeric", "value") and is_short and section.behavior.grades_other_spellings:
+        if equivalence in ("exact", "numeric", "value") and is_short:
             self._latex = Voting(section.for_comparing(Plugin(name="math_verify")), plugins=plugins)
         self._given_columns = columns
         self._cache: dict[_Comparison, bool] = {}

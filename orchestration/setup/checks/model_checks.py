@@ -146,8 +146,6 @@ def check_round_trip(prompts: PromptSet | None, model: ModelSection, tokenizer: 
         f"The tokenizer of {model.path} loses text in {len(damaged)} of {len(sample)} checked prompts. For example, "
         f"{text[start:][:80]!r} becomes {decoded[start:][:80]!r}."
     )
-    if not model.behavior.repairs_tokenizer:
-        return [f"{problem} This run keeps the tokenizer of its original release."]
     problem += " Restore the model's original tokenizer files, or remove the characters that its vocabulary lacks."
     if 2 * len(damaged) > len(sample):
         raise DataError(problem)

@@ -61,11 +61,6 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
             "samplers' probabilities differ from the learner's, so training is off-policy. Watch "
             "sync/logprob_gap_mean. learner.importance.mode=truncate corrects for the difference."
         )
-    if config.rollout.speculate is True:
-        notes.append(
-            "rollout.speculate no longer has an effect, because Quorum has no speculative decoding of its own. "
-            "You can remove the setting."
-        )
     if num_prompts < wanted:
         notes.append(
             f"Each step takes {wanted:,} prompts, but the data has only {num_prompts:,}. Some repeat within a step."

@@ -25,8 +25,8 @@ Headers = dict[str, tuple[str, list[int]]]
 
 
 def check_no_adapter(model: ModelSection, *, is_trained: bool) -> None:
-    """Raise `DataError` if a new run's model includes an adapter. Only warn if no learner loads the model."""
-    if not model.behavior.checks_weights or not find_model_file(model.path, model.revision, "adapter_config.json"):
+    """Raise `DataError` if a model includes an adapter. Only warn if no learner loads the model."""
+    if not find_model_file(model.path, model.revision, "adapter_config.json"):
         return
     problem = (
         f"{model.path} has an adapter (adapter_config.json) beside its full weights. transformers would apply the "
@@ -39,12 +39,10 @@ def check_no_adapter(model: ModelSection, *, is_trained: bool) -> None:
 
 
 def check_tensors(model: ModelSection, *, needs_head: bool = True) -> None:
-    """Raise `DataError` if weights are missing, renamed or quantized, unless the model belongs to an older stored run.
+    """Raise `DataError` if weights are missing, renamed or quantized.
 
     `needs_head` is False for a critic, which does not use the output layer.
     """
-    if not model.behavior.checks_weights:
-        return
     try:
         headers = _read_headers(model)
         quantization = _find_quantization(model, headers)

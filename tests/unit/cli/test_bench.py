@@ -51,11 +51,6 @@ def test_output_is_progress_then_a_table_then_the_result_line(tmp_path: Path) ->
     assert json.loads(lines[-1].removeprefix("RESULT "))["tokens_per_second"] == 100.0
 
 
-def test_speculate_is_accepted_and_says_once_that_it_has_no_effect() -> None:
-    code, output = bench("toy", "--speculate", "--repeats", "1")
-    assert code == 0 and output.count("--speculate no longer has an effect") == 1
-
-
 def test_comparison_with_a_stored_result_fails_beyond_the_tolerance(tmp_path: Path) -> None:
     base = str(tmp_path / "base.json")
     assert bench("toy", "--json", base)[0] == 0

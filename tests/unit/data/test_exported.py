@@ -82,10 +82,6 @@ def test_exported_template_reproduces_the_training_prompts(tmp_path, data, quest
     )
 
 
-def test_a_run_of_the_first_release_changes_nothing(tmp_path):
-    assert ends(tmp_path, "data.chat_template=auto_1", named=3)[0] == made_up_tokenizer().convert_ids_to_tokens(3)
-
-
 @pytest.mark.parametrize(("template", "setting"), [(None, "auto"), (CHATML, "never")])
 def test_plain_export_serves_chat_clients_but_stays_plain_for_quorum(tmp_path, template, setting):
     from transformers import AutoTokenizer

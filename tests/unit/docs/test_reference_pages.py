@@ -69,13 +69,11 @@ def test_api_page_gives_the_base_class_of_each_error() -> None:
     assert {name: pkgutil.resolve_name(name).__base__.__name__ for name in bases} == bases
 
 
-def test_upgrading_page_lists_every_alias_and_legacy_plugin() -> None:
+def test_upgrading_page_lists_every_alias() -> None:
     page = read_page("reference/upgrading.md")
     for name, alias in ALIASES.items():
         section, dot, _ = name.rpartition(".")
         assert f"| `{name}` | {section}{dot}{alias} |" in page
-    legacy = {name for name in (*quorum.voting.EXTRACTORS, *quorum.voting.EQUIVALENCES) if name.endswith("_1")}
-    assert set(re.findall(r"`(\w+_1)`", page)) == legacy
 
 
 @pytest.mark.all

@@ -106,20 +106,17 @@ def test_held_out_part_follows_a_moved_file(model):
     assert config_of_run(None, [*words, "evaluation.data.0.path=p.jsonl"], "a")[0].evaluation.data[0].path == "p.jsonl"
 
 
-def test_stored_run_keeps_its_prompts_split_and_labels_despite_the_cache(model, monkeypatch):
+def test_repeated_question_is_held_out_once_and_never_trained_on(model, monkeypatch):
     monkeypatch.setattr(table, "MIN_CACHED_BYTES", 0)
     rows = [{"question": f"{n}+0", "choices": [n + 50, n + 60], "answer": 0} for n in range(20)] * 3
     Path("p.jsonl").write_text("\n".join(map(json.dumps, rows)))
     start_run(model, "voting.labels=ground_truth", "data.chat_template=never")
-    for readers, num_lines, num_held_out, label in ((7, 3, 2, "A"), (6, 1, 6, "0")):
-        Path("a/run.json").write_text(json.dumps(json.loads(Path("a/run.json").read_text()) | {"readers": readers}))
-        config, _ = config_of_run(None, [], "a")
-        tokenizer, renamed = load_tokenizer(config.model), with_distinct_names(config.evaluation.data * 2)[:1]
-        train, held_out = (load_run_prompts(config, one, tokenizer).prompts for one in (config.data.train, renamed))
-        assert {len(one.text.splitlines()) for one in (*train, *held_out)} == {num_lines}
-        assert (len(train), len(held_out)) == (54, num_held_out)
-        assert make_label_provider(config, train).reveal(train[0].prompt_id).answer == label
-    assert len(list(Path(table.FOLDER).iterdir())) == 4
+    config, _ = config_of_run(None, [], "a")
+    tokenizer, renamed = load_tokenizer(config.model), with_distinct_names(config.evaluation.data * 2)[:1]
+    train, held_out = (load_run_prompts(config, one, tokenizer).prompts for one in (config.data.train, renamed))
+    assert {len(one.text.splitlines()) for one in (*train, *held_out)} == {3}
+    assert (len(train), len(held_out)) == (54, 2)
+    assert make_label_provider(config, train).reveal(train[0].prompt_id).answer == "A"
 
 
 def test_templates_request_for_json_calls_is_not_an_answer_format(model):

@@ -45,7 +45,7 @@ def test_old_configuration_keeps_its_original_settings(expected: dict[str, Any])
     config = stored_config(Path(RUN))
     assert (config.model.path, config.voting.extractor.name, config.learner.learning_rate) == (
         "base",
-        "last_number_1",
+        "last_number",
         1e-3,
     )
     assert read_info(Path(RUN)).quorum_version == "0.1.0"

@@ -7,8 +7,7 @@ import numpy as np
 import pytest
 from trl.chat_template_utils import add_response_schema, parse_response
 
-from quorum.configs.behavior import behavior_of
-from quorum.configs.schema import Plugin, VotingSection
+from quorum.configs.schema import Plugin
 from quorum.rollout.engines.vllm_completions import completion_text
 from quorum.rollout.tools.formats import make_format
 from quorum.utils.reasoning import ANALYSIS_CHANNEL, MARKERS, split_reasoning
@@ -48,7 +47,7 @@ def tokenizer():
     return made
 
 
-@pytest.mark.parametrize("name", [one for one in EXTRACTORS if one not in WHOLE_TEXT and not one.endswith("_1")])
+@pytest.mark.parametrize("name", [one for one in EXTRACTORS if one not in WHOLE_TEXT])
 def test_only_the_reply_votes(tokenizer, name):
     options, draft, reply = READINGS[name]
     turns = [("Q", GPT_OSS % draft + FINAL + reply)]
@@ -70,7 +69,6 @@ def test_answer_before_or_only_inside_a_reasoning_tag_is_read(name):
     texts = [f"{reply}\n{block}", f"<think>{draft}</think>{reply}\n{block}\n", f"{reply}\n<reasoning>Because"]
     texts += [f"<reasoning>{reply}</reasoning>", f"<reasoning>{reply}</reasoning> I hope that this helps."]
     assert list(map(extract, texts)) == [extract(reply)] * len(texts)
-    assert not any(map(extract.with_behavior(behavior_of(7)), texts[::2]))
     assert extract(f"<think>{reply}{block}</think>") is None
 
 
@@ -84,14 +82,6 @@ def test_draft_in_a_reasoning_tag_yields_to_any_other_answer():
 
 def test_special_token_is_kept_only_where_it_starts_a_marker(tokenizer):
     assert completion_text(tokenizer, [], tokenizer.encode("7<|im_start|>user")) == "7user"
-
-
-@pytest.mark.parametrize("name", ["boxed", "chain", "json_field"])
-def test_earlier_run_keeps_reading_the_draft(name):
-    group = ['[THINK]\\boxed{12} {"answer": 12}[/THINK]I give up.']
-    section = VotingSection(extractor=Plugin(name=name))
-    earlier = section.with_behavior(behavior_of(6))
-    assert [vote([group], one)[0].answers for one in (section, earlier)] == [(None,), ("12",)]
 
 
 @pytest.mark.timeout(60)

@@ -38,7 +38,7 @@ def read(written: str, stop: list[str], extractor: object) -> str | None:
 
 
 TAGGED = "1? <answer>7</answer>\nQ: 1 <answer>8</answer>"
-READERS_OF_TAGS = ["answer_tags", "reasoning_gym", "answer_tags_1", "auto", "last_number"]
+READERS_OF_TAGS = ["answer_tags", "reasoning_gym", "auto", "last_number"]
 READERS_OF_TAGS_BY_PATTERN = [
     regex("<answer>(.*?)</answer>"),
     regex(r"(?s)<answer>\s*(.+)\s*<\/answer>\s*$"),

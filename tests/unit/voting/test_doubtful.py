@@ -14,18 +14,15 @@ FENCES = [f"The answer is:\n```\n{number}\n```" for number in (24, 24, 24, 25, 2
 FRACTIONS = [rf"Therefore the probability is $\frac{{{above}}}{{5}}$." for above in (3, 3, 3, 2, 2, 4, 1, 1)]
 
 
-def alarms_of(group: list[str], extractor: str) -> list[str]:
-    votes = vote([group, group[::-1]], extractor=Plugin(name=extractor), tie="first")
+def alarms_of(group: list[str], extractor: str, **options: str) -> list[str]:
+    votes = vote([group, group[::-1]], extractor=Plugin(name=extractor, options=options), tie="first")
     values = vote_metrics([made.tally for made in votes], [made.resolution for made in votes], [])
     return Alarms(alarm_limits(default_section().alarms)).check({"vote/doubtful_share": values["vote/doubtful_share"]})
 
 
-@pytest.mark.parametrize(
-    ("group", "extractor"),
-    [(FENCES, "final_answer_1"), (FENCES, "chain_1"), (FRACTIONS, "last_number_1"), (FRACTIONS, "chain_1")],
-)
-def test_misextracted_winner_raises_an_alarm(group: list[str], extractor: str) -> None:
-    [said] = alarms_of(group, extractor)
+@pytest.mark.parametrize(("group", "pattern"), [(FENCES, r"is:\s*(\S+)"), (FRACTIONS, r"(\d+)\D*$")])
+def test_misextracted_winner_raises_an_alarm(group: list[str], pattern: str) -> None:
+    [said] = alarms_of(group, "regex", pattern=pattern)
     assert "vote/doubtful_share is 100.0%" in said
 
 

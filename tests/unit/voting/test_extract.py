@@ -12,7 +12,7 @@ from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError
 from quorum.registry import Entry, Options
 from quorum.voting import extractors
-from quorum.voting.extract import EXTRACTORS, ExtractorEntry, entry_of, extract_with, make_extractor
+from quorum.voting.extract import EXTRACTORS, ExtractorEntry, extract_with, make_extractor
 from tests.support.kinds import others
 from tests.support.scaling import takes_linear_time
 from tests.support.votes import default_extractor
@@ -43,7 +43,6 @@ def test_these_extractors_are_linear_by_default() -> None:
             "label",
             "sql",
             "chain",
-            *(f"{name}_1" for name in (*_LINEAR, "chain") if name != "auto" and not entry_of(name).is_verbatim),
         ]
     )
 

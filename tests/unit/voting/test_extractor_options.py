@@ -7,8 +7,6 @@ import pickle
 
 import pytest
 
-from quorum.configs.behavior import behavior_of
-from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
 from quorum.registry import Entry
@@ -40,15 +38,6 @@ def test_auto_reads_solution_tags_like_answer_tags(frame: str, content: str) -> 
 )
 def test_worked_solution_in_the_tags_is_not_the_answer(text: str) -> None:
     assert extractor("auto")(text) == "7"
-
-
-@pytest.mark.parametrize(
-    ("setting", "own"), [("auto", None), ("boxed", "auto"), ("{name: chain, options: {of: [auto]}}", None)]
-)
-def test_run_of_an_earlier_release_ignores_solution_tags(setting: str, own: str | None) -> None:
-    config, text = load_config("demo", [f"voting.extractor={setting}"]), r"\boxed{3} <solution>7</solution>"
-    sections = [with_legacy_names(config, behavior_of(version)).voting for version in (4, 5, 6)]
-    assert [extractor_of(section, own)(text) for section in sections] == ["3", "3", "7"]
 
 
 @pytest.mark.parametrize(
@@ -116,5 +105,4 @@ def test_stop_string_is_hidden_in_workers_unless_the_run_keeps_it(tmp_path, monk
     config, keeping = load_config("demo", words), load_config("demo", [*words, "voting.keep_stop_string=true"])
     [made] = api.vote([["<a>7</a>"]], pickle.loads(pickle.dumps(config.voting)), plugins=["rest_plugin"])
     assert made.answers == ("7",)
-    runs = (keeping, with_legacy_names(config, behavior_of(5)), with_legacy_names(config, behavior_of(4)))
-    assert [extractor_of(one.voting)("<a>7</a>") for one in runs] == ["7</a>", "7</a>", "7"]
+    assert [extractor_of(one.voting)("<a>7</a>") for one in (keeping, config)] == ["7</a>", "7"]

@@ -7,7 +7,6 @@ from contextlib import closing
 
 import pytest
 
-from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.types import RevealedLabel
@@ -80,9 +79,7 @@ def combinations():
     """Pair every extractor with every equivalence that suits it. Most pairs that start workers are extra cases."""
     for extractor in EXTRACTORS:
         for equivalence in EQUIVALENCES:
-            if (equivalence == "sql") == (extractor == "sql") and extractor.endswith("_1") == equivalence.endswith(
-                "_1"
-            ):
+            if (equivalence == "sql") == (extractor == "sql"):
                 is_main = equivalence in ("exact", "sql")
                 yield pytest.param(extractor, equivalence, marks=() if is_main else pytest.mark.all)
 
@@ -92,10 +89,10 @@ def test_only_the_completion_that_states_the_ground_truth_is_correct(extractor, 
     with closing(sqlite3.connect(tmp_path / "a.db")) as database:
         database.executescript("CREATE TABLE t (a); INSERT INTO t VALUES (3);")
     settings = {"sql": {"databases": str(tmp_path / "a.db")}, "reasoning_gym": {"task": "family_relationships"}}
-    generate, styles, options = STYLES[extractor.removesuffix("_1")]
+    generate, styles, options = STYLES[extractor]
     section = VotingSection(
         extractor=Plugin(name=extractor, options=options),
-        equivalence=Plugin(name=equivalence, options=settings.get(equivalence.removesuffix("_1"), {})),
+        equivalence=Plugin(name=equivalence, options=settings.get(equivalence, {})),
     )
     pairs = generate(random.Random(f"{extractor} {equivalence}"))
     extract = make_extractor(section.extractor)
@@ -118,21 +115,17 @@ SAME = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("section", "reward"), [(VotingSection(), 1), (VotingSection().with_behavior(behavior_of(6)), 0)]
-)
-def test_given_label_rewards_its_statement_only_in_new_runs(section, reward):
+def test_given_label_rewards_its_statement():
     labels = [RevealedLabel(prompt_id="0", answer=truth, provenance="ground_truth") for truth, _ in SAME]
     juries = [Jury("ground_truth", revealed=(label,)) for label in labels]
-    voted = api.vote([[text, "\\boxed{8}"] for _, text in SAME], section, labels="ground_truth", juries=juries)
-    assert [group.rewards.tolist() for group in voted] == [[reward, 0]] * len(SAME)
+    voted = api.vote([[text, "\\boxed{8}"] for _, text in SAME], labels="ground_truth", juries=juries)
+    assert [group.rewards.tolist() for group in voted] == [[1, 0]] * len(SAME)
 
 
 def test_latex_is_graded_by_value_but_votes_as_text():
     answers = ["2 \\frac{1}{3}", "\\dfrac73", "\\frac{2}{3}"]
-    with Grader(VotingSection()) as grader, Grader(VotingSection().with_behavior(behavior_of(6))) as earlier:
+    with Grader(VotingSection()) as grader:
         assert grader.grade("2\\frac{1}{3}", answers) == [True, True, False]
-        assert earlier.grade("2\\frac{1}{3}", answers) == [False] * 3
     assert api.vote([[BOX % one for one in (*answers, "025", "25")]])[0].clusters == (0, 1, 2, 3, 4)
 
 

@@ -200,10 +200,3 @@ def test_early_stopping_waits_for_a_possible_block_except_in_older_runs() -> Non
     for section, expected in ((VotingSection(), False), (VotingSection().ignoring_ineligible(), True)):
         extract, same = make_extractor(section.extractor), make_equivalence(section.equivalence)
         assert finish(is_decided(finished, 8, section, extract, same)) is expected
-
-
-def test_a_setting_turns_off_blocking_but_not_solution_tags() -> None:
-    texts = [EMPTY, LOOP, TOTAL, "<solution>Paris</solution>"]
-    [blocked], [free] = vote([texts]), vote([texts], ineligible="abstain")
-    assert blocked.rewards.tolist() == [0, 0, 0, 0] and free.rewards.tolist() == [0, 0, 0, 1]
-    assert set(free.outcomes[:3]) == {Outcome.UNPARSED} and free.tally.answers[3] == "Paris"

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from quorum.configs.behavior import behavior_of, following
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.data.ground_truth.answer_forms import accepted_answers
 from quorum.data.ground_truth.references import load_label_table, load_references
@@ -140,10 +139,8 @@ def test_real_line_breaks_and_tabs_stay(text):
     assert parse(json.dumps({"prompt": text})) == [{"prompt": text}]
 
 
-def test_older_run_keeps_its_unrepaired_prompts():
+def test_latex_command_is_not_read_as_a_line_break():
     line = r'{"prompt": "x \neq 0"}'
-    with following(behavior_of(4)):
-        assert parse(line) == [{"prompt": "x \neq 0"}]
     assert parse(line) == [{"prompt": r"x \neq 0"}]
 
 

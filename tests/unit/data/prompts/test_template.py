@@ -88,14 +88,6 @@ def test_equivalent_prompt_formats_render_as_intended(tmp_path, chatml, name):
     assert text_of(tmp_path, chatml, given) == expected
 
 
-@pytest.mark.parametrize("name", list(WRONG_BEFORE)[:6])
-def test_a_run_of_the_first_release_keeps_its_rendering(tmp_path, chatml, name):
-    given = WRONG_BEFORE[name][0]
-    content = given if isinstance(given, str) else given[0]["content"]
-    [prompt] = load(tmp_path, chatml, given, chat_template="auto_1").prompts
-    assert prompt.text == ASKED.replace("1 + 1?", content) and prompt.end_token_ids == ()
-
-
 def test_json_that_is_the_question_stays_text(tmp_path, chatml):
     for text in ('{"role": "admin"} is how many keys?', '[{"role": "admin", "name": "x"}]', "[1, 2] sorted?"):
         assert text_of(tmp_path, chatml, text) == ASKED.replace("1 + 1?", text)

@@ -6,9 +6,7 @@ import json
 
 import pytest
 
-from quorum.configs.behavior import behavior_of
 from quorum.configs.identity import result_fields
-from quorum.configs.legacy import with_legacy_names
 from quorum.configs.schema import DataSource
 from quorum.data.ground_truth.choice_answers import read_choices
 from quorum.data.prepare.build import prepare
@@ -95,18 +93,17 @@ def prompts_of(sources):
         ({"question": "Why?", "A": "secret", "B": "x", "C": "y"}, "A"),
     ],
 )
-def test_column_enters_the_prompt_only_through_the_printed_template_or_in_a_stored_run(tmp_path, row, name):
+def test_column_enters_the_prompt_only_through_the_printed_template(tmp_path, row, name):
     def config(**source):
         sources = [{"path": str(write_jsonl(tmp_path / "a.jsonl", [row])), **source}]
         return run_config(data={"train": sources}, evaluation={"data": sources}, voting={"columns": [name]})
 
-    for sources in (config().data.train, with_legacy_names(config(), behavior_of(8)).evaluation.data):
+    for sources in (config().data.train, config().evaluation.data):
         loaded = prompts_of(sources)
         assert "secret" not in loaded.prompts[0].text
     [template] = [json.loads(note.partition("template: ")[2]) for note in loaded.facts.notes if "voting.col" in note]
     asked = prompts_of(config(prompt_template=template).data.train).prompts[0].text
-    earlier = with_legacy_names(config(), behavior_of(7))
-    assert "secret" in asked and asked == prompts_of(earlier.data.train).prompts[0].text
+    assert "secret" in asked
 
 
 def test_only_the_named_field_of_a_record_is_hidden(tmp_path):

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import DataSource
 from quorum.data.prepare.build import prepare
 from quorum.data.prepare.catalog import CATALOG
-from quorum.data.sources.reasoning_gym_source import FAMILY_TASK, NUM_WRONG, has_wrong_answer, wrong_answer_notes
+from quorum.data.sources.reasoning_gym_source import (
+    FAMILY_TASK,
+    NUM_WRONG,
+    generate_rows,
+    has_wrong_answer,
+    wrong_answer_notes,
+)
 from quorum.data.sources.rows import columns_of, read_rows
 
 pytest.importorskip("cellpylib", reason="reasoning-gym is part of the full stack")
@@ -25,12 +30,13 @@ def test_answer_is_checked_against_the_story():
     assert is_wrong("Emma", "nephew", "Paul") and not is_wrong("Emma", "niece", "Paul")
 
 
-def test_only_a_stored_run_keeps_the_wrong_problems():
+def test_wrong_problems_are_left_out():
     source = DataSource(path=f"reasoning_gym:{FAMILY_TASK}", size=50)
-    old, new = (list(read_rows(one, None)) for one in (source.with_behavior(behavior_of(7)), source))
-    assert len(old) == 50 and new == [row for row in old if "in-law" not in row.values["answer"]]
-    assert f"{50 - len(new)} problems are left out" in wrong_answer_notes(source)[0]
-    seed = next(index for index, row in enumerate(old) if row not in new)
+    answers = [entry["answer"] for entry in generate_rows(source)]
+    kept = [row.values["answer"] for row in read_rows(source, None)]
+    assert len(answers) == 50 and kept == [answer for answer in answers if "in-law" not in answer]
+    assert f"{50 - len(kept)} problems are left out" in wrong_answer_notes(source)[0]
+    seed = next(index for index, answer in enumerate(answers) if "in-law" in answer)
     assert columns_of(source.model_copy(update={"seed": seed})) == ("prompt", "answer")
 
 

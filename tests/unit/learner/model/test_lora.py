@@ -161,14 +161,11 @@ def test_models_with_experts_get_the_adapters_that_stored_checkpoints_hold(tmp_p
     assert torch.allclose(loaded(TOKENS).logits, made(TOKENS).logits, atol=1e-4)
 
 
-def test_adapter_on_a_tied_output_layer_is_refused_for_samplers_unless_an_older_run_continues():
+def test_adapter_on_a_tied_output_layer_is_refused_for_samplers():
     model = qwen2()
     made = adapted(model, target_modules=("q_proj", "lm_head"))
     with pytest.raises(DataError, match="cannot receive the LoRA adapter of lm_head.weight"):
         PolicyWeights(made, UNSHARDED, "float32", 1 << 20)
-    sent = dict(PolicyWeights(made, UNSHARDED, "float32", 1 << 20, skips_untied=True))
-    assert list(sent) == [name for name, _ in model.named_parameters()]
-    assert torch.equal(sent["model.embed_tokens.weight"], model.model.embed_tokens.weight)
 
 
 @pytest.mark.parametrize(

@@ -344,11 +344,9 @@ def test_splits_of_one_data_set_get_different_names() -> None:
     assert names_of(with_distinct_names(given)) == ["gsm8k#validation", "gsm8k#test"]
 
 
-def test_run_from_an_earlier_release_keeps_its_source_names(tmp_path: Path) -> None:
+def test_sources_with_the_same_file_name_get_distinct_names(tmp_path: Path) -> None:
     config = configured(tmp_path, "evaluation.data=[{path: short/test.jsonl}, {path: long/test.jsonl}]")
     assert names_of(evaluation_sources(config)) == ["short/test", "long/test"]
-    (tmp_path / "run.json").write_text(json.dumps({"readers": 4}))
-    assert names_of(evaluation_sources(config)) == ["test", "test"]
 
 
 def test_each_source_gets_metrics_that_trackers_accept_and_the_guard_cannot_see(tmp_path: Path) -> None:

@@ -62,14 +62,6 @@ def test_settings_that_vllm_would_reject_are_refused_before_the_run(words: list[
     check_sampling(load_config("demo", words[:-1]), syncs_weights=True)
 
 
-def test_speculate_is_accepted_with_a_note_that_it_has_no_effect() -> None:
-    plain, given = (load_config("demo", ["rollout.min_p=0.1", f"rollout.speculate={on}"]) for on in ("auto", "true"))
-    check_sampling(given, syncs_weights=True)
-    [note] = set(setting_notes(given, 1000)) - set(setting_notes(plain, 1000))
-    assert note.startswith("rollout.speculate no longer has an effect")
-    assert not result_differences(plain, given)
-
-
 @pytest.mark.stack
 def test_fake_engine_is_refused_only_with_a_real_learner() -> None:
     fake = ["rollout.engine=fake", "learner.num_ranks=1", "rollout.num_samplers=1"]

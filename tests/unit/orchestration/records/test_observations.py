@@ -12,8 +12,6 @@ import pytest
 
 from quorum.analysis.inspect.group_view import group_json, group_part
 from quorum.analysis.inspect.index import RoleIndex
-from quorum.configs.behavior import behavior_of
-from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import load_config
 from quorum.configs.schema import VotingSection
 from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS, describe_tool_use, failure_examples, tool_metrics
@@ -137,7 +135,7 @@ def look_up(key: str):
     return {"rows": [(1, date(2020, 1, 2))], "text": "[1]", "record": {"a": True}, "many": [7] * 50}[key]
 
 
-def messages_of(completion, readers=7):
+def messages_of(completion):
     """Store a completion of a run with tools, and return the messages that a reward function then receives."""
     received = []
 
@@ -146,9 +144,7 @@ def messages_of(completion, readers=7):
         return [0]
 
     settings = ["rollout.tools=[quorum.tools:calc]", "voting.rewards=[{function: 'my:f', format: chat}]"]
-    functions = RewardFunctions(
-        with_legacy_names(load_config("demo", settings), behavior_of(readers)).voting, {"my:f": reward}
-    )
+    functions = RewardFunctions(load_config("demo", settings).voting, {"my:f": reward})
     [group] = groups_of(to_batch(0, 0, [make_group([completion])]))
     asyncio.run(functions.call(functions.loaded[0], group, {0: None}))
     return received[0]
@@ -170,10 +166,8 @@ def test_result_has_the_type_that_trl_gives(key, content):
     episode = make_episode(0, done.output)
     episode = replace(episode, observations=(replace(episode.observations[0], results=(result,)),))
     assert messages_of(episode)[1]["content"] == content
-    assert messages_of(episode, readers=6)[1]["content"] == done.output
 
 
 def test_reasoning_has_its_own_field_even_if_no_tool_was_called():
     completion = replace(make_episode(0), text="<think>\nNo?\n</think>\n\nYes")
     assert messages_of(completion) == [{"role": "assistant", "content": "Yes", "reasoning_content": "No?"}]
-    assert messages_of(completion, readers=6) == [{"role": "assistant", "content": completion.text}]

@@ -9,8 +9,6 @@ import torch
 from safetensors.torch import load_file, save_file
 from tokenizers import normalizers, pre_tokenizers
 
-from quorum.configs.behavior import behavior_of
-from quorum.configs.legacy import with_legacy_names
 from quorum.configs.load import load_config
 from quorum.data.exported_format import write_prompt_format
 from quorum.data.model_files import load_tokenizer
@@ -28,17 +26,13 @@ from tests.support.layouts import LAYOUTS, QUESTION, edit_json, save_layout
 UP = "model.layers.0.mlp.up_proj.weight"
 
 
-def config_for(model, *overrides, readers=8):
-    return with_legacy_names(
-        load_config("demo", [f"model.path={model}", "data.chat_template=auto", *overrides]), behavior_of(readers)
-    )
+def config_for(model, *overrides):
+    return load_config("demo", [f"model.path={model}", "data.chat_template=auto", *overrides])
 
 
-def load_questions(model, folder, questions, readers=8):
+def load_questions(model, folder, questions):
     (folder / "prompts.jsonl").write_text("\n".join(json.dumps({"prompt": one}) for one in questions))
-    config = config_for(
-        model, f"data.train=[{{path: {folder}/prompts.jsonl}}]", "data.max_prompt_tokens=64", readers=readers
-    )
+    config = config_for(model, f"data.train=[{{path: {folder}/prompts.jsonl}}]", "data.max_prompt_tokens=64")
     tokenizer = load_tokenizer(config.model)
     return load_run_prompts(config, config.data.train, tokenizer), config.model, tokenizer
 
@@ -52,25 +46,17 @@ def without(part):
     return lambda weights: {name: one for name, one in weights.items() if part not in name}
 
 
-@pytest.mark.parametrize(
-    ("layout", "earlier"),
-    [
-        ("distill", "<s>[INST]Whatis[/INST]"),
-        ("misnamed", "<s>[INST]What<unk>is[/INST]"),
-        *others(("tekken", "<s>What is")),
-    ],
-)
-def test_new_run_gets_the_whole_prompt_and_stored_run_keeps_and_exports_its_tokens(tmp_path, layout, earlier):
+@pytest.mark.parametrize("layout", ["distill", "misnamed", pytest.param("tekken", marks=pytest.mark.all)])
+def test_run_gets_the_whole_prompt_and_exports_its_tokens(tmp_path, layout):
     base, out = tmp_path / "base", tmp_path / "out"
     LAYOUTS[layout](base)
-    for readers, expected in ((8, "<s>[INST]What is[/INST]"), (7, earlier)):
-        prompts, model, tokenizer = load_questions(base, tmp_path, ["What is"], readers)
-        tokens = prompts.prompts[0].token_ids.tolist()
-        assert tokenizer.decode(tokens) == expected
-        assert bool(check_round_trip(prompts, model, tokenizer)) == ("What is" not in expected)
-        write_model(load_policy_model(model, torch.float32), None, model, "float32", out)
-        write_prompt_format(out, config_for(base, readers=readers))
-        assert load_questions(out, tmp_path, ["What is"])[0].prompts[0].token_ids.tolist() == tokens
+    prompts, model, tokenizer = load_questions(base, tmp_path, ["What is"])
+    tokens = prompts.prompts[0].token_ids.tolist()
+    assert tokenizer.decode(tokens) == "<s>[INST]What is[/INST]"
+    assert check_round_trip(prompts, model, tokenizer) == []
+    write_model(load_policy_model(model, torch.float32), None, model, "float32", out)
+    write_prompt_format(out, config_for(base))
+    assert load_questions(out, tmp_path, ["What is"])[0].prompts[0].token_ids.tolist() == tokens
 
 
 def test_lone_tekken_file_is_refused(tmp_path):
@@ -107,12 +93,11 @@ def test_normalizing_loses_no_text_but_dropping_spaces_does(tmp_path):
         *others(("mixtral", without("experts.2."), "shape"), ("mixtral", without("experts.2.w1"), "fused")),
     ],
 )
-def test_damaged_checkpoint_is_refused_except_in_a_stored_run(tmp_path, family, change, message):
+def test_damaged_checkpoint_is_refused(tmp_path, family, change, message):
     save_family(family, tmp_path)
     edit_weights(tmp_path, change)
     with pytest.raises(DataError, match=message):
         check_weights(config_for(tmp_path), "train")
-    check_weights(config_for(tmp_path, readers=7), "train")
 
 
 @pytest.mark.parametrize("file", ["adapter_config.json", "hf_quant_config.json"])
@@ -121,7 +106,6 @@ def test_file_that_only_one_library_reads_is_refused(tmp_path, file, caplog):
     edit_json(tmp_path / file, quantization={"quant_algo": "FP8"})
     with pytest.raises(DataError, match=file):
         check_weights(config_for(tmp_path), "train")
-    check_weights(config_for(tmp_path, readers=7), "train")
     check_weights(config_for(tmp_path), "rollout_only")
     assert ("has an adapter" in caplog.text) == (file == "adapter_config.json")
 

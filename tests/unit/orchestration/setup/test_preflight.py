@@ -117,14 +117,6 @@ def test_each_source_is_checked_with_its_own_extractor(tmp_path: Path) -> None:
     assert "Set data.train.1.extractor=auto" in notes
 
 
-def test_legacy_runs_append_the_whole_suffix(tmp_path: Path) -> None:
-    overrides = ("voting.extractor=auto", f"data.prompt_suffix={BOX}")
-    assert "answer format    ####, and" in plan_and_notes(tmp_path, ASKED, overrides=overrides)[0]
-    (tmp_path / "run").mkdir()
-    (tmp_path / "run/run.json").write_text('{"readers": 3}')
-    assert "answer format    \\boxed{} and ####, and" in plan_and_notes(tmp_path, ASKED, overrides=overrides)[0]
-
-
 PARAMETERS = 7_615_616_512
 """The number of parameters of Qwen2.5-7B."""
 SIZES = {

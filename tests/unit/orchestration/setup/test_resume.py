@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pickle
 from pathlib import Path
 
 import pytest
@@ -12,15 +11,11 @@ import yaml
 from quorum.configs import trust
 from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError
-from quorum.offline.replay import read_step, replay_config, vote_on
-from quorum.offline.revote import Votes, find_rollouts, make_step_record, parse_rules
-from quorum.orchestration.records.group_log import GroupLogWriter
+from quorum.offline.revote import parse_rules
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.preflight import Preflight
 from quorum.orchestration.setup.resume import resume_notes
-from quorum.types import Outcome, Role
-from quorum.voting import Voting, as_groups, vote
 from tests.support.resolving import config_of_run
 
 CHECKED = Preflight(plan=None, model=None, train=PromptSet(()), evaluation=None)  # type: ignore[arg-type]
@@ -67,53 +62,11 @@ def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, re
     assert changes(run, file, "checkpoint.keep_best=1") == ["checkpoint.keep_best from 2 to 1."]
 
 
-@pytest.mark.parametrize("readers", [5, 6])
-def test_only_runs_of_earlier_releases_keep_rewarding_an_outnumbered_answer(tmp_path: Path, readers: int) -> None:
-    file, run = start(tmp_path, readers)
-    groups = as_groups([[r"\boxed{12}" * 17, '{"total": 12}', r"\boxed{7}"]])
-    expected = ([0, 0, 1], Outcome.UNPARSED) if readers == 5 else ([0, 0, 0], Outcome.INELIGIBLE)
-    for _ in range(2):  # The first resume rewrites config.yaml.
-        for config in (config_of_run(None, [], run)[0], config_of_run(file, [], run)[0]):
-            [made] = vote(groups, pickle.loads(pickle.dumps(config.voting)))  # Ray pickles it for the voting workers.
-            assert (made.rewards.tolist(), made.outcomes[0]) == expected
-        RunDir.resume(run, config).close()
-    GroupLogWriter(str(run), 0).close_step(0, 0, Role.TRAIN, [make_step_record(groups[0], made)], *groups)
-    stored = read_step(run, 0)
-    with Voting(replay_config(run, [])[0].voting) as voting:
-        [again] = vote_on(stored, voting, {})
-    assert (again.rewards.tolist(), again.outcomes[0]) == expected and stored.tallies == (made.tally,) == (again.tally,)
-    rewards = {
-        "majority": expected[0],
-        f"majority,preset={run}/config.yaml": expected[0],
-        f"majority,preset={file}": [0, 0, 0],
-        "majority,extractor=auto": [0, 0, 0],
-        "majority,ineligible=block": [0, 0, 0],
-        "majority,ineligible=abstain": [0, 0, 1],
-    }
-    choices = parse_rules(list(rewards), find_rollouts([run]).section)
-    with Votes(choices) as votes:  # Rules with the same settings may still read answers differently.
-        votes.add(next(find_rollouts([run]).parts(with_tokens=False)))
-        assert {rule: next(votes.rows(rule))["rewards"][0].as_py() or [0, 0, 0] for rule in rewards} == rewards
-
-
 @pytest.mark.parametrize("readers", [1, 6])
 def test_a_runs_own_file_as_preset_keeps_its_extractors(tmp_path: Path, readers: int) -> None:
     _, run = start(tmp_path, readers, "voting.extractor=boxed", "data.train.0.extractor=choice")
     own, named = parse_rules(["majority", f"majority,preset={run}/config.yaml"], stored_config(run).voting)
     assert named.section == own.section and not named.has_extractor
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("readers", [1, 4, 5])
-def test_only_runs_of_earlier_releases_replay_and_resume_without_skipping(tmp_path: Path, readers: int) -> None:
-    file, run = start(tmp_path, readers)
-    for _ in range(2):  # The first resume rewrites config.yaml.
-        configs = [replay_config(run, [])[0], config_of_run(None, [], run)[0], config_of_run(file, [], run)[0]]
-        assert [config.learner.skip.enabled for config in configs] == [readers == 5] * 3
-        assert config_of_run(None, ["learner.skip.enabled=true"], run)[0].learner.skip.enabled
-        RunDir.resume(run, configs[1]).close()
-    with pytest.raises(ConfigError, match=r"different values for learner\.skip\.waive_regularizers"):
-        config_of_run(None, ["learner.skip.enabled=true", "learner.skip.waive_regularizers=true"], run)
 
 
 def test_file_that_contradicts_the_saved_settings_is_reported_or_refused(tmp_path: Path) -> None:

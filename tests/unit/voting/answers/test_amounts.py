@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.configs.behavior import behavior_of, following
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.types import RevealedLabel
@@ -52,16 +51,16 @@ READINGS = {
 }
 # Each text has its reading, and the one that a stored run of 0.7 keeps.
 CORRECTED = {
-    **dict.fromkeys(("La réponse est 45 mn.", "Réponse : 45 mn", "Elle met **45** mn."), ("45", "45000000")),
-    **dict.fromkeys(("He needs 5 bin bags.", "Answer: 5 bin liners", "Tom has **5** bin bags."), ("5", "5000")),
-    **dict.fromkeys(("The answer is 2mn.", "So the product is $2mn$."), ("2mn", "2000000")),
+    **dict.fromkeys(("La réponse est 45 mn.", "Réponse : 45 mn", "Elle met **45** mn."), "45"),
+    **dict.fromkeys(("He needs 5 bin bags.", "Answer: 5 bin liners", "Tom has **5** bin bags."), "5"),
+    **dict.fromkeys(("The answer is 2mn.", "So the product is $2mn$."), "2mn"),
     **dict.fromkeys(
         ("As of 5 pm IST, total revenue is 2 billion.", "Total (IST): 2 billion", "Mr. Das earns 2 billion."),
-        ("2000000000", "2000000000000"),
+        "2000000000",
     ),
-    **dict.fromkeys(("The answer is 5 below zero.", "It is 5 degrees below zero."), ("5 below zero", "5")),
-    "He has 3 Ming vases.": ("3", "3000"),
-    "The force is 5 mN.": ("5", "5000000"),
+    **dict.fromkeys(("The answer is 5 below zero.", "It is 5 degrees below zero."), "5 below zero"),
+    "He has 3 Ming vases.": "3",
+    "The force is 5 mN.": "5",
 }
 EQUAL = [
     *(("18", one) for one in (r"18\text{ apples}", r"18\text{元}", "18 Äpfel", "18 m", "18 km/h", "₹18", "18°")),
@@ -94,12 +93,11 @@ def test_whole_amount_is_extracted():
     assert {text: extract_auto(text) for text in READINGS} == READINGS
 
 
-def test_only_new_runs_tell_scale_words_from_their_other_meanings():
-    earlier = following(behavior_of(8))(extract_auto)
-    assert {text: (extract_auto(text), earlier(text)) for text in CORRECTED} == CORRECTED
+def test_scale_words_are_told_from_their_other_meanings():
+    assert {text: extract_auto(text) for text in CORRECTED} == CORRECTED
 
 
-def test_only_new_runs_keep_lookalike_amounts_apart():
+def test_lookalike_amounts_stay_apart():
     different = [("£1", "16 oz"), ("£1", "1 lb"), ("2mn", "2000000"), ("5 bin bags", "5000"), ("5 mN", "5000000")]
     different += [("5", "5 below zero"), ("5", "5 Grad unter Null"), ("5", "5 over six")]
     equal = [("£1", "1 pound"), ("1 pound", "16 oz"), ("5", "5 above zero"), ("3bn", "3000000000")]
@@ -108,10 +106,9 @@ def test_only_new_runs_keep_lookalike_amounts_apart():
     symbolic = VotingSection(equivalence=Plugin(name="math_verify"))
     assert agreeing(different + equal + products, symbolic) == equal + products
     assert agreeing(different + equal, VALUE) == equal
-    for version, expected in ((8, True), (9, False)):
-        extract = make_extractor(Plugin(name="auto")).with_behavior(behavior_of(version))
-        pairs = [*different[1:2], *different[5:], ("2000000", "2mn"), ("5 below zero", "5")]
-        assert {GroundTruth(truth, extract).matches(answer) for truth, answer in pairs} == {expected}
+    extract = make_extractor(Plugin(name="auto"))
+    pairs = [*different[1:2], *different[5:], ("2000000", "2mn"), ("5 below zero", "5")]
+    assert not any(GroundTruth(truth, extract).matches(answer) for truth, answer in pairs)
 
 
 @pytest.mark.all
@@ -136,11 +133,3 @@ def test_label_rewards_a_local_notation_but_not_its_other_reading():
     jury = Jury("ground_truth", revealed=(RevealedLabel(prompt_id="0", answer="2500", provenance="ground_truth"),))
     [group] = vote([["2.500", "2.5", "2500"]], VALUE, labels="ground_truth", juries=[jury])
     assert group.rewards.tolist() == [1, 0, 1]
-
-
-def test_stored_run_keeps_its_votes_and_grades():
-    earlier = VALUE.with_behavior(behavior_of(7))
-    assert agreeing([("18", "18 apples"), ("2.5", "2,5"), ("70000", "7万")], earlier) == []
-    assert vote([["Es sind 2 Millionen."]], earlier)[0].answers == ("2",)
-    with Grader(earlier) as grader:
-        assert grader.grade("70000", ["7万", "70 mil"]) == [False, False]

@@ -39,7 +39,7 @@ TYPED = {
     "\\frac{1}{2}": ("1/2", "½"),
 }
 PAIRS = [(typed, answer) for answer in TYPED for typed in TYPED[answer]]
-EQUIVALENCES = ("exact", "numeric", "raw", "exact_1", "math_verify")
+EQUIVALENCES = ("exact", "numeric", "raw", "math_verify")
 
 
 @pytest.mark.parametrize("equivalence", EQUIVALENCES)

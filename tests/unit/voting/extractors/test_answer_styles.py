@@ -44,7 +44,7 @@ READERS = sorted(
     name
     for name in EXTRACTORS
     if not (entry_of(name).is_verbatim or entry_of(name).is_canonical)
-    if name not in {"choice", "json_field"} and not name.endswith("_1")
+    if name not in {"choice", "json_field"}
 )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import Plugin
 from quorum.voting.extract import make_extractor, strict_options
 
@@ -56,7 +55,6 @@ OPPOSITES = [
 @pytest.mark.parametrize("pair", VERDICTS)
 def test_verdict_is_the_answer_to_a_claim(pair):
     assert [AUTO(text) for text in pair] == [text.partition(",")[0] for text in pair]
-    assert [AUTO.with_behavior(behavior_of(7))(text) for text in pair] == ["91", "91"]
 
 
 @pytest.mark.parametrize("claim", CLAIMS)
@@ -97,9 +95,9 @@ def test_only_the_strict_option_doubts_a_number_that_may_be_the_result(text):
 
 
 @pytest.mark.parametrize("predicate", ["equal to x", "x", "missing", "still owed to Tom", "spent", "also the sum"])
-def test_subject_that_describes_a_result_is_read_since_version_9(predicate):
+def test_subject_that_describes_a_result_is_read(predicate):
     text = f"Therefore, 45 is {predicate}."
-    assert (AUTO(text), STRICT(text), AUTO.with_behavior(behavior_of(8))(text)) == ("45", None, None)
+    assert (AUTO(text), STRICT(text)) == ("45", None)
     assert AUTO(f"Therefore, 45 is not {predicate}.") is None
 
 

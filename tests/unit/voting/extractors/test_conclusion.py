@@ -2,7 +2,6 @@
 
 import pytest
 
-from quorum.configs.behavior import behavior_of
 from quorum.configs.schema import Plugin
 from quorum.voting.extract import make_extractor
 
@@ -32,7 +31,6 @@ AUTO = make_extractor(Plugin(name="auto"))
 def test_phrase_inside_a_solution_does_not_end_it(step, ending):
     text = f"A box costs 6 dollars. {step}\n{ending}"
     assert AUTO(text) == "24"
-    assert AUTO.with_behavior(behavior_of(6))(text) != "24"
 
 
 @pytest.mark.parametrize(
