@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
 
 from pydantic import (
@@ -46,6 +47,18 @@ class ColumnNames(Section):
     """Column that holds the tools that the model may call, as a list of JSON Schema definitions or as JSON text. The
     chat template inserts them into the prompt. None passes no tools, even if the data has a column named `tools`.
     """
+
+
+@dataclass(frozen=True, slots=True)
+class HeldOutPrompts:
+    """The prompts that a run holds out of one data set. They are no setting, so they never make two sources differ."""
+
+    name: str = field(default="", compare=False)
+    """The data set's name in `prompt_ids`."""
+    id_column: str | None = field(default=None, compare=False)
+    """The column from which `prompt_ids` are built, or None for the row's position."""
+    prompt_ids: tuple[str, ...] = field(default=(), compare=False)
+    """Without any, the source's seed chooses the held-out prompts."""
 
 
 class DataSource(Section):
@@ -95,6 +108,18 @@ class DataSource(Section):
     """
     _hidden_columns: tuple[str, ...] = PrivateAttr(default=())
     _id_path: str | None = PrivateAttr(default=None)
+    _held_out: HeldOutPrompts = PrivateAttr(default=HeldOutPrompts())
+
+    @property
+    def held_out(self) -> HeldOutPrompts:
+        """The prompts by which a run has fixed the parts `train` and `held_out`."""
+        return self._held_out
+
+    def with_held_out(self, prompts: HeldOutPrompts) -> DataSource:
+        """Return a copy of this source with the given value of `held_out`."""
+        copy = self.model_copy()
+        copy._held_out = prompts
+        return copy
 
     @property
     def id_path(self) -> str:

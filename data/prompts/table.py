@@ -26,7 +26,7 @@ from quorum.migration import RULES
 from quorum.types import Message, Prompt
 from quorum.utils.storage import replacing
 
-from ..sources.rows import content_fingerprint
+from ..sources.rows import content_fingerprint, split_of
 from .order import Part
 from .render import custom_template
 
@@ -157,6 +157,9 @@ def write_cache(path: Path, batches: Iterable[pa.RecordBatch], facts: Callable[[
 def _source_key(source: DataSource) -> dict[str, Any]:
     """Return the settings of a source that belong in the cache key."""
     fields = source.model_dump(mode="json", exclude={"path", "references"})
+    if source.part != "all":  # A run's stored split mostly gives the same rows as the seed, and then shares its cache.
+        split = split_of(source)
+        fields["rows"] = [split.held_out, split.first_copies]
     return fields | {"hidden_columns": source.hidden_columns}
 
 

@@ -7,18 +7,20 @@ import heapq
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
 from quorum.caches import cache_folders
 from quorum.configs.schema import DataSource
+from quorum.configs.sections import changed
 from quorum.errors import DataError, StorageError
 from quorum.migration import RULES
+from quorum.types import prompt_id_of
 from quorum.utils.storage import write_atomic
 
-from .columns import Row
+from .columns import Row, row_key
 from .questions import read_whole_question
 
 FRACTION = 0.1
@@ -35,21 +37,40 @@ class Split:
     held_out: tuple[int, ...]
     """Every copy of each held-out question. No copy is trained on."""
     first_copies: tuple[int, ...]
+    keys: tuple[str, ...]
+    """The ID or position of each row in `first_copies`, from which its prompt ID is built."""
     is_by_line: bool
     """Whether each row is on the line of the same number, so that the other lines need not be parsed."""
 
 
 def find_split(source: DataSource, rows: Iterable[Row]) -> Split:
-    """Hold out the questions that have the smallest seeded hashes.
+    """Hold out the questions that a run has fixed for this source, or else those with the smallest seeded hashes.
 
     Raises:
-        DataError: A prompt is invalid, or all rows have the same question.
+        DataError: A prompt is invalid, all rows have the same question, or the run's held-out rows are gone.
     """
+    keyed = with_key_column(source)
     hashes: list[bytes] = []
+    keys: list[str] = []
     is_by_line = True
     for number, row in enumerate(rows, start=1):
         hashes.append(_hash_question(source, row))
+        keys.append(row_key(row, keyed))
         is_by_line = is_by_line and row.where.endswith(f" line {number}")
+    chosen = _fixed_rows(source, keys) if source.held_out.prompt_ids else _seeded_rows(source, hashes)
+    first_index = {hashes[index]: index for index in reversed(chosen)}
+    held_out = tuple(index for index, one in enumerate(hashes) if one in first_index)
+    first_copies = tuple(sorted(first_index.values()))
+    return Split(held_out, first_copies, tuple(keys[index] for index in first_copies), is_by_line)
+
+
+def with_key_column(source: DataSource) -> DataSource:
+    """Return a source with the ID column from which the IDs of its held-out prompts are built."""
+    return changed(source, {"columns.id": source.held_out.id_column}) if source.held_out.prompt_ids else source
+
+
+def _seeded_rows(source: DataSource, hashes: Sequence[bytes]) -> list[int]:
+    """Return the indices of the rows whose questions have the smallest hashes."""
     distinct = set(hashes)
     if len(distinct) < 2:
         raise DataError(
@@ -58,9 +79,16 @@ def find_split(source: DataSource, rows: Iterable[Row]) -> Split:
         )
     count = min(MAX_QUESTIONS, max(1, round(FRACTION * len(distinct))))
     chosen = set(heapq.nsmallest(count, distinct))
-    held_out = tuple(index for index, one in enumerate(hashes) if one in chosen)
-    first_index = {hashes[index]: index for index in reversed(held_out)}
-    return Split(held_out, tuple(sorted(first_index.values())), is_by_line)
+    return [index for index, one in enumerate(hashes) if one in chosen]
+
+
+def _fixed_rows(source: DataSource, keys: Sequence[str]) -> list[int]:
+    """Return the indices of the rows that have the IDs of the source's held-out prompts."""
+    name, prompt_ids = source.held_out.name, set(source.held_out.prompt_ids)
+    indices = [index for index, key in enumerate(keys) if prompt_id_of(name, key) in prompt_ids]
+    if not indices:
+        raise DataError(f"{source.path} has none of the prompts that the run holds out. Restore the original data.")
+    return indices
 
 
 def split_path(source: DataSource, content: Sequence[str]) -> Path:
@@ -69,7 +97,7 @@ def split_path(source: DataSource, content: Sequence[str]) -> Path:
     The file is in the user's cache, because the audit and most commands read data without a folder for runs.
     """
     settings = source.model_dump(mode="json", exclude=_IRRELEVANT_SETTINGS)
-    key = json.dumps([content, settings, source.hidden_columns, RULES], sort_keys=True)
+    key = json.dumps([content, settings, source.hidden_columns, astuple(source.held_out), RULES], sort_keys=True)
     name = hashlib.blake2b(key.encode(), digest_size=16).hexdigest()
     return cache_folders()["XDG_CACHE_HOME"] / "quorum" / "splits" / f"{name}.json"
 

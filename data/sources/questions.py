@@ -75,6 +75,15 @@ def read_whole_question(row: Row, source: DataSource, setting: str = "prompt") -
     return shown._replace(withheld=tuple(withheld)) if withheld else whole
 
 
+def read_own_question(row: Row, source: DataSource, setting: str = "prompt") -> str:
+    """Return the text that a row's template or prompt column gives, alone. A chat gives its last user turn."""
+    if source.prompt_template is not None:
+        return _user_text(_from_template(row, source, setting).asked)
+    without_input = row._replace(values=_without_field(row.values, "input"))
+    is_instruction = fold(source.columns.prompt) == "instruction"
+    return _user_text(_read_prompt_column(without_input if is_instruction else row, source, setting))
+
+
 def layout_template(row: Row, source: DataSource, names: Iterable[str]) -> str:
     """Return a `prompt_template` that adds the columns `names` to the prompt column, in their usual order."""
     prompt, parts = source.columns.prompt, {part for name in names for part in fold(name).split(".")}

@@ -35,7 +35,7 @@ from .columns import (
     top_level,
 )
 from .file_formats import BLANK, HEAD_BYTES, csv_rows, decompression_errors, json_rows, table_format, text_of, unpacked
-from .holdout import MIN_STORED_BYTES, Split, find_split, read_split, split_path, write_split
+from .holdout import MIN_STORED_BYTES, Split, find_split, read_split, split_path, with_key_column, write_split
 from .hub_datasets import load_hub_dataset
 from .json_escapes import escape_latex
 from .prompt_template import check_template, template_fields
@@ -81,7 +81,7 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 
 
 def _rows_of_part(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
-    kind, split = source_format(source), _split_of(source)
+    kind, split = source_format(source), split_of(source)
     is_held_out = source.part == "held_out"
     indices = frozenset(split.first_copies if is_held_out else split.held_out)
     is_one_file = kind == "jsonl" and not glob.has_magic(source.path)
@@ -90,14 +90,14 @@ def _rows_of_part(source: DataSource, wanted: frozenset[str] | None) -> Iterator
     return (row for index, row in enumerate(READERS[kind](source, wanted)) if (index in indices) == is_held_out)
 
 
-def _split_of(source: DataSource) -> Split:
+def split_of(source: DataSource) -> Split:
     """Return a source's held-out rows. A large source is divided only once, because that reads every question."""
     named = with_prompt_column(source)
     size, content = content_fingerprint(source)
     path = split_path(named, content) if size >= MIN_STORED_BYTES else None
     if path and (stored := read_split(path)):
         return stored
-    rows = READERS[source_format(source)](source, whole_question_columns(named))
+    rows = READERS[source_format(source)](source, whole_question_columns(with_key_column(named)))
     with Task(estimate_rows(source), "rows read to hold out prompts") as task:
         split = find_split(named, task.counting(rows))
     if path:

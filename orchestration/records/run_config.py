@@ -17,6 +17,7 @@ from quorum.utils.ray_job import is_ray_job
 
 from .input_record import with_recorded_commit
 from .run_dir import read_info
+from .stored_split import with_stored_split
 
 
 def stored_config(
@@ -49,7 +50,8 @@ def stored_config(
         if read_info(path).readers < 4 or config.run.auto:
             inherited = inherited_from_auto(source, [*read_info(path).overrides, *overrides])
             config = _with_saved_settings(path, config, inherited, registries)
-    return read_places(path).with_prompt_ids(with_recorded_commit(config, path))
+    config = read_places(path).with_prompt_ids(with_recorded_commit(config, path))
+    return with_stored_split(config, path)
 
 
 def with_moved_evaluation_data(new: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:

@@ -37,6 +37,7 @@ from quorum.utils.terminal import shell_quote
 from .code_record import record_code
 from .jsonl import as_fields
 from .remote_logs import FOLDER as PARTS
+from .split_record import write_split_record
 
 COMMIT = "QUORUM_COMMIT"
 """The environment variable that tells a submitted Ray job the Git commit of its source code.
@@ -231,8 +232,9 @@ class RunDir:
         self._write_info(state=state, message=message)
 
     def _record_inputs(self, config: RunConfig, places: Places) -> None:
-        """Store where the run is and which code it uses, for later resumes to compare."""
+        """Store where the run is, which prompts it holds out and which code it uses, for later resumes."""
         write_atomic(self.path / PLACES_FILE, places.model_dump_json(indent=2) + "\n")
+        write_split_record(self.path, config)
         record_code(self.path, config, self.info.incarnation)
 
     def _write_info(self, **changes: Any) -> None:

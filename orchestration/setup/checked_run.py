@@ -21,6 +21,7 @@ from .model_versions import commit_choices, model_versions
 from .preflight import Preflight, Purpose, preflight
 from .resolve import resolve
 from .resume import resume_notes
+from .run_split import with_split_ids
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,5 +66,6 @@ def check_run(
         checked = replace(checked, notes=(*checked.notes, *label_notes(run.resumed, inputs.labels)))
     if purpose == "train":
         check_copy_to(run.config, new_run=run.resumed is None)
+        run = replace(run, config=with_split_ids(run.config))
     assert run.machine is not None and run.layout is not None, "The checks refuse a run whose machine is unknown."
     return CheckedRun(run.config, run.choices, checked, run.resumed, notes, run.machine, run.layout, inputs)

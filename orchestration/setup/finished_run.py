@@ -12,7 +12,8 @@ from quorum.utils.hub import temporary_offline_mode
 from ..records.run_dir import read_info
 from ..records.run_reader import RunReader
 from .inputs import load_training_prompts
-from .resume import check_same_prompts, resumed_config
+from .resume import resumed_config
+from .same_data import check_same_prompts
 
 
 def finished_config(source: str | Path | RunConfig | None, overrides: Sequence[str], path: Path) -> RunConfig | None:

@@ -36,6 +36,7 @@ from ..planning.capacity import (
     with_gpu_budget,
 )
 from ..planning.disk import check_disk_space
+from ..records.checkpoint import checkpoint_steps
 from ..records.run_config import stored_config
 from ..records.run_dir import already_exists_error, cannot_create_error, is_vacant
 from .checks.adaptive_checks import adaptive_problems
@@ -153,7 +154,7 @@ def preflight(run: ResolvedRun, purpose: Purpose = "train") -> Preflight:
     if plan is not None:
         attempt(check_gpu_dtypes, config, plan, gpus, model.model_type if model else "")
     if model is not None:
-        _check_model(config, model, teacher, mode, purpose, problems)
+        _check_model(run, model, teacher, mode, purpose, problems)
     tokenizer = attempt(_checked_tokenizer, config, problems) if model is not None else None
     train, evaluation, dispenser, source = PromptSet((), 0), None, None, None
     base: Mapping[str, float] = {}
@@ -228,13 +229,15 @@ def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None
 
 
 def _check_model(
-    config: RunConfig, model: ModelFacts, teacher: Teacher | None, mode: str, purpose: Purpose, problems: _Problems
+    run: ResolvedRun, model: ModelFacts, teacher: Teacher | None, mode: str, purpose: Purpose, problems: _Problems
 ) -> None:
     """Check that the learner and the samplers support the model, and add the errors to `problems`."""
+    config = with_safe_mode(run.config)
     problems.attempt(check_fit, config, model)
     if purpose != "preview":
         problems.attempt(check_cached_models, config, teacher, with_learner=mode != "rollout_only")
-    problems.attempt(check_weights, config, mode)
+    has_checkpoint = bool(run.resumed and checkpoint_steps(run.resumed))
+    problems.attempt(check_weights, config, mode, has_checkpoint=has_checkpoint)
     if mode != "rollout_only":
         problems.attempt(check_sequence_parallel, config)
     if mode != "train_only":

@@ -6,7 +6,7 @@ The choices never depend on timing, so the same hardware, model and data always 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from quorum.configs.choices import Choice, latest_choices, with_choices
@@ -41,6 +41,7 @@ from .choosers.training import (
 )
 from .choosers.updates import choose_updates
 from .machine import Machine, detect_machine
+from .prompt_limit import prompt_limit_choices
 from .resume import job_choices, resumed_config
 from .resumed_layout import ResumedLayout, new_layout_record
 
@@ -146,14 +147,15 @@ def resolve(
         if machine is None or not machine.described:  # A plan creates no directory and calls no function.
             refuse_run_dir_in_upload(given.run_path)
             given = with_answer_parameters(with_absolute_function_paths(given))
-    choices = [] if path else job_choices(given)
+    choices = prompt_limit_choices(given, path) if path else job_choices(given)
     config = with_choices(given, choices)
     try:
         machine = machine or detect_machine(config)
     except ResourceError as error:
         return ResolvedRun(config, None, choices, path, error)
     if path is not None:
-        return _resolve_resume(ResumedLayout(given, path, overrides, machine))
+        resumed = _resolve_resume(ResumedLayout(config, path, overrides, machine))
+        return replace(resumed, choices=[*choices, *resumed.choices])
     draft = Draft(config, machine, with_learner=with_learner, keep_placement=keep_placement, with_pilot=with_pilot)
     failure = _choose(draft, CHOOSERS)
     choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]

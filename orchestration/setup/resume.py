@@ -17,7 +17,7 @@ from quorum.configs.saved_functions import without_copy_folders
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed, given_settings
-from quorum.errors import ConfigError, DataError
+from quorum.errors import ConfigError
 from quorum.learner.checkpoint import read_manifest
 from quorum.utils.ray_job import is_ray_job
 from quorum.utils.terminal import counted, shell_quote
@@ -33,6 +33,8 @@ from ..records.store import is_url
 from .checks.model_checks import check_same_rope
 from .choosers.hardware import HARDWARE_SETTINGS
 from .model_versions import renamed_models
+from .run_split import with_resumed_split
+from .same_data import check_same_prompts
 
 _LOG = logging.getLogger(__name__)
 
@@ -62,7 +64,7 @@ def resumed_config(
     # Warn before the checks, which can fail because of the change. `resume_notes` repeats this for the run's log.
     for warning in code_changes(path, old, new, read_info(path).started_at):
         _LOG.warning(warning)
-    return new, path
+    return with_resumed_split(new, old, path), path
 
 
 def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Choice] = ()) -> RunConfig:
@@ -134,19 +136,6 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str) -> list[str]:
                 "Later updates will round differently."
             )
     return [*notes, *_describe_changes(path, old, new), *code_changes(path, old, new, read_info(path).started_at)]
-
-
-def check_same_prompts(path: Path, new: RunConfig, prompts_hash: str) -> None:
-    """Raise DataError unless the run in `path` started with the training prompts that have this hash."""
-    held = read_info(path).prompts_hash
-    if not held:
-        raise DataError(f"{path} contains an evaluation, not a training run, so there is nothing to resume.")
-    if held != prompts_hash:
-        where = "data.groups" if new.run.mode == "train_only" else "data.train"
-        raise DataError(
-            f"The training prompts in {where} differ from those that run {path} started with, so its saved groups "
-            "would not match them. Restore the original data, or start a new run from this run's model/ directory."
-        )
 
 
 def _check_selection(old: RunConfig, new: RunConfig) -> None:

@@ -6,6 +6,7 @@ evaluations if it can. It generates the missing ones, and caches them in `review
 
 from __future__ import annotations
 
+import operator
 import shutil
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
@@ -16,13 +17,14 @@ from typing import Any
 
 from quorum.configs import trust
 from quorum.configs.load import ONE_VIEW, source_like
-from quorum.configs.schema import RunConfig
+from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
 from quorum.configs.tool_sections import tool_name
 from quorum.data.sources.columns import detect_prompt_column
 from quorum.data.sources.identity import resolved, row_ids, source_identities
 from quorum.data.sources.questions import read_whole_question, whole_question_columns
 from quorum.data.sources.rows import columns_of, content_fingerprint, read_rows, source_format
+from quorum.data.sources.stored_questions import has_words_of, read_own_questions
 from quorum.learner.checkpoint import MANIFEST
 from quorum.orchestration.config_loader import registries
 from quorum.orchestration.records.checkpoint import checkpoint_of_step, checkpoint_steps
@@ -32,6 +34,7 @@ from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.records.stored_split import has_other_rules
 
 from .. import __version__
 from ..analysis.evaluation import MANY_CUT_OFF
@@ -153,16 +156,22 @@ class _AnswerSource:
             return False
         last = read_replies(self._stored[max(self._stored)].path)
         asked = {prompt.prompt_id: prompt.text for prompt in last.answers}
+        # Other rules may have left out a passage or the choices, so only the row's own question is looked for.
+        is_loose = has_other_rules(self._path)
+        read_questions = read_own_questions if is_loose else _read_questions
+        is_asked = has_words_of if is_loose else operator.contains
         questions = None
         if is_named or [one.path for one in sources] != [one.path for one in stored.evaluation.data]:
-            questions = _read_questions(self.config)
+            questions = read_questions(sources)
             if questions.keys() != asked.keys():
                 return False
         else:
             with suppress(DataError):  # A person can judge the stored answers without the prompt file.
                 if not {source_format(one) for one in sources} & {"hub", "reasoning_gym"}:
-                    questions = _read_questions(self.config)
-        return questions is None or all(key in questions and questions[key] in text for key, text in asked.items())
+                    questions = read_questions(sources)
+        if questions is None:
+            return True
+        return all(key in questions and is_asked(text, questions[key]) for key, text in asked.items())
 
     def find_models(self, steps: Sequence[int]) -> dict[int, Path | None]:
         """Map each training step to review to its model directory or checkpoint, or to None if neither exists.
@@ -266,9 +275,9 @@ class _AnswerSource:
         return closed_files(folder / "run", Role.EVAL)[0].path
 
 
-def _read_questions(config: RunConfig) -> dict[str, str]:
+def _read_questions(sources: Sequence[DataSource]) -> dict[str, str]:
     """Map the ID of each held-out prompt to its text in the data file. For a chat, the text is the last message."""
-    sources, found = config.evaluation.data, {}
+    found = {}
     for given, identity in zip(map(resolved, sources), source_identities(sources), strict=True):
         source = detect_prompt_column(given, columns_of(given))
         for row in read_rows(source, whole_question_columns(source)):

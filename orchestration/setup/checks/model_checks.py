@@ -25,17 +25,22 @@ _NUM_DECODED = 64
 """The number of prompts of each set that are decoded to test the tokenizer."""
 
 
-def check_weights(config: RunConfig, mode: str) -> None:
+def check_weights(config: RunConfig, mode: str, *, has_checkpoint: bool = False) -> None:
     """Raise `DataError` if the learner or the samplers would misread a model's weights.
 
-    `mode` is the run mode. "rollout_only" has no learner, so it accepts all weights that vLLM can load.
+    `mode` is the run mode. "rollout_only" has no learner, so it accepts all weights that vLLM can load. With
+    `has_checkpoint`, the base model's weights are checked only if the resumed run still uses them.
     """
-    check_no_adapter(config.model, is_trained=mode != "rollout_only")
+    kl = config.learner.kl
+    is_reference = needs_reference(kl) and kl.reference == "base"
+    uses_base = not has_checkpoint or bool(config.learner.lora.rank) or is_reference
+    check_no_adapter(config.model, is_trained=mode != "rollout_only" and uses_base)
     if mode == "rollout_only":
         return
     for model in _learner_models(config):
         check_trainable(model)
-        check_tensors(model, needs_head=model is config.model or model.path != config.learner.critic.model)
+        if uses_base or model is not config.model:
+            check_tensors(model, needs_head=model is config.model or model.path != config.learner.critic.model)
 
 
 def _learner_models(config: RunConfig) -> list[ModelSection]:

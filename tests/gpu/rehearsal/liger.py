@@ -15,7 +15,7 @@ import triton.language as tl
 from transformers import AutoConfig, AutoModelForCausalLM
 from triton.runtime import interpreter
 
-from quorum.configs.schema import LoraSection
+from quorum.configs.learner_sections import LoraSection
 from quorum.errors import LearnerError
 from quorum.learner import devices
 from quorum.learner.model import kernel_checks

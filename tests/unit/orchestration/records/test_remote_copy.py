@@ -14,6 +14,7 @@ import fsspec
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
+from quorum.configs.data_sections import HeldOutPrompts
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, ResourceError
 from quorum.orchestration.records import remote_copy as mirror_module
@@ -22,6 +23,7 @@ from quorum.orchestration.records.remote_copy import MAX_FAILED_UPLOADS, RemoteC
 from quorum.orchestration.records.remote_fetch import check_copy_to, fetch_run
 from quorum.orchestration.records.retired import retire
 from quorum.orchestration.records.run_dir import RunDir, read_info
+from quorum.orchestration.records.split_record import with_held_out, write_split_record
 from quorum.orchestration.records.store import Store
 
 URL = "goes://bucket/runs/a"
@@ -120,9 +122,10 @@ def test_restored_run_is_identical_and_is_not_uploaded_again(tmp_path: Path) -> 
     do_step(run, 1)
     (run / "model").mkdir()
     (run / "model" / "config.json").write_text("{}")
+    write_split_record(run, with_held_out(config(run), [HeldOutPrompts("p", None, ("id",))]))
     RemoteCopy(run, Store(URL)).copy()
     back, words = fetch_run(URL, [f"run.dir={tmp_path / 'back'}"])
-    assert words[0] == f"run.copy_to={URL}"
+    assert words[0] == f"run.copy_to={URL}" and (back / "split.json").is_file()
     files = {file.relative_to(run) for file in run.rglob("*") if file.is_file()}
     assert {file.relative_to(back) for file in back.rglob("*") if file.is_file()} == files - {Path("lock")}
     assert all((back / file).read_bytes() == (run / file).read_bytes() for file in files - {Path("lock")})

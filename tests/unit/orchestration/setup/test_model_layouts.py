@@ -98,6 +98,9 @@ def test_damaged_checkpoint_is_refused(tmp_path, family, change, message):
     edit_weights(tmp_path, change)
     with pytest.raises(DataError, match=message):
         check_weights(config_for(tmp_path), "train")
+    with pytest.raises(DataError, match=message):
+        check_weights(config_for(tmp_path, "learner.lora.rank=2"), "train", has_checkpoint=True)
+    check_weights(config_for(tmp_path, "learner.kl={coefficient: 0, measure: false}"), "train", has_checkpoint=True)
 
 
 @pytest.mark.parametrize("file", ["adapter_config.json", "hf_quant_config.json"])
