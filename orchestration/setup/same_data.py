@@ -12,12 +12,14 @@ from quorum.data.sources.stored_questions import has_words_of, read_own_question
 from quorum.errors import DataError
 from quorum.types import Role
 
+from ..records.group_table import read_file
 from ..records.run_config import stored_config
 from ..records.run_dir import read_info
 from ..records.run_reader import RunReader
 from ..records.split_record import held_out_parts
 from ..records.stored_split import has_other_rules
 from .inputs import load_run_prompts
+from .labels import needs_pairs
 
 
 def check_same_prompts(path: Path, new: RunConfig, prompts_hash: str) -> None:
@@ -67,13 +69,13 @@ def _is_rendered_differently(path: Path, new: RunConfig) -> bool:
     if new.run.mode == "train_only":
         return False
     if has_other_rules(path):
-        return _has_stored_questions(path, new)
+        return _has_stored_questions(path, new) and not _has_other_row_count(path, new)
     stored = stored_config(path)
     return changes_extractor(new, stored) and has_stored_hash(new, stored, path)
 
 
 def _has_stored_questions(path: Path, new: RunConfig) -> bool:
-    """Return whether each stored prompt has the words of its row's question. Rows that were not used cannot be told."""
+    """Return whether each stored prompt has the words of its row's question."""
     trained = stored_prompts(path, Role.TRAIN)
     all_rows = [changed(source, {"part": "all"}) for source in new.data.train]
     all_rows = [one if one.path.startswith(PREFIX) else changed(one, {"size": None}) for one in all_rows]
@@ -86,3 +88,22 @@ def _has_stored_questions(path: Path, new: RunConfig) -> bool:
     evaluated = stored_prompts(path, Role.EVAL) if is_divided else {}
     texts = evaluated | trained
     return all(has_words_of(text, questions[key]) for key, text in texts.items() if key in questions)
+
+
+def _has_other_row_count(path: Path, new: RunConfig) -> bool:
+    """Return whether rows were added or removed, which shows in a first step that has the same texts in another order.
+
+    The result is False wherever the rules can change the number of training prompts too.
+    """
+    section, files = new.evaluation, RunReader(path).files()
+    is_sample = bool(section.max_prompts or section.skip_prompts) or any(source.size for source in section.data)
+    may_gain_rows = is_sample and any(source.part == "train" for source in new.data.train)
+    if not files or may_gain_rows or any(source.path.startswith(PREFIX) for source in new.data.train):
+        return False
+    prompts = load_run_prompts(new, new.data.train, load_tokenizer(new.model))
+    texts = dict(zip(prompts.column("prompt_id"), prompts.column("text"), strict=True))
+    if any(texts.get(prompt_id) != text for prompt_id, text in stored_prompts(path, Role.TRAIN).items()):
+        return False
+    order = prompts.order(new.run.seed, new.data.shuffle, in_pairs=needs_pairs(new))
+    groups = read_file(files[min(files)].path, ["group_id", "prompt_id"]).to_pylist()
+    return any(order.prompt_at(group["group_id"]).prompt_id != group["prompt_id"] for group in groups)

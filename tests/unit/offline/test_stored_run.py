@@ -59,13 +59,12 @@ def test_first_override_of_a_resume_can_be_longer_than_a_file_name(expected: dic
 
 
 def test_dry_run_of_a_resume_applies_the_resume_checks(expected: dict[str, Any]) -> None:
-    """The prompts are rendered as in the old release, and changed training data is rejected."""
+    """A finished run and changed training data are rejected."""
     finished = CliRunner().invoke(app, ["train", "--resume", RUN, "--dry-run"])
     assert "there is nothing to train" in " ".join(finished.output.split())
     command = ["train", "--resume", RUN, "run.num_steps=5", "--dry-run"]
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 0 and "first prompt" in result.output and "chat_template: auto\n" in result.output
-    assert "answer extraction of its original release" in result.output
     with Path("prompts.jsonl").open("a") as file:
         file.write('{"prompt": "one more"}\n')
     changed = CliRunner().invoke(app, command)

@@ -87,12 +87,10 @@ def test_declined_calls_and_empty_query_results_block_the_label(tmp_path: Path) 
     names = "SELECT name FROM client"
     empty = [f"{names} WHERE city = 'Bern'", "SELECT max(name) FROM client WHERE 0", names]
     blocked, failing = vote([empty, ["SELECT x FROM client"] * 2 + [names]], **sql)
-    [old] = vote([empty], variant(VotingSection(), None, sql).ignoring_ineligible())
     [call] = vote([["No tool can do that."] * 7 + ["weather(city='Rome')"]], extractor="tool_call")
     assert blocked.end_state is call.end_state is EndState.NO_LABEL and call.outcomes.count(Outcome.INELIGIBLE) == 7
-    assert failing.rewards.tolist() == old.rewards.tolist() == [0, 0, 1]
+    assert failing.rewards.tolist() == [0, 0, 1]
     assert failing.outcomes == (Outcome.INVALID, Outcome.INVALID, Outcome.ANSWERED)
-    assert old.outcomes == (Outcome.UNPARSED, Outcome.UNPARSED, Outcome.ANSWERED)
 
 
 @pytest.mark.parametrize("text", [LOOP, TOTAL])
@@ -195,8 +193,9 @@ def test_early_stopping_never_changes_the_label(texts: list[str]) -> None:
                 assert decide(counted(texts[:size] + [rest] * (len(texts) - size))).pseudo_label == label is not None
 
 
-def test_early_stopping_waits_for_a_possible_block_except_in_older_runs() -> None:
+def test_early_stopping_waits_for_a_possible_block() -> None:
     finished = [Finished(text, "stop") for text in [EMPTY] * 3 + [SEVEN] * 4]
-    for section, expected in ((VotingSection(), False), (VotingSection().ignoring_ineligible(), True)):
-        extract, same = make_extractor(section.extractor), make_equivalence(section.equivalence)
-        assert finish(is_decided(finished, 8, section, extract, same)) is expected
+    section = VotingSection()
+    extract, same = make_extractor(section.extractor), make_equivalence(section.equivalence)
+    assert not finish(is_decided(finished, 8, section, extract, same))
+    assert finish(is_decided(finished[3:] + finished[-1:], 8, section, extract, same))

@@ -39,16 +39,6 @@ def test_all_paths_to_a_local_model_share_one_file(baseline, tmp_path, path):
     assert baseline(f"model.path={path.format(root=tmp_path)}").paths == baseline().paths
 
 
-def test_file_that_an_earlier_version_stored_for_a_relative_path_is_used(baseline, tmp_path, monkeypatch):
-    with monkeypatch.context() as earlier:
-        earlier.setattr("quorum.orchestration.driver.shared_baseline._resolved_name", lambda model: model.path)
-        stored = baseline().paths[Role.EVAL]
-    assert baseline().paths[Role.EVAL] != stored
-    stored.parent.mkdir()
-    stored.touch()
-    assert baseline().paths[Role.EVAL] == stored
-
-
 @pytest.mark.parametrize(
     "override",
     [

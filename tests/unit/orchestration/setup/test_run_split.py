@@ -132,6 +132,12 @@ def test_old_run_is_refused_after_an_edit_of_a_question(role):
         resumed(RUN)
 
 
+def test_old_run_is_refused_after_a_row_is_added():
+    DATA.write_text(f"{DATA.read_text()}Add 123.,6\n")
+    with pytest.raises(DataError, match="differ from those that run"):
+        resumed(RUN)
+
+
 def test_old_run_gets_a_limit_that_its_longer_prompts_fit():
     add_context("A passage that is longer than the limit")
     run = resolve(None, [], MACHINE, resume=RUN)
@@ -158,8 +164,8 @@ def test_split_follows_the_id_column():
 
 @pytest.mark.parametrize("is_own", [False, True])
 def test_other_extractor_is_accepted_but_hides_no_edit(is_own):
-    DATA.write_text(DATA.read_text().replace(".,", ". Write #### and the sum.,"))
-    path, _ = start("voting.extractor=auto", r"data.prompt_suffix='Put the answer in \boxed{}.'")
+    DATA.write_text(DATA.read_text().replace(".,", ". Give the sum after ####.,"))
+    path, _ = start("voting.extractor=auto", r"data.prompt_suffix=' Put the final answer within \boxed{}.'")
     stored = stored_config(path)
     own = {"data.train": (changed(stored.data.train[0], {"extractor": "boxed"}),)}
     config = changed(stored, own if is_own else {"voting.extractor.name": "boxed"})

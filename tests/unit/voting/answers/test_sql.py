@@ -360,8 +360,6 @@ def test_changes_in_a_write_ahead_log_are_not_ignored(tmp_path: Path) -> None:
 def test_missing_failing_and_empty_queries_have_different_outcomes(voting: Voting, staff: str) -> None:
     texts = ("No idea.", "SELECT wage FROM staff", f"{NAMES} WHERE age = 0")
     assert tally(voting, staff, *texts).outcomes == (Outcome.UNPARSED, Outcome.INVALID, Outcome.INELIGIBLE)
-    with Voting(voting.section.ignoring_ineligible()) as earlier:
-        assert tally(earlier, staff, *texts).outcomes == (Outcome.UNPARSED,) * 3
 
 
 def test_date_functions_on_a_large_table_run_in_sqlite(tmp_path: Path, monkeypatch) -> None:
