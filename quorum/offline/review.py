@@ -34,7 +34,6 @@ from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.orchestration.records.stored_split import has_other_rules
 
 from .. import __version__
 from ..analysis.evaluation import MANY_CUT_OFF
@@ -42,6 +41,7 @@ from ..analysis.review.items import BASE, Item, Replies, hash_id, make_items, re
 from ..analysis.review.result import DEFAULT_COUNT
 from ..analysis.review.session import FOLDER, Review
 from ..errors import ConfigError, DataError
+from ..migration import RULES
 from ..types import Role
 from ..utils.progress import Heartbeat
 from ..utils.storage import replacing, storage_errors
@@ -157,7 +157,7 @@ class _AnswerSource:
         last = read_replies(self._stored[max(self._stored)].path)
         asked = {prompt.prompt_id: prompt.text for prompt in last.answers}
         # Other rules may have left out a passage or the choices, so only the row's own question is looked for.
-        is_loose = has_other_rules(self._path)
+        is_loose = self.reader.info.get("readers") != RULES
         read_questions = read_own_questions if is_loose else _read_questions
         is_asked = has_words_of if is_loose else operator.contains
         questions = None

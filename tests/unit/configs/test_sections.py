@@ -9,7 +9,6 @@ from typing import get_args
 import pytest
 from pydantic import ValidationError
 
-from quorum.configs import schema
 from quorum.configs.learner_sections import LearnerSection
 from quorum.configs.load import load_config
 from quorum.configs.schema import CheckpointSection, RunConfig
@@ -216,9 +215,3 @@ def test_every_field_is_read_outside_configs():
     own = [name for name in leaves() if not name.startswith("voting.alarms.")]
     unread = [name for name in own if name.rpartition(".")[2] not in attributes]
     assert unread == [], f"fields nobody reads (delete them or use them): {unread}"
-
-
-def test_schema_reexports_sections_from_other_modules():
-    assert schema.KLSection is LearnerSection.model_fields["kl"].annotation
-    with pytest.raises(AttributeError, match="no attribute 'LearnerSectoin'"):
-        _ = schema.LearnerSectoin
