@@ -14,9 +14,11 @@ from quorum.data.model_files import load_tokenizer
 from quorum.data.sources import holdout
 from quorum.data.sources.stored_questions import has_words_of
 from quorum.errors import DataError
+from quorum.inputs.options import with_options
 from quorum.offline.review import _AnswerSource
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.checked_run import check_run
 from quorum.orchestration.setup.inputs import load_run_prompts
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
@@ -182,3 +184,13 @@ def test_other_extractor_is_accepted_but_hides_no_edit(is_own):
 )
 def test_stored_prompt_is_recognized_by_its_words(prompt, question, is_same):
     assert has_words_of(prompt, question) == is_same
+
+
+@pytest.mark.ci
+def test_checked_run_carries_the_split_that_its_directory_stores():
+    model = str(Path(__file__).parents[4] / "data/demo/base")
+    words = with_options("stable", ["run.dir=new", "cluster.device=cpu"], model=model, data=str(DATA), is_resumed=False)
+    run = check_run("stable", [*words, "rollout.max_completion_tokens=8", "data.max_prompt_tokens=24"])
+    RunDir.create(run.config, run.checked.prompts_hash).close()
+    assert stored_ids(Path("new")) == set(run.checked.evaluation.column("prompt_id"))
+    assert check_run(None, [], "new").checked.prompts_hash == run.checked.prompts_hash
