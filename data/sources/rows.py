@@ -35,7 +35,7 @@ from .columns import (
     top_level,
 )
 from .file_formats import BLANK, HEAD_BYTES, csv_rows, decompression_errors, json_rows, table_format, text_of, unpacked
-from .holdout import MIN_STORED_BYTES, Split, find_split, read_split, split_path, write_split
+from .holdout import MIN_STORED_BYTES, Split, find_split, read_split, split_path, with_key_column, write_split
 from .hub_datasets import load_hub_dataset
 from .json_escapes import escape_latex
 from .prompt_template import check_template, template_fields
@@ -81,23 +81,23 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
 
 
 def _rows_of_part(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
-    kind, split = source_format(source), _split_of(source)
+    kind, split = source_format(source), split_of(source)
     is_held_out = source.part == "held_out"
-    indices = frozenset(split.evaluated_rows(source) if is_held_out else split.held_out)
+    indices = frozenset(split.first_copies if is_held_out else split.held_out)
     is_one_file = kind == "jsonl" and not glob.has_magic(source.path)
     if is_held_out and is_one_file and split.is_by_line and (rows := _rows_on_lines(source, wanted, indices)):
         return iter(rows)
     return (row for index, row in enumerate(READERS[kind](source, wanted)) if (index in indices) == is_held_out)
 
 
-def _split_of(source: DataSource) -> Split:
+def split_of(source: DataSource) -> Split:
     """Return a source's held-out rows. A large source is divided only once, because that reads every question."""
     named = with_prompt_column(source)
     size, content = content_fingerprint(source)
     path = split_path(named, content) if size >= MIN_STORED_BYTES else None
     if path and (stored := read_split(path)):
         return stored
-    rows = READERS[source_format(source)](source, whole_question_columns(named))
+    rows = READERS[source_format(source)](source, whole_question_columns(with_key_column(named)))
     with Task(estimate_rows(source), "rows read to hold out prompts") as task:
         split = find_split(named, task.counting(rows))
     if path:
@@ -316,9 +316,8 @@ def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) ->
             "Set format=FORMAT with the file's real format."
         )
     named = top_level([source.columns.prompt, *template_fields(source.prompt_template)])
-    header = wanted or frozenset()
-    if source.behavior.reads_whole_questions:  # A name such as "a" or "table" may also be a cell above the header.
-        header = (header - PART_COLUMNS) | named
+    # A name such as "a" or "table" may also be a cell above the header.
+    header = ((wanted or frozenset()) - PART_COLUMNS) | named
     with text_of(path) as text:
         rows = csv_rows(text, path, header) if kind == "csv" else json_rows(text, path, source.split, named)
         columns: tuple[str, ...] = ()
@@ -425,7 +424,7 @@ def _generated_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterat
     """Yield the entries of a reasoning-gym task with the columns `prompt` and `answer`, discarding their metadata."""
     task, options = source.path.removeprefix(PREFIX), json.dumps(source.task_options, sort_keys=True)
     for index, entry in enumerate(_generate_problems(source)):
-        if source.behavior.omits_wrong_problems and has_wrong_answer(entry, task, source.task_options):
+        if has_wrong_answer(entry, task, source.task_options):
             continue
         values = {"prompt": entry["question"], "answer": entry["answer"]}
         kept = {name: value for name, value in values.items() if wanted is None or name in wanted}

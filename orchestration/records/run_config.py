@@ -17,6 +17,7 @@ from quorum.utils.ray_job import is_ray_job
 
 from .input_record import with_recorded_commit
 from .run_dir import read_info
+from .stored_split import with_stored_split
 
 _LOG = logging.getLogger(__name__)
 
@@ -52,7 +53,8 @@ def stored_config(
         _check_preset(config, source, [*earlier, *overrides])
         if is_ray_job() and given_value(source, [*earlier, *overrides], "cluster.address") is None:
             config = without_settings(config, ["cluster.address"])  # The job's cluster replaces the saved one.
-    return read_places(path).with_prompt_ids(with_recorded_commit(config, path))
+    config = read_places(path).with_prompt_ids(with_recorded_commit(config, path))
+    return with_stored_split(config, path)
 
 
 def with_moved_evaluation_data(new: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:
