@@ -160,7 +160,7 @@ class CheckpointSection(Section):
     every_steps: NonNegativeInt = 50
     """Save a checkpoint every N steps. 0 saves only at the end and when the run is stopped by a signal."""
     keep: PositiveInt = 2
-    """Number of most recent checkpoints to keep."""
+    """Number of most recent checkpoints to keep. If it is unset and the disk has no space for two, one is kept."""
     keep_best: NonNegativeInt = 0
     """Number of best checkpoints to keep, ranked by `best_metric`, in addition to the most recent ones. Whenever an
     evaluation result is among the best, a checkpoint is saved immediately.

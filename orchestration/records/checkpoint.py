@@ -329,10 +329,11 @@ def roll_back_checkpoints(run_path: Path, step: int, branch: int) -> None:
     """
     folder = run_path / "checkpoints"
     found = latest_checkpoint(run_path)
-    if found is not None and found[1].branch >= branch:
+    is_older = found is not None and found[1].branch < branch
+    if _pointer(folder) and not is_older:
         return
     # Otherwise `latest` was already moved back, possibly by the user to an older checkpoint.
-    if found is not None and found[1].step > step:
+    if found is not None and is_older and found[1].step > step:
         if step:
             checkpoint_of_step(run_path, step)
             write_atomic(folder / "latest", f"step-{step:06d}\n")

@@ -132,7 +132,7 @@ def staging_beside(path: Path) -> Iterator[Path]:
         if pid.isdecimal() and not Path("/proc", pid).exists():
             shutil.rmtree(left, ignore_errors=True)
     staging = path.with_name(f"{prefix}{os.getpid()}.tmp")
-    staging.mkdir(exist_ok=True)
+    staging.mkdir(parents=True, exist_ok=True)
     try:
         yield staging
     finally:

@@ -43,7 +43,7 @@ def test_gpu_environment_keeps_vllm_defaults() -> None:
     environ: dict[str, str] = {}
     set_environment(settings(device="cuda"), environ)
     of_vllm = {"VLLM_LOGGING_LEVEL", "VLLM_MAX_STOP_STRINGS", "VLLM_NO_USAGE_STATS"}
-    assert set(environ) == {"PYTHONFAULTHANDLER", "QUORUM_GPU_SAMPLER", *of_vllm}
+    assert set(environ) == {"PYTHONFAULTHANDLER", "QUORUM_GPU_SAMPLER", "QUORUM_HIDE_TOOLKIT", *of_vllm}
 
 
 @pytest.mark.parametrize(

@@ -85,6 +85,7 @@ def test_better_export_stays_although_its_checkpoint_is_gone(run):
     config = with_answers(run, ["7", None])
     write_selection(run, select_model(run, config))
     (run / "model").mkdir()
+    (run / "model/config.json").touch()
     (run / "checkpoints/step-000001").rmdir()
     loop = SimpleNamespace(run_dir=SimpleNamespace(path=run), config=config, stop_reason="")
     attempts = SimpleNamespace(display=SimpleNamespace(phase=lambda *_: None))

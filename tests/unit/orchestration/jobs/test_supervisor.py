@@ -57,7 +57,7 @@ upload = Path(sys.argv[1])
 if not (upload / "my.yaml").exists():
     shutil.rmtree(upload)
     upload.mkdir()
-    (upload / "my.yaml").touch()
+    (upload / "my.yaml").write_text("extends: demo")
 sys.exit(0 if Path("my.yaml").exists() else 2)
 """
 
