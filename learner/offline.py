@@ -28,6 +28,7 @@ from trl.trainer.dpo_trainer import DataCollatorForPreference
 
 from quorum.configs.schema import ModelSection
 from quorum.utils.progress import Heartbeat, Task
+from quorum.utils.storage import staging_beside, storage_errors
 from quorum.utils.tokenizer import open_tokenizer
 
 from .model.lora import name_of
@@ -116,7 +117,10 @@ def train_offline(
             trainer.train()
         seconds = time.monotonic() - began
     losses = tuple(float(row["loss"]) for row in trainer.state.log_history if "loss" in row)
-    write_model(trainer.model.to(dtype), None, section, name_of(dtype), out)
+    with storage_errors(out), staging_beside(out) as staging:
+        staged = staging / out.name
+        write_model(trainer.model.to(dtype), None, section, name_of(dtype), staged)
+        staged.rename(out)  # This fails if another program has filled `out` during training.
     return OfflineResult(trainer.state.global_step, trainer.state.num_input_tokens_seen, losses, seconds)
 
 

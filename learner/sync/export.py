@@ -25,10 +25,10 @@ from quorum.configs.schema import ModelSection
 from quorum.errors import DataError, one_line
 from quorum.sync.messages import AdapterMerge, TensorMeta
 from quorum.sync.wire import adapter_names, bucket_checksums
-from quorum.utils.storage import staging_beside, storage_errors
+from quorum.utils.storage import remove_directory
 from quorum.utils.tokenizer import find_model_file, open_tokenizer
 
-from ..checkpoint import weight_write_errors
+from ..checkpoint import temporary_path, weight_write_errors
 from ..model.lora import Weight, base_name, name_of, published_weights, write_adapter
 from ..model.sampler_parity import PHIMOE_NAME
 from ..zero import ZeroEngine, shape_of
@@ -321,16 +321,17 @@ def write_model(
         state: the result of `collect_state`, or None to save the weights that `model` holds.
         section: the model settings, which locate the tokenizer.
         dtype: the weights' dtype, for the configuration.
-        path: the output directory. It must be new or empty.
+        path: the output directory. An existing one is replaced.
         adapter: the result of `lora.collect_adapter`. If it is not empty, it is written to `path`/adapter in peft's
             format.
 
     Raises:
         StorageError: a file could not be written.
     """
-    with storage_errors(path), staging_beside(path) as staging, weight_write_errors(path):
-        staged = staging / path.name
-        staged.mkdir()
+    staged = temporary_path(path)
+    with weight_write_errors(path):
+        remove_directory(staged)
+        staged.mkdir(parents=True)
         keep_valid_defaults(model)
         is_converted = state is not None  # transformers must not convert the state a second time.
         names = model.config.architectures
@@ -348,7 +349,8 @@ def write_model(
         for weights in staged.rglob("*.safetensors"):  # safetensors ignores the umask and lets only the owner read.
             with suppress(OSError):  # Some mounted stores have no permissions.
                 shutil.copymode(staged / "config.json", weights)
-        staged.rename(path)  # This fails if the directory has files.
+        remove_directory(path)
+        staged.rename(path)
 
 
 def _without_mtp_layers(config: dict[str, Any]) -> dict[str, Any]:

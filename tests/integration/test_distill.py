@@ -13,7 +13,7 @@ import pytest
 
 from quorum.cli.main import load_command
 from quorum.configs.load import dump_config
-from quorum.errors import ResourceError
+from quorum.errors import ResourceError, StorageError
 from quorum.offline.distill import (
     Distilled,
     DistillOptions,
@@ -145,3 +145,18 @@ def test_the_command_prints_what_it_did_and_a_result_line(
     result = json.loads(out[-1].removeprefix("RESULT "))
     assert result["method"] == "dpo" and result["num_examples"] == 4 and result["num_updates"] == 1
     assert any("all answers agree" in line for line in out)
+
+
+def test_directory_that_appears_during_training_is_kept(run: Path, tmp_path: Path, monkeypatch) -> None:
+    offline = pytest.importorskip("quorum.learner.offline")
+    out, make_trainer = tmp_path / "out", offline._trainer
+
+    def fill_and_make(*arguments: Any) -> Any:
+        out.mkdir()
+        (out / "notes.txt").write_text("mine")
+        return make_trainer(*arguments)
+
+    monkeypatch.setattr(offline, "_trainer", fill_and_make)
+    with pytest.raises(StorageError, match="not empty"):
+        distill(run, out, OPTIONS)
+    assert [file.name for file in out.iterdir()] == ["notes.txt"]

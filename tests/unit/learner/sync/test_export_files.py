@@ -9,7 +9,6 @@ import torch
 import transformers
 
 from quorum.configs.schema import ModelSection
-from quorum.errors import StorageError
 from quorum.learner.sync.export import write_model
 from tests.support.renderings import made_up_tokenizer
 from tests.support.templates import CHATML
@@ -31,18 +30,3 @@ def test_export_keeps_processor_files_and_custom_code(tmp_path, processor_templa
     assert {file.stat().st_mode for file in out.iterdir()} == {(tmp_path / "ordinary").stat().st_mode}
     assert {name: (out / name).read_text() for name in kept} == kept
     assert (out / "chat_template.json").exists() is (processor_template != CHATML)
-
-
-def test_export_keeps_a_directory_that_has_files(tmp_path):
-    base, out = tmp_path / "base", tmp_path / "out"
-    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
-    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=300, **sizes))
-    model.save_pretrained(base)
-    made_up_tokenizer(CHATML).save_pretrained(base)
-    notes = [out / "notes.txt", tmp_path / "out.partial" / "notes.txt"]
-    for file in notes:
-        file.parent.mkdir()
-        file.write_text("mine")
-    with pytest.raises(StorageError, match="not empty"):
-        write_model(model, None, ModelSection(path=str(base)), "float32", out)
-    assert [file for file in notes if list(file.parent.iterdir()) == [file]] == notes
