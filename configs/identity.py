@@ -17,6 +17,8 @@ from functools import cache
 from pathlib import PurePosixPath
 from typing import Any
 
+from quorum.migration import is_hashed
+
 from .schema import RunConfig
 from .sections import flattened
 
@@ -130,50 +132,7 @@ STEERABLE = (
 )
 """The settings that a resume may change although they decide what the run learns."""
 
-# These settings were added after the first releases. Hashes omit them while they have these default values, so that
-# the hashes of older runs do not change. "SOURCE" stands for any entry of data.train or evaluation.data.
-_ADDED_DEFAULTS: dict[str, Any] = {
-    "run.auto": False,
-    "run.baseline_dir": "",
-    "voting.keep_stop_string": False,
-    "voting.ineligible": "block",
-    "voting.columns": [],
-    "voting.rewards": [],
-    "voting.verifier": None,
-    "rollout.adaptive": None,
-    "rollout.tools": [],
-    "rollout.tool_calls.format": "auto",
-    "rollout.tool_calls.result_tag": "result",
-    "rollout.tool_calls.max_turns": 4,
-    "rollout.tool_calls.timeout_seconds": 30,
-    "rollout.tool_calls.max_concurrent": 64,
-    "rollout.tool_calls.max_output_characters": 2000,
-    "learner.fused_kernels": True,
-    "learner.max_kl_sample_tokens": None,
-    "learner.flash_attention_4": False,
-    "rollout.top_k": 0,
-    "rollout.min_p": 0,
-    "evaluation.max_prompts": 0,
-    "evaluation.skip_prompts": 0,
-    "evaluation.top_k": 0,
-    "evaluation.min_p": 0,
-    "evaluation.max_completion_tokens": None,
-    "learner.skip.waive_regularizers": False,
-    "learner.skip.zero_gradient": False,
-    "learner.max_update_kl": None,
-    "learner.dither": False,
-    "learner.replay_routing": False,
-    "report.profile_steps": [],
-    "report.prometheus_in_jobs": True,
-    "SOURCE.part": "all",
-    "SOURCE.prompt_template": None,
-    "SOURCE.system_prompt": None,
-    "SOURCE.prompt_suffix": None,
-    "SOURCE.continue_final_message": False,
-    "SOURCE.columns.tools": None,
-}
 _INDEX = re.compile(r"\.\d+\b")
-_SOURCE = re.compile(r"^(?:data\.train|evaluation\.data)\.\d+")
 
 # These settings may change on resume, but they affect the reported metrics, so `result_hash` covers them.
 _MEASURED = ("run.num_steps", "evaluation", "guard")
@@ -276,9 +235,7 @@ def result_fields(config: RunConfig) -> dict[str, Any]:
 def _hashed_fields(config: RunConfig) -> dict[str, Any]:
     # The greedy pass adds a measurement but changes no result, so runs with and without it are interchangeable.
     fields = flattened(config.model_dump(mode="json", exclude={"evaluation": {"greedy"}}))
-    return {
-        name: value for name, value in fields if (_SOURCE.sub("SOURCE", name), value) not in _ADDED_DEFAULTS.items()
-    }
+    return {name: value for name, value in fields if is_hashed(name, value)}
 
 
 def _hash(fields: dict[str, Any]) -> str:

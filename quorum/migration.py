@@ -111,6 +111,57 @@ _REPLACED_VALUES = {
 """Maps a pattern of dotted names to the removed values of these settings, each with its replacement."""
 
 
+_UNHASHED: dict[str, Any] = {
+    "run.auto": False,
+    "run.baseline_dir": "",
+    "voting.keep_stop_string": False,
+    "voting.ineligible": "block",
+    "voting.columns": [],
+    "voting.rewards": [],
+    "voting.verifier": None,
+    "rollout.adaptive": None,
+    "rollout.tools": [],
+    "rollout.tool_calls.format": "auto",
+    "rollout.tool_calls.result_tag": "result",
+    "rollout.tool_calls.max_turns": 4,
+    "rollout.tool_calls.timeout_seconds": 30,
+    "rollout.tool_calls.max_concurrent": 64,
+    "rollout.tool_calls.max_output_characters": 2000,
+    "learner.fused_kernels": True,
+    "learner.max_kl_sample_tokens": None,
+    "learner.flash_attention_4": False,
+    "rollout.top_k": 0,
+    "rollout.min_p": 0,
+    "evaluation.max_prompts": 0,
+    "evaluation.skip_prompts": 0,
+    "evaluation.top_k": 0,
+    "evaluation.min_p": 0,
+    "evaluation.max_completion_tokens": None,
+    "learner.skip.waive_regularizers": False,
+    "learner.skip.zero_gradient": False,
+    "learner.max_update_kl": None,
+    "learner.dither": False,
+    "learner.replay_routing": False,
+    "report.profile_steps": [],
+    "report.prometheus_in_jobs": True,
+    "SOURCE.part": "all",
+    "SOURCE.prompt_template": None,
+    "SOURCE.system_prompt": None,
+    "SOURCE.prompt_suffix": None,
+    "SOURCE.continue_final_message": False,
+    "SOURCE.columns.tools": None,
+}
+_SOURCE = re.compile(r"^(?:data\.train|evaluation\.data)\.\d+")
+
+
+def is_hashed(name: str, value: Any) -> bool:
+    """Return whether a setting enters the hashes and the published settings of a run.
+
+    A setting that was added after the first release stays out while it has its first default, so stored hashes hold.
+    """
+    return (_SOURCE.sub("SOURCE", name), value) not in _UNHASHED.items()
+
+
 def migrated_config(settings: Record, info: Record) -> dict[str, Any]:
     """Return the nested settings of a config.yaml with today's names and values. `info` is the run's run.json."""
     config = migrated_settings(settings)
@@ -213,6 +264,18 @@ def migrated_groups(rows: Any, fields: Iterable[pa.Field]) -> Any:
         if field.name not in rows.schema.names:
             rows = rows.append_column(field.name, pa.nulls(len(rows), field.type))
     return rows
+
+
+_NEWER_COLUMNS = (
+    *("similarities", "ineligible", "jury_ineligible"),
+    *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
+    *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty", "terms"),
+)
+
+
+def was_stored(rows: pa.Table, column: str) -> bool:
+    """Return whether a column of votes comes from the group file, and not from `migrated_groups`."""
+    return column not in _NEWER_COLUMNS or bool(rows[column].null_count < len(rows))
 
 
 # ---- Metrics and evaluations

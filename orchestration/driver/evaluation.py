@@ -256,7 +256,7 @@ def record_setup(config: RunConfig, incarnation: int, prompts: Sequence[Prompt])
 def _recorded(sampling: SamplingSettings) -> dict[str, Any]:
     """Return the sampling settings as a dictionary, for the hash that identifies an evaluation's setup.
 
-    A setting that was added in a later release is omitted while it has its default, so that old runs keep their hash.
+    A setting outside `_ALWAYS_RECORDED` is omitted while it has its default, so that a new one changes no hash.
     """
     defaults = {field.name: field.default for field in fields(sampling) if field.name not in _ALWAYS_RECORDED}
     return {name: value for name, value in asdict(sampling).items() if name not in defaults or value != defaults[name]}

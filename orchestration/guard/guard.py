@@ -610,8 +610,7 @@ def rows_of_run(path: Path, branch: int | None = None, names: Sequence[str] | No
     """Read a run's metrics.jsonl in step order, without the rows that a restart or rollback made obsolete.
 
     Rows of the same step keep their order. An evaluation is skipped if it used other prompts or settings than the
-    latest evaluation, because the two are not comparable. Values of eval/health that an earlier release computed from
-    greedy evaluations are skipped too.
+    latest evaluation, because the two are not comparable.
 
     Args:
         path: the run directory. If it has no metrics.jsonl, the result is empty.

@@ -7,14 +7,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from quorum.configs.data_sections import HeldOutPrompts
+from quorum.configs.load import follows_other_rules
 from quorum.configs.schema import RunConfig
 from quorum.data.sources.identity import resolved, source_identities
 from quorum.errors import QuorumError
-from quorum.configs.load import follows_other_rules
 from quorum.types import Role
 
 from .group_table import GroupFile, closed_files, read_file
-from .run_dir import read_info
 from .split_record import held_out_parts, read_split_record, with_held_out
 
 

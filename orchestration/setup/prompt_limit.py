@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from quorum.configs.choices import Choice
+from quorum.configs.load import follows_other_rules
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import load_tokenizer
@@ -13,7 +14,6 @@ from quorum.errors import DataError
 from quorum.types import Role
 
 from ..records.run_config import stored_config
-from ..records.stored_split import has_other_rules
 from .evaluation_passes import evaluation_sources
 from .inputs import load_run_prompts
 from .same_data import changes_extractor, has_stored_hash, stored_prompts
@@ -22,7 +22,7 @@ from .same_data import changes_extractor, has_stored_hash, stored_prompts
 def prompt_limit_choices(config: RunConfig, path: Path) -> list[Choice]:
     """Choose a higher `data.max_prompt_tokens` if other rules or another extractor have lengthened the prompts."""
     stored = stored_config(path)
-    if config.run.mode == "train_only" or not (has_other_rules(path) or changes_extractor(config, stored)):
+    if config.run.mode == "train_only" or not (follows_other_rules(path) or changes_extractor(config, stored)):
         return []
     try:
         lengths = _prompt_lengths(config)

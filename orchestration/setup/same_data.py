@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from quorum.configs.load import follows_other_rules
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import load_tokenizer
@@ -17,7 +18,6 @@ from ..records.run_config import stored_config
 from ..records.run_dir import read_info
 from ..records.run_reader import RunReader
 from ..records.split_record import held_out_parts
-from quorum.configs.load import follows_other_rules
 from .inputs import load_run_prompts
 from .labels import needs_pairs
 

@@ -54,6 +54,7 @@ from quorum.voting.resolve import PromptPast, StepContext, needs_scores
 from quorum.voting.rewards.rewards import summarize_scores
 
 from ..errors import ConfigError, DataError
+from ..migration import was_stored
 from ..types import EndState, GroupScores, RolloutGroup, Tally, TrainingBatch, UpdateStats
 from ..utils.progress import track
 from ..utils.terminal import counted
@@ -67,12 +68,6 @@ _REWARD = ("rewards", "train_mask", "kl_mask", "is_paid", "num_unjudged", "weigh
 _ANSWERS = tuple(name for name, _ in VOTE_FIELDS if name not in (*_SCORES, *_LABEL, *_REWARD, "end_state"))
 # The stored columns that are compared for each part of a vote. Rounding can change scores without changing answers.
 _PARTS = {"answers": _ANSWERS, "scores": _SCORES, "labels": _LABEL, "rewards": _REWARD, "end states": ("end_state",)}
-# Older releases did not write these columns. A replay skips any of them that holds only nulls.
-_NEWER_COLUMNS = (
-    *("similarities", "ineligible", "jury_ineligible"),
-    *("weights", "entropies", "self_certainties", "jury", "jury_provenance", "num_undecided_pairs"),
-    *("label_cluster", "is_paid", "num_unjudged", "weight", "penalty", "terms"),
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,9 +196,7 @@ def compare_votes(
         )
     }
     for part, columns in _PARTS.items():
-        known = [
-            name for name in columns if name not in _NEWER_COLUMNS or stored.rows[name].null_count < len(stored.rows)
-        ]
+        known = [name for name in columns if was_stored(stored.rows, name)]
         before, after = (table.select(known).to_pylist() for table in (stored.rows, again))
         differing[part] = sum(one != other for one, other in zip(before, after, strict=True))
     num_kept = sum(vote.scored is not None for vote in votes)

@@ -41,8 +41,8 @@ from ..analysis.evaluation import MANY_CUT_OFF
 from ..analysis.review.items import BASE, Item, Replies, hash_id, make_items, read_replies
 from ..analysis.review.result import DEFAULT_COUNT
 from ..analysis.review.session import FOLDER, Review
+from ..configs.load import follows_other_rules
 from ..errors import ConfigError, DataError
-from ..migration import RULES
 from ..types import Role
 from ..utils.progress import Heartbeat
 from ..utils.storage import replacing, storage_errors
@@ -158,7 +158,7 @@ class _AnswerSource:
         last = read_replies(self._stored[max(self._stored)].path)
         asked = {prompt.prompt_id: prompt.text for prompt in last.answers}
         # Other rules may have left out a passage or the choices, so only the row's own question is looked for.
-        is_loose = self.reader.info.get("readers") != RULES
+        is_loose = follows_other_rules(self._path)
         read_questions = read_own_questions if is_loose else _read_questions
         is_asked = has_words_of if is_loose else operator.contains
         questions = None
