@@ -385,8 +385,7 @@ class LearnerSection(Section):
             yield (
                 f"the learning rate is 0 after learner.decay_updates={until} updates, but the run makes up to {total} "
                 "(run.num_steps x learner.updates_per_step). Raise learner.decay_updates to cover the whole run, or "
-                "set learner.min_learning_rate above 0. To train beyond a finished schedule, start a new run from the "
-                "exported model."
+                "set learner.min_learning_rate above 0."
             )
 
     def _objective_problems(self) -> Iterator[str]:

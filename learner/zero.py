@@ -99,8 +99,7 @@ def deepspeed_config(section: LearnerSection, device: str) -> dict[str, Any]:
 
 
 STEP_SKIPPED_HINT = (
-    "the optimizer step was skipped. If this happens again after a resume, start a new run with a lower "
-    "learner.learning_rate."
+    "the optimizer step was skipped. If this happens again after a resume, resume with a lower learner.learning_rate."
 )
 
 CHECKPOINT_TAG = "zero"

@@ -78,8 +78,8 @@ ADVICE = {
     ),
     "rollout/truncated_share": _TRUNCATION_ADVICE,
     "learn/update_kl": (
-        "Updates this large make the result depend on the seed. Start a new run with a lower learner.learning_rate, or "
-        "with `extends: auto`, which sets learner.max_update_kl"
+        "Updates this large make the result depend on the seed. Resume with a lower learner.learning_rate, or "
+        "with learner.max_update_kl=0.01"
     ),
     "learn/update_lost_share": (
         "The model lags behind its training until many updates have added up. Start a new run with "
@@ -213,7 +213,7 @@ def _update_advice(section: LearnerSection) -> dict[str, str]:
             "new run with a lower learner.learning_rate"
             if ceiling <= UPDATE_LIMITS["learn/update_kl"]
             else f"The setting learner.max_update_kl={ceiling:g} allows updates that make the result depend on the "
-            "seed. Start a new run with a lower value, such as 0.01"
+            "seed. Resume with a lower value, such as 0.01"
         )
     if section.dither:
         fix = "a higher learner.learning_rate" if section.precision == "bfloat16" else "learner.precision=bfloat16"

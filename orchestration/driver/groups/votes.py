@@ -229,8 +229,8 @@ def explain_empty_step(vote: StepVote, stats: UpdateStats) -> str:
     """
     if stats.extra.get("learn/num_skipped_updates"):
         return (
-            "had no update with a finite loss and gradient, so learner.non_finite=skip skipped them. Start a new run "
-            "from the last checkpoint with a lower learner.learning_rate."
+            "had no update with a finite loss and gradient, so learner.non_finite=skip skipped them. Resume with a "
+            "lower learner.learning_rate."
         )
     if vote.kept:
         return (
