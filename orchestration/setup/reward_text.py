@@ -35,7 +35,7 @@ def describe_run(path: Path, config: RunConfig, name_of: Callable[[str], str] = 
         method = _describe_rewards(with_values(last, values_before(later)).voting, name_of)
         if methods[-1:] != [method]:
             methods.append(method)
-            words.append(f"from step {step + 1} on {method}" if step else method)
+            words.append(f"after step {step} {method}" if step else method)
     if is_switched:
         switched = changed(last.voting, {"labels": config.guard.safe_labels})
         words.append(f"after a rollback {_describe_rewards(switched, name_of)}")
