@@ -210,6 +210,9 @@ def load_config(
             config = read_places(home).with_moved_paths(home, config, overrides)
         if stored:
             trust.ask_about_stored(stored[0], config, _with_placeholders(base, overrides), overrides)
+        is_saved_and_run = trust.run_of_config(source) and registries is not None
+        if overrides and is_saved_and_run and (saved := _with_placeholders(base, ())):
+            trust.agree_to_new_options(saved, config)
         if not isinstance(source, RunConfig):  # a loaded configuration was already checked for approval
             trust.ask(config, source, overrides, is_used=registries is not None)
         elif overrides and registries is not None:

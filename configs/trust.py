@@ -266,6 +266,14 @@ def agree_to_named(wanted: Sequence[ApprovalRequest], words: Sequence[str]) -> N
     agree([need for need in missing(wanted) if any(need.subject in word.partition("=")[2] for word in words)])
 
 
+def agree_to_new_options(saved: RunConfig, config: RunConfig) -> None:
+    """Approve the options that the user's overrides give to functions, if the `saved` functions are all approved."""
+    earlier = list(_function_needs(saved))
+    if not missing(earlier):
+        subjects = {need.subject for need in earlier}
+        agree([need for need in missing(list(_function_needs(config))) if need.subject in subjects])
+
+
 def _require(home: Path, wanted: Sequence[ApprovalRequest], words: Sequence[str]) -> None:
     """Raise ConfigError if the user has not approved every action in `wanted` for the run in the directory `home`.
 

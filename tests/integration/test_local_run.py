@@ -110,7 +110,7 @@ def is_loopback(address: str) -> bool:
 def test_run_listens_on_loopback_only_and_can_still_be_scaled(tmp_path: Path, num_workers: int) -> None:
     with gated_run(tmp_path, [f"rollout.tensor_parallel_size={num_workers}"], {}) as run:
         run.run_until_update(1)
-        scaled = quorum("scale", str(tmp_path / "run"), timeout=120)
+        scaled = quorum("scale", str(tmp_path / "run"), "--samplers", "1", timeout=120)
         run.finish()
     assert [listener for listener in run.listeners if not is_loopback(listener[1])] == []
     names = " ".join(name for name, _ in run.listeners)

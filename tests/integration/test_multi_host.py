@@ -210,6 +210,7 @@ def test_lost_host_costs_about_a_minute_whenever_it_is_lost(cluster: HostCluster
         cluster.add_node(name, "sampler", 1)
     plugins = "run.plugins=[tests.support.integration.update_gate,tests.support.integration.transfer_gate]"
     labels = [f"cluster.{role}_labels.quorum-role=head" for role in ("learner", "voter")]
+    labels.append("cluster.sampler_labels.quorum-role=sampler")
     words = train_arguments(["demo", "evaluation.data=[]"], tmp_path / "run", num_samplers=4)
     words += [plugins, *labels, f"cluster.address={cluster.address}", "run.num_steps=5", "sync.bucket_mib=1"]
     cluster.job = cluster.hosts["head"].start("python", "-m", "quorum", *words)

@@ -176,3 +176,15 @@ def test_starting_a_run_approves_its_configuration(home, theirs):
     os.environ[trust.TRUSTED] = ""
     change(theirs, run={"plugins": []}, model={"path": "somebody/model"})
     assert load_run_config(theirs / "config.yaml").model.path == "somebody/model"
+
+
+def test_typed_options_of_a_function_need_only_the_approval_of_the_saved_ones(home):
+    unpack(home)
+    path = home / "runs/old"
+    (home / "mine.py").write_text("def judge(completions, scale, **_):\n    return [scale] * len(completions)\n")
+    change(path, voting={"rewards": [{"function": f"{home}/mine.py:judge", "options": {"scale": 1}}]})
+    typed = ["voting.rewards.0.options.scale=2"]
+    with pytest.raises(ConfigError, match="needs your approval"):
+        load_run_config(path / "config.yaml", typed)
+    assert code_of("trust", str(path)) == 0
+    assert load_run_config(path / "config.yaml", typed).voting.rewards[0].options == {"scale": 2}
