@@ -216,6 +216,9 @@ def load_config(
             config = read_places(home).with_moved_paths(home, config, overrides)
         if stored:
             trust.ask_about_stored(stored[0], config, _with_placeholders(base, overrides), overrides)
+        is_saved_and_run = trust.run_of_config(source) and registries is not None
+        if overrides and is_saved_and_run and (saved := _with_placeholders(base, ())):
+            trust.agree_to_new_options(saved, config)
         _ask_for_approval(config, source, overrides, is_used=registries is not None)
         problems.extend(_check_plugins(config, registries) if registries is not None else [])
     if problems or config is None:

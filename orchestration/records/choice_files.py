@@ -35,10 +35,15 @@ def logged_choices(run_path: Path, config: RunConfig) -> list[Choice]:
     Raises:
         DataError: a row does not describe a setting.
     """
+    latest = {choice.setting: choice for choice in read_choices(run_path)}
+    return [choice for choice in latest.values() if choice.holds_in(config)]
+
+
+def read_choices(run_path: Path) -> list[Choice]:
+    """Return all logged choices, oldest first. Raise DataError if a row does not describe a setting."""
     path = run_path / CHOICES
     try:
-        latest = {row["setting"]: _choice_of(row) for row in read_rows(path)}
-        return [choice for choice in latest.values() if choice.holds_in(config)]
+        return list(map(_choice_of, read_rows(path)))
     except (KeyError, TypeError, AttributeError) as exc:
         raise DataError(
             f"Cannot read {path} ({exc}). Restore the file, or correct the damaged row. Each row needs the fields "

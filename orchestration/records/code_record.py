@@ -82,9 +82,9 @@ def code_changes(path: Path, old: RunConfig, new: RunConfig, started_at: str) ->
             )
 
 
-def edited_readers(path: Path, config: RunConfig) -> tuple[str, ...]:
-    """Return the titles of the code that may read or compare answers, and has changed since the run last started."""
-    last = next((version.code for version in reversed(_read(path))), {})
+def edited_readers(path: Path, config: RunConfig, incarnation: int) -> tuple[str, ...]:
+    """Return the titles of the code that may read or compare answers, and has changed since that attempt."""
+    last = next((version.code for version in reversed(_read(path)) if version.incarnation <= incarnation), {})
     readers = {title: address for title, address in _addresses(config).items() if title.startswith(_READERS)}
     return tuple(
         title for title, address in readers.items() if last.get(title) and last[title] != _digests(_hashes(address))

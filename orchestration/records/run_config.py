@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from quorum.configs.identity import is_path_setting
+from quorum.configs.identity import STEERABLE, is_path_setting
 from quorum.configs.load import given_value, load_config, preset_values, read_places
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Plugin, Section, changed, flattened, without_settings
@@ -15,6 +15,7 @@ from quorum.errors import ConfigError, DataError, join_names
 from quorum.registry import Registry
 from quorum.utils.ray_job import is_ray_job
 
+from .choice_files import read_choices
 from .input_record import with_recorded_commit
 from .run_dir import read_info
 from .stored_split import with_stored_split
@@ -48,13 +49,34 @@ def stored_config(
     if source is None:
         config = load_config(file, overrides, registries)
     else:
-        earlier = read_info(path).overrides
+        earlier = _binding_overrides(path)
+        _warn_of_hidden_values(source, earlier, overrides)
         config = load_config(source, overrides, registries, stored=(path, earlier))
         _check_preset(config, source, [*earlier, *overrides])
         if is_ray_job() and given_value(source, [*earlier, *overrides], "cluster.address") is None:
             config = without_settings(config, ["cluster.address"])  # The job's cluster replaces the saved one.
     config = read_places(path).with_prompt_ids(with_recorded_commit(config, path))
     return with_stored_split(config, path)
+
+
+def _binding_overrides(path: Path) -> list[str]:
+    """Return the run's earlier overrides. Those that Quorum has planned, such as the pilot's limit, yield to a file."""
+    planned = {choice.override for choice in read_choices(path) if choice.kind != "fallback"}
+    return [word for word in read_info(path).overrides if word not in planned]
+
+
+def _warn_of_hidden_values(source: str | Path | RunConfig, earlier: Sequence[str], overrides: Sequence[str]) -> None:
+    """Warn if an earlier override keeps a value in the user's file from steering the run."""
+    if isinstance(source, RunConfig) or not Path(source).is_file():
+        return
+    names = {word.partition("=")[0].strip() for word in earlier} & set(STEERABLE)
+    for name in sorted(names):
+        in_file = given_value(source, [], name)
+        if in_file not in (None, given_value(source, earlier, name)) and given_value(None, overrides, name) is None:
+            _LOG.warning(
+                f"An earlier command's override of {name} still replaces the value in {source}. "
+                f"To change it, pass {name}=VALUE."
+            )
 
 
 def with_moved_evaluation_data(new: RunConfig, old: RunConfig, overrides: Sequence[str]) -> RunConfig:

@@ -11,7 +11,7 @@ import time
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import IO, Any
 
@@ -38,7 +38,7 @@ from .code_record import record_code
 from .jsonl import as_fields
 from .remote_logs import FOLDER as PARTS
 from .split_record import write_split_record
-from .stretches import Stretch, record_stretch
+from .stretches import Stretch, record_stretch, steerable_values
 
 COMMIT = "QUORUM_COMMIT"
 """The environment variable that tells a submitted Ray job the Git commit of its source code.
@@ -98,6 +98,8 @@ class RunInfo:
     """The number of attempts that followed a failure. A rollback or a resume after a stop does not count."""
     copy_id: str = ""
     """The ID that replaces `run_id` in experiment trackers if this directory is a copy of a run, otherwise empty."""
+    steered: dict[str, Any] = field(default_factory=dict)
+    """The steerable settings of the latest attempt, by which a resume notices an edit of `config.yaml`."""
 
     def resume_command(self, path: Path) -> str:
         """Return the shell command that resumes the run stored in `path`."""
@@ -194,12 +196,13 @@ class RunDir:
         ours["restarts"] = old.restarts + (old.state in ("failed", "running"))  # A killed run is still "running".
         ours |= {"readers": RULES, "prompts_hash": prompts_hash or old.prompts_hash}
         record_stretch(path, old.incarnation + 1, stretch)  # No later write may leave a change without its record.
-        run = cls(path, replace(old, state="running", message="", overrides=(*old.overrides, *overrides), **ours), lock)
+        run = cls(path, old, lock)
         places = read_places(path)
         if _is_copy(path, old, places):  # This comes first, because recording the new place hides the original.
             with storage_errors(path / TRACKERS_FILE):
                 (path / TRACKERS_FILE).unlink(missing_ok=True)
             run._write_info(copy_id=uuid.uuid4().hex[:12])
+        run.info = replace(run.info, state="running", message="", overrides=(*old.overrides, *overrides), **ours)
         run._record_inputs(config, places.with_current(path, config))
         write_atomic(path / "config.yaml", dump_config(config))
         run._write_info()
@@ -224,7 +227,7 @@ class RunDir:
     def store_config(self, config: RunConfig, override: str) -> None:
         """Replace the stored configuration with `config`, and record the `override` by which the two differ."""
         write_atomic(self.path / "config.yaml", dump_config(config))
-        self._write_info(overrides=(*self.info.overrides, override))
+        self._write_info(overrides=(*self.info.overrides, override), steered=steerable_values(config))
 
     def begin_branch(self, branch: int) -> None:
         """Record a rollback in `run.json`, and begin a new attempt. `branch` is the number of rollbacks so far.
@@ -385,7 +388,7 @@ def _is_copy(path: Path, info: RunInfo, places: Places) -> bool:
 
 
 def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str, Any]:
-    """Return the `run.json` fields that identify this process as the run's driver."""
+    """Return the `run.json` fields that identify this process as the run's driver, and its settings."""
     return {
         "namespace": _namespace(run_id, incarnation),
         "incarnation": incarnation,
@@ -395,6 +398,7 @@ def _driver_fields(run_id: str, incarnation: int, config: RunConfig) -> dict[str
         "quorum_version": __version__,
         "submitted_as": os.environ.get(SUBMITTED_AS, ""),
         "commit": commit(),
+        "steered": steerable_values(config),
     }
 
 

@@ -17,7 +17,7 @@ from quorum.types import Role
 
 from .evaluation_identity import attempts_with_other_sampling, attempts_with_other_scores, earlier_curves
 from .group_table import GroupFile, closed_files, file_stem, row_groups
-from .jsonl import PLACE, Row, current_rows, needs_reference, stream_rows, supersession_fields
+from .jsonl import PLACE, Row, current_rows, is_evaluation, needs_reference, stream_rows, supersession_fields
 from .remote_groups import has_group_file
 from .rollbacks import Rollbacks
 from .run_config import stored_config
@@ -80,8 +80,9 @@ class RunReader:
     @cached_property
     def evaluation_files(self) -> dict[int, GroupFile]:
         """The file of completions of each evaluation on the current curve, by step in ascending order."""
-        others = attempts_with_other_scores(self.path)
-        return {step: file for step, file in self.files(Role.EVAL).items() if file.incarnation not in others}
+        return {
+            step: file for step, file in self.files(Role.EVAL).items() if file.incarnation not in self._other_attempts
+        }
 
     def greedy_file(self, evaluation: GroupFile) -> GroupFile | None:
         """Return the file with the greedy completions of one evaluation, or None if that evaluation has none.
@@ -136,9 +137,17 @@ class RunReader:
         return {step: held for step, held in found.items() if step in steps}
 
     def _stream(self, name: str, mark: str = "") -> Iterator[Row]:
-        """Yield the rows of a JSON Lines file that contain the text `mark` and that no rollback has discarded."""
+        """Yield the valid rows of a JSON Lines file that contain the text `mark`, without those of an earlier curve."""
         role = Role.EVAL if name == EVALUATIONS_FILE else Role.TRAIN
-        return (row for row in stream_rows(self.path / name, mark) if self._rollbacks.keep_row(row, role))
+        for row in stream_rows(self.path / name, mark):
+            is_evaluated = role is Role.EVAL or is_evaluation(row) or row.get("role") == Role.EVAL
+            is_measured_otherwise = is_evaluated and row.get("incarnation", 0) in self._other_attempts
+            if self._rollbacks.keep_row(row, role) and not is_measured_otherwise:
+                yield row
+
+    @cached_property
+    def _other_attempts(self) -> frozenset[int]:
+        return attempts_with_other_scores(self.path)
 
     @cached_property
     def _rollbacks(self) -> Rollbacks:
@@ -152,8 +161,9 @@ class RunReader:
     def earlier_evaluations(self) -> list[list[Row]]:
         """Return the evaluations of each curve that ended when a resume changed the held-out prompts or sampling."""
         curves = []
+        valid = [row for row in stream_rows(self.path / EVALUATIONS_FILE) if self._rollbacks.keep_row(row, Role.EVAL)]
         for attempts in earlier_curves(self.path):
-            rows = (row for row in self._stream(EVALUATIONS_FILE) if row["incarnation"] in attempts)
+            rows = (row for row in valid if row["incarnation"] in attempts)
             curves.append([found[-1] for found in current_rows(rows).values() if "sources" in found[-1]])
         return [curve for curve in curves if curve]
 
@@ -168,9 +178,8 @@ class RunReader:
 
         Evaluations that were generated or graded in another way than the latest one are omitted.
         """
-        left_out = attempts_with_other_scores(self.path)
         last = [rows[-1] for rows in self.rows(EVALUATIONS_FILE).values()]
-        return [row for row in last if "sources" in row and row["incarnation"] not in left_out]
+        return [row for row in last if "sources" in row]
 
     @cached_property
     def metrics(self) -> pa.Table:

@@ -7,13 +7,16 @@ began no later than the record's attempt (`incarnation`).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic_core import to_jsonable_python
 
-from quorum.configs.identity import GRADING, SAMPLING, VOTING, is_under
+from quorum.configs.identity import GRADING, SAMPLING, STEERABLE, VOTING, is_under
 from quorum.configs.schema import RunConfig
+from quorum.configs.secrets import hide_secrets
 from quorum.configs.sections import changed, parse_setting
 from quorum.errors import DataError, one_line
 from quorum.utils.storage import write_atomic
@@ -36,6 +39,11 @@ class Stretch(BaseModel, frozen=True):
     """The version of Quorum's rules before the stretch, or None if it has not changed."""
     has_other_prompts: bool = False
     """Whether the training prompts are rendered differently."""
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether anything has changed. If not, the run has only gone back behind the start of another stretch."""
+        return bool(self.changes) or self.regrades or self.resamples
 
     @property
     def resamples(self) -> bool:
@@ -86,9 +94,16 @@ def record_stretch(run_path: Path, incarnation: int, stretch: Stretch | None) ->
         write_atomic(run_path / FILE_NAME, _STRETCHES.dump_json(stretches, indent=2).decode() + "\n")
 
 
+def steerable_values(config: RunConfig) -> dict[str, Any]:
+    """Return the JSON values of the settings that a stretch may change, without secrets and the sources' extractors."""
+    values = {name: attrgetter(name)(config) for name in STEERABLE if "*" not in name}
+    return hide_secrets(to_jsonable_python(values))
+
+
 def values_before(stretches: Sequence[Stretch]) -> dict[str, Any]:
-    """Return the JSON value that each changed setting had before these stretches."""
-    return {name: old for stretch in reversed(stretches) for name, (old, _) in stretch.changes.items()}
+    """Return the JSON value that each changed setting of training had before these stretches."""
+    values = {name: old for stretch in reversed(stretches) for name, (old, _) in stretch.changes.items()}
+    return {name: value for name, value in values.items() if not name.startswith("evaluation.")}
 
 
 def with_values(config: RunConfig, values: dict[str, Any]) -> RunConfig:

@@ -35,7 +35,7 @@ from .checks.model_checks import check_same_rope
 from .choosers.hardware import HARDWARE_SETTINGS
 from .run_split import with_resumed_split
 from .same_data import check_same_prompts
-from .steering import refuse_fixed_changes, with_own_evaluation_limit
+from .steering import last_settings, refuse_fixed_changes, with_own_evaluation_limit
 from .stretch_text import describe_stretch
 
 _LOG = logging.getLogger(__name__)
@@ -53,8 +53,9 @@ def resumed_config(
     _refuse_another_place(path, given, overrides)
     new = with_moved_evaluation_data(with_defaults_of_run(given, old), old, overrides)
     new = read_places(path).with_prompt_ids(new)
-    refuse_fixed_changes(path, old, new, overrides)
-    new = with_own_evaluation_limit(path, old, new)
+    trained = last_settings(path, old)
+    refuse_fixed_changes(path, trained, new, overrides)
+    new = with_own_evaluation_limit(path, trained, new, overrides)
     if new.run_path.resolve() != path.resolve():  # The run was moved, or the working directory has changed.
         new = changed(new, {"run.dir": str(path)})
     # Warn before the checks, which can fail because of the change. `resume_notes` repeats this for the run's log.
@@ -131,7 +132,7 @@ def resume_notes(path: Path, new: RunConfig, prompts_hash: str, stretch: Stretch
                 f"{counted(new.learner.num_ranks, 'rank')} at stage {new.learner.stage}. "
                 "Later updates will round differently."
             )
-    if stretch is not None:
+    if stretch is not None and stretch.has_changes:
         notes.append(describe_stretch(stretch))
     notes += _describe_changes(path, old, new, stretch.changes if stretch else ())
     return [*notes, *code_changes(path, old, new, read_info(path).started_at)]

@@ -19,11 +19,21 @@ from quorum.utils.terminal import shell_quote
 from ..planning.memory import keeps_average
 from ..records.checkpoint import checkpoint_steps
 from ..records.code_record import edited_readers
+from ..records.guard_record import GuardRecord
 from ..records.run_config import setting_changes, stored_config
 from ..records.run_dir import read_info
-from ..records.stretches import Stretch, config_of_attempt
+from ..records.split_record import held_out_parts
+from ..records.stretches import Stretch, config_of_attempt, steerable_values, with_values
 from .labels import needs_pairs
 from .model_versions import renamed_models
+from .stretch_text import stretches_in_force
+
+
+def last_settings(path: Path, stored: RunConfig) -> RunConfig:
+    """Return the settings of the run's latest attempt. An edit or a killed resume may have changed `stored` since."""
+    info, values = read_info(path), steerable_values(stored)
+    edited = {name: value for name, value in info.steered.items() if values.get(name, value) != value}
+    return with_values(config_of_attempt(path, stored, info.incarnation), edited)
 
 
 def refuse_fixed_changes(path: Path, old: RunConfig, new: RunConfig, overrides: Sequence[str]) -> None:
@@ -37,6 +47,24 @@ def refuse_fixed_changes(path: Path, old: RunConfig, new: RunConfig, overrides: 
             f"data would not carry on. Keep those settings with `{read_info(path).resume_command(path)}`, or start a "
             f"new run with them:\n{commands}"
         )
+    if any(is_under(name, ("voting.labels",)) for name in different) and GuardRecord(path).is_vote_switched:
+        raise ConfigError(
+            f"The guard has switched this run's labels, so voting.labels={new.voting.labels.name} would have no "
+            "effect. Set guard.safe_labels instead."
+        )
+    _refuse_another_split(old, new)
+
+
+def _refuse_another_split(old: RunConfig, new: RunConfig) -> None:
+    """Raise ConfigError if an evaluation would divide a training file in another way than the run has."""
+    for before, after in zip(old.data.train, new.data.train, strict=True):
+        kept = held_out_parts(new, after) if held_out_parts(old, before) else range(len(new.evaluation.data))
+        for index, source in enumerate(new.evaluation.data):
+            if (source.path, source.split, source.part) == (after.path, after.split, "held_out") and index not in kept:
+                raise ConfigError(
+                    f"evaluation.data.{index} would hold out other prompts of {source.path} than the run has, "
+                    "including prompts that it trains on. Keep that source's settings, or evaluate another file."
+                )
 
 
 def _can_carry_on(name: str, old: RunConfig, new: RunConfig) -> bool:
@@ -44,8 +72,8 @@ def _can_carry_on(name: str, old: RunConfig, new: RunConfig) -> bool:
         return False
     if name.startswith("rollout."):  # Another run has generated the groups of `train_only`.
         return new.run.mode != "train_only"
-    if name == "learner.kl.coefficient" and new.learner.kl.target is not None:  # The checkpoint has the adapted value.
-        return False
+    if name == "learner.kl.coefficient" and new.learner.kl.target is not None and old.learner.kl.coefficient:
+        return False  # The checkpoint has the adapted value.
     if name.startswith(("voting.labels.", "learner.kl.")):  # They decide the order of the prompts and the saved models.
         return (needs_pairs(old), keeps_average(old)) == (needs_pairs(new), keeps_average(new))
     return True
@@ -67,28 +95,31 @@ def _commands_for_new_run(path: Path, old: RunConfig, fixed: Collection[str], ov
     return [*commands, " ".join(map(shell_quote, ["quorum", "train", str(path / "config.yaml"), *words]))]
 
 
-def with_own_evaluation_limit(path: Path, old: RunConfig, new: RunConfig) -> RunConfig:
+def with_own_evaluation_limit(path: Path, old: RunConfig, new: RunConfig, overrides: Sequence[str]) -> RunConfig:
     """Return `new` with the evaluations' earlier completion limit, which would otherwise follow that of training."""
-    is_following = new.evaluation.max_completion_tokens is None and old.evaluation.max_completion_tokens is None
-    limit = old.evaluation_completion_tokens
+    name, limit = "evaluation.max_completion_tokens", old.evaluation_completion_tokens
+    is_typed = any(word.startswith(f"{name}=") for word in overrides)
+    is_following = new.evaluation.max_completion_tokens is None and not is_typed
     if is_following and new.evaluation_completion_tokens != limit and checkpoint_steps(path):
-        return changed(new, {"evaluation.max_completion_tokens": limit})
+        return changed(new, {name: limit})
     return new
 
 
 def new_stretch(path: Path, new: RunConfig, prompts_hash: str) -> Stretch | None:
     """Return the stretch that a resume with the settings `new` begins, or None if it only continues the last one."""
     info = read_info(path)
-    old = config_of_attempt(path, stored_config(path), info.incarnation)  # A killed resume may have changed the file.
+    old = last_settings(path, stored_config(path))
     stretch = Stretch(
         incarnation=info.incarnation + 1,
         step=max(checkpoint_steps(path), default=0),
         changes=_steered_settings(old, new),
-        code=edited_readers(path, new),
+        code=edited_readers(path, new, info.incarnation),
         earlier_rules=info.readers if follows_other_rules(path) else None,
         has_other_prompts=prompts_hash != info.prompts_hash,
     )
-    return stretch if stretch.changes or stretch.regrades or stretch.resamples else None
+    # The steps after an earlier checkpoint were trained with other settings than they will be now.
+    goes_back = any(stretch.step < earlier.step for earlier in stretches_in_force(path))
+    return stretch if stretch.has_changes or goes_back else None
 
 
 def _steered_settings(old: RunConfig, new: RunConfig) -> dict[str, tuple[Any, Any]]:

@@ -17,7 +17,7 @@ def stretches_in_force(run_path: Path) -> list[Stretch]:
         (row.incarnation, row.rollback_to) for row in GuardRecord(run_path).rows if row.rollback_to is not None
     ]
     moved = []
-    for stretch in stretches:
+    for stretch in (one for one in stretches if one.has_changes):
         step = min(step for incarnation, step in restarts if incarnation >= stretch.incarnation)
         moved.append(stretch.model_copy(update={"step": step}))
     return moved

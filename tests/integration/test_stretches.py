@@ -75,9 +75,8 @@ def train_and_kill(run: Path, num_groups: int, *words: str) -> None:
 
 
 def adam_state(run: Path, step: int) -> dict:
-    [file] = (run / f"checkpoints/step-{step:06d}").rglob("*optim_states.pt")
-    optimizer = torch.load(file, weights_only=False)["optimizer_state_dict"]["base_optimizer_state"]
-    return optimizer["state"][0]
+    [file] = (run / f"checkpoints/step-{step:06d}").rglob("*model_states.pt")
+    return torch.load(file, weights_only=False)["optimizer"]["state"][0]
 
 
 def check_three_changes(run: Path) -> None:
@@ -168,6 +167,7 @@ def test_corrected_extractor_gives_one_curve_and_other_sampling_starts_a_second(
     assert [row["step"] for row in later.evaluations] == [0, 6, 7]
     assert later.evaluations[0]["eval/average_accuracy"] > later.evaluations[1]["eval/average_accuracy"]
     assert later.earlier_evaluations() == [reader.evaluations]
+    assert list(later.series("eval/average_accuracy")) == list(later.audited_prompts) == [0, 6, 7]
     assert later.selection.candidates == [0, 6, 7]
     assert "as measured up to step 6" in (run / "report.html").read_text()
 

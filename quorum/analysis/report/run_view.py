@@ -16,7 +16,6 @@ from quorum.orchestration.guard.guard import health_of_run
 from quorum.orchestration.monitoring.audit.protocol import THRESHOLDS_FILE
 from quorum.orchestration.monitoring.audit.transitions import Transitions, transitions
 from quorum.orchestration.monitoring.vote_metrics import by_cluster, majority_of
-from quorum.orchestration.records.evaluation_identity import attempts_with_other_scores
 from quorum.orchestration.records.group_table import GroupFile, read_file
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import SAMPLE_FILE
@@ -196,9 +195,7 @@ class RunView(RunReader):
         `role` selects training or evaluation prompts. Each curve is a row of `audit/thresholds.jsonl`. Evaluations that
         were generated or graded in another way than the latest one are left out.
         """
-        rows = [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
-        others = attempts_with_other_scores(self.path) if role is Role.EVAL else ()
-        return [row for row in rows if row["incarnation"] not in others]
+        return [held[-1] for held in self.rows(f"audit/{THRESHOLDS_FILE}", role).values() if "threshold" in held[-1]]
 
     @cached_property
     def prompt_texts(self) -> dict[str, str]:

@@ -6,13 +6,16 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import yaml
 
+from quorum.configs.choices import Choice
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError
 from quorum.orchestration.driver.evaluation import record_setup
 from quorum.orchestration.driver.groups.label_schedule import LabelSchedule
 from quorum.orchestration.driver.restore import _label_schedule
 from quorum.orchestration.guard.guard import rows_of_run
+from quorum.orchestration.records.choice_files import append_choices
 from quorum.orchestration.records.evaluation_identity import incomparable_attempts
 from quorum.orchestration.records.group_log import GroupLogWriter, StoredRewards
 from quorum.orchestration.records.guard_record import GuardRecord, Intervention
@@ -99,6 +102,58 @@ def test_resume_that_is_killed_before_it_begins_loses_no_change(tmp_path):
         read_info(tmp_path).incarnation,
         {"rollout.temperature": (1, 0.5)},
     )
+
+
+def test_edit_of_the_stored_file_begins_a_stretch(tmp_path):
+    start(tmp_path)
+    file = tmp_path / "config.yaml"
+    settings = yaml.safe_load(file.read_text())
+    settings["rollout"]["max_completion_tokens"] = 20
+    file.write_text(yaml.safe_dump(settings))
+    assert resume(tmp_path).changes == {"rollout.max_completion_tokens": (24, 20)}
+    assert stored_config(tmp_path).evaluation_completion_tokens == 24
+
+
+def test_file_replaces_the_pilots_limit_but_not_a_typed_value(tmp_path, caplog):
+    run, file = tmp_path / "run", tmp_path / "my.yaml"
+    start(run, "rollout.max_completion_tokens=16", "rollout.temperature=0.5")
+    append_choices(run, [Choice("rollout.max_completion_tokens", 16, "the pilot has measured it")])
+    file.write_text("extends: demo\nrollout: {max_completion_tokens: 20, temperature: 0.9}")
+    rollout = resumed_config(file, [], run)[0].rollout
+    assert (rollout.max_completion_tokens, rollout.temperature) == (20, 0.5)
+    assert "pass rollout.temperature=VALUE" in caplog.text
+
+
+def test_resume_from_before_a_change_supersedes_the_steps_in_between(tmp_path):
+    start(tmp_path)
+    save(checkpoints(tmp_path), 6)
+    resume(tmp_path, "learner.learning_rate=1e-6")
+    (tmp_path / "checkpoints/latest").write_text("step-000004")
+    assert resume(tmp_path).step == 4
+    assert [stretch.step for stretch in stretches_in_force(tmp_path)] == [4]
+    assert resume(tmp_path) is None
+
+
+def test_evaluation_cannot_divide_the_training_data_anew(tmp_path):
+    source = "{path: data/demo/train.jsonl, part: %s}"
+    start(tmp_path, f"data.train=[{source % 'train'}]", f"evaluation.data=[{source % 'held_out'}]")
+    with pytest.raises(ConfigError, match="would hold out other prompts"):
+        resume(tmp_path, "evaluation.data.0.seed=3")
+
+
+def test_labels_cannot_change_unnoticed_after_the_guard_has_switched_them(tmp_path):
+    start(tmp_path)
+    alarm = Intervention(branch=0, step=6, kind="alarm", score=1, reason="", rollback_to=4, actions=("switch_vote",))
+    GuardRecord(tmp_path).add(alarm)
+    with pytest.raises(ConfigError, match=r"guard\.safe_labels"):
+        resume(tmp_path, "voting.labels=ground_truth")
+
+
+def test_removed_evaluation_set_leaves_the_earlier_settings_readable(tmp_path):
+    start(tmp_path)
+    resume(tmp_path, "evaluation.data.0.extractor=last_number")
+    resume(tmp_path, "evaluation.data=[]")
+    assert config_of_attempt(tmp_path, stored_config(tmp_path), 0) == stored_config(tmp_path)
 
 
 def test_evaluation_keeps_its_limit_and_the_sampling_of_its_health_pass(tmp_path):
