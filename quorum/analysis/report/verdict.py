@@ -8,7 +8,6 @@ from typing import NamedTuple
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.checkpoint import checkpoint_steps
-from quorum.orchestration.records.evaluation_identity import attempts_with_other_sampling
 
 from ...registry import built_in_name
 from ...utils.terminal import counted, shell_quote
@@ -264,9 +263,6 @@ def _comparison_notes(view: RunView, found: EvaluationPair) -> list[str]:
         )
     if last.step < view.steps_done and view.selection is None:
         notes.append(f"It does not cover the later training, up to {view.steps_done} steps.")
-    file = view.evaluation_files.get(first.step)
-    if file is not None and file.incarnation in attempts_with_other_sampling(view.path):
-        notes.append("Warning: the evaluation settings changed when the run was resumed, which can explain a change.")
     for evaluation in (first, last):
         cut_off = max(evaluation.mean("cut_off") or 0.0, evaluation.mean("greedy_cut_off") or 0.0)
         if cut_off >= MANY_CUT_OFF:

@@ -54,7 +54,7 @@ def test_completions_per_prompt_by_both_names(monkeypatch: pytest.MonkeyPatch, o
 def test_replay_accepts_setting_overrides(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: list[str]) -> None:
     seen = []
 
-    def stop(_: Path, overrides: list[str]) -> None:
+    def stop(_: Path, overrides: list[str], step: int) -> None:
         seen.extend(overrides)
         raise SystemExit(0)
 

@@ -233,7 +233,7 @@ def test_interrupted_run_says_which_steps_are_not_covered(tmp_path: Path) -> Non
     assert "compares the model after 2 steps with the model after 4 steps" in summary(config, (2, 4))
     for attempt, temperature in enumerate((1.0, 0.5)):
         record_evaluation_settings(config.run_path, attempt, [make_prompt()], temperature)
-    assert "Warning: the evaluation settings changed" in summary(config)
+    assert "only the evaluation after 4 steps was scored" in summary(config)
 
 
 def test_evaluation_of_rolled_back_weights_is_not_reported_as_the_result(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from quorum.orchestration.records.evaluation_identity import hash_of_prompts, re
 from quorum.orchestration.records.jsonl import append_rows, read_rows
 from quorum.orchestration.records.run_reader import RunReader
 from quorum.orchestration.records.selection_record import read_selection, write_selection
+from quorum.orchestration.records.stretches import Stretch, record_stretch
 from quorum.types import Role
 from tests.support.builders import make_prompt
 from tests.support.run_builder import audit, close_step, make_run
@@ -62,7 +63,6 @@ def test_corrected_answers_change_the_scores_the_ranking_and_the_selection(run, 
     assert len(read_rows(run / "audit/thresholds.jsonl")) == 4
 
 
-@pytest.mark.parametrize("has_hashes", [True, False])
 @pytest.mark.parametrize(
     ("answers", "held_out", "is_stale"),
     [
@@ -73,12 +73,21 @@ def test_corrected_answers_change_the_scores_the_ranking_and_the_selection(run, 
         (["8", None], "other prompts", False),
     ],
 )
-def test_only_scores_of_the_same_prompts_with_other_answers_are_discarded(run, has_hashes, answers, held_out, is_stale):
-    file = run / "audit/eval.jsonl"
-    if not has_hashes:
-        file.write_text(file.read_text().replace("answers_hash", "unused"))
+def test_only_scores_of_the_same_prompts_with_other_answers_are_discarded(run, answers, held_out, is_stale):
+    stored = read_rows(run / "audit/eval.jsonl")
     discard_stale_scores(run, with_answers(run, answers), held_out)
     assert accuracies(run) == ([] if is_stale else [0, 1, 0])
+    assert read_rows(run / "audit/superseded/eval.jsonl") == (stored if is_stale else [])
+
+
+def test_labels_of_trained_steps_are_scored_again_under_other_rules(run):
+    config, stored = with_answers(run, ["7", None]), read_rows(run / "audit/labels.jsonl")
+    record_stretch(run, 1, Stretch(incarnation=1, step=2, earlier_rules=8))
+    for _ in range(2):
+        discard_stale_scores(run, config, HELD_OUT)
+        audit(run, config)
+        assert read_rows(run / "audit/labels.jsonl") == [row | {"grading": 1} for row in stored]
+        assert read_rows(run / "audit/superseded/labels.jsonl") == stored
 
 
 def test_better_export_stays_although_its_checkpoint_is_gone(run):

@@ -132,6 +132,8 @@ def test_new_evaluation_prompts_get_a_new_baseline(tmp_path: Path) -> None:
     again = EvaluationAnswerLog(tmp_path)
     assert again.anchor() == book.anchor() == new and again.before(20) == new.majorities
     record_evaluation_settings(tmp_path, 2, [make_prompt(0)], {"completions_per_prompt": 8})
+    assert EvaluationAnswerLog(tmp_path).anchor() == NO_ANCHOR
+    record_evaluation_settings(tmp_path, 3, [make_prompt(0)], {})
     assert EvaluationAnswerLog(tmp_path).anchor() == old, "the original prompts must get their baseline back"
 
 

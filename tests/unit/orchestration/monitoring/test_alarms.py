@@ -32,7 +32,7 @@ def test_only_a_run_without_the_stable_settings_is_advised_to_use_them():
     def advice(**learner):
         return " ".join(RunAlarms(run_config(learner=learner)).check(dict.fromkeys(UPDATE_LIMITS, 0.9)))
 
-    assert advice().count("extends: auto") == 2
+    assert "max_update_kl=0.01" in advice() and "extends: auto" in advice()
     stable = advice(max_update_kl=0.01, dither=True)
     assert "stable" not in stable and "dither=true" not in stable and "lowers its rate" in stable
     assert "max_update_kl=1 allows" in advice(max_update_kl=1)

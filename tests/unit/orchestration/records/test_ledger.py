@@ -9,8 +9,6 @@ import pytest
 
 from quorum.errors import ConfigError
 from quorum.orchestration.records.evaluation_identity import (
-    attempts_with_other_prompts,
-    first_comparable_attempt,
     incomparable_attempts,
     record_evaluation_settings,
 )
@@ -99,23 +97,21 @@ BOTH = [make_prompt(0), make_prompt(1)]
 
 
 def test_evaluations_are_comparable_only_with_the_same_prompts_and_settings(tmp_path: Path) -> None:
-    assert first_comparable_attempt(tmp_path) == 0 and incomparable_attempts(tmp_path) == frozenset()
+    assert incomparable_attempts(tmp_path) == frozenset()
     record_evaluation_settings(tmp_path, 0, BOTH, {"n": 4})
     record_evaluation_settings(tmp_path, 1, BOTH, {"n": 4})
-    assert first_comparable_attempt(tmp_path) == 0
+    assert not incomparable_attempts(tmp_path)
     record_evaluation_settings(tmp_path, 2, BOTH, {"n": 5})
     record_evaluation_settings(tmp_path, 2, BOTH, {"n": 5})
-    assert first_comparable_attempt(tmp_path) == 2 and incomparable_attempts(tmp_path) == {0, 1}
-    assert attempts_with_other_prompts(tmp_path) == frozenset()
+    assert incomparable_attempts(tmp_path) == {0, 1}
     record_evaluation_settings(tmp_path, 3, BOTH[:1], {"n": 5})
-    assert first_comparable_attempt(tmp_path) == 3 and attempts_with_other_prompts(tmp_path) == {0, 1, 2}
+    assert incomparable_attempts(tmp_path) == {0, 1, 2}
     record_evaluation_settings(tmp_path, 4, BOTH, {"n": 4})
-    assert first_comparable_attempt(tmp_path) == 4, "the evaluations of attempt 0 have been superseded"
-    assert incomparable_attempts(tmp_path) == {2, 3} and attempts_with_other_prompts(tmp_path) == {3}
+    assert incomparable_attempts(tmp_path) == {2, 3}
 
 
 def test_prompts_with_the_same_ids_but_different_content_are_not_comparable(tmp_path: Path) -> None:
     record_evaluation_settings(tmp_path, 3, BOTH[:1], {})
-    assert first_comparable_attempt(tmp_path) == 0, "a run without earlier records can be resumed"
+    assert not incomparable_attempts(tmp_path), "a run without earlier records can be resumed"
     record_evaluation_settings(tmp_path, 4, [make_prompt(0, token_ids=(9, 9))], {})
-    assert first_comparable_attempt(tmp_path) == 4 and incomparable_attempts(tmp_path) == {3}
+    assert incomparable_attempts(tmp_path) == {3}

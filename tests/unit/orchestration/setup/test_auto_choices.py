@@ -120,8 +120,8 @@ def test_resume_and_stored_configuration_choose_nothing_anew(tmp_path):
         assert resumed.config.model_dump() == stored.model_dump() and not resumed.choices
     assert not check_run(stored.run_path / "config.yaml", [f"run.dir={tmp_path}/again"], None).choices
     assert not load_config(stored.run_path / "config.yaml", ["voting.extractor.name=boxed"]).voting.extractor.options
-    with pytest.raises(ConfigError, match=r"different values for learner\.learning_rate"):
-        check_run("auto", [*words, "learner.learning_rate=3e-6"], stored.run_path)
+    steered = check_run("auto", [*words, "learner.learning_rate=3e-6"], stored.run_path)
+    assert steered.stretch.changes == {"learner.learning_rate": (1e-6, 3e-6)}
 
 
 @pytest.mark.all
@@ -317,8 +317,7 @@ def test_resume_keeps_the_stored_values_after_the_preset_has_changed(tmp_path):
     todays = first.config.learner.max_update_kl
     file.write_text(f"extends: auto\nlearner: {{max_update_kl: {todays}}}")
     for source, overrides in ((file, []), ("auto", [f"learner.max_update_kl={todays}"])):
-        with pytest.raises(ConfigError, match=r"different values for learner\.max_update_kl,"):
-            resolve(source, overrides, resume=stored.run_path)
+        assert resolve(source, overrides, resume=stored.run_path).config.learner.max_update_kl == todays
 
 
 @pytest.mark.all

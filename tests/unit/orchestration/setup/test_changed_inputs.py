@@ -133,15 +133,14 @@ def test_fingerprint_ignores_the_files_of_the_tensors_and_reads_all_of_them(monk
     assert len(edited - {weights_fingerprint(BASE)}) == len(weights)
 
 
-def test_other_held_out_prompts_are_refused_if_they_select_the_model(monkeypatch):
+def test_other_held_out_prompts_announce_a_second_curve(monkeypatch):
     start("auto", words_for("base"))
     record_evaluation_settings(RUN, 0, resumed().checked.evaluation.prompts, how=None)
     monkeypatch.setattr(changed_data, "checkpoint_steps", lambda path: [2])
     assert "held-out" not in str(resumed().resume_notes)
     write_sums("test.jsonl", range(30, 61))
-    with pytest.raises(DataError, match=r"held-out prompts in test\.jsonl differ"):
-        resumed()
-    assert "will not be compared" in str(resumed("checkpoint.export=last").resume_notes)
+    assert "held-out prompts in test.jsonl differ" in str(resumed().resume_notes)
+    assert "base model is evaluated again" in str(resumed().resume_notes)
 
 
 def test_changed_training_labels_are_announced_once():

@@ -52,6 +52,7 @@ class InProcess:
         jury_refs: Any = (),
         scores: Any = None,
         prompt: Any = None,
+        terms: Any = (),
     ) -> Tally:
         jury = Jury(provenance, tuple(jury_refs), revealed) if provenance else None
         return asyncio.run(self._phases.tally(group, extractor, jury, scores))

@@ -72,8 +72,8 @@ def test_a_runs_own_file_as_preset_keeps_its_extractors(tmp_path: Path, readers:
 def test_file_that_contradicts_the_saved_settings_is_reported_or_refused(tmp_path: Path) -> None:
     file, run = start(tmp_path, 3, "run.num_steps=7", "evaluation.every_steps=1")
     assert changes(run, file) == ["run.num_steps from 7 to 100.", "evaluation.every_steps from 1 to 5."]
-    file.write_text(file.read_text() + "learner: {learning_rate: 0.01}\n")
-    with pytest.raises(ConfigError, match=r"different values for learner\.learning_rate"):
+    file.write_text(file.read_text() + "learner: {weight_decay: 0.5}\n")
+    with pytest.raises(ConfigError, match=r"different values for learner\.weight_decay"):
         config_of_run(file, [], run)
 
 
@@ -90,12 +90,12 @@ def test_saved_settings_of_an_old_run_still_need_approval(tmp_path: Path) -> Non
         config_of_run(file, [], run)
 
 
-@pytest.mark.parametrize("override", ["learner.learning_rate=1e-3", "learner.schedule=cosine"])
-def test_new_learning_rate_or_schedule_is_refused_by_name(tmp_path: Path, override: str) -> None:
-    file, run = start(tmp_path, 3, "learner.decay_updates=100", "learner.schedule=linear")
+@pytest.mark.parametrize("override", ["learner.algorithm=grpo", "learner.lora.rank=8"])
+def test_new_algorithm_or_adapter_is_refused_by_name(tmp_path: Path, override: str) -> None:
+    file, run = start(tmp_path, 3, "learner.algorithm=rloo")
     for config in (None, file):
         with pytest.raises(ConfigError, match=f"different values for {override.partition('=')[0]}"):
-            config_of_run(config, ["learner.decay_updates=100", override], run)
+            config_of_run(config, [override], run)
 
 
 def store_overrides(run: Path, *overrides: str) -> None:

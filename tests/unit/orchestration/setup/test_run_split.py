@@ -90,7 +90,7 @@ def test_old_run_keeps_its_split_although_its_questions_gain_a_passage():
     assert held_out == evaluated and len(train) == 45 and train.isdisjoint(evaluated)
     assert all(text.startswith("Note") for text in parts(config)[0].column("text"))
     assert not (RUN / "split.json").exists()
-    RunDir.resume(RUN, config).close()
+    RunDir.resume(RUN, config, prompts_hash=parts(config)[0].content_hash()).close()
     assert stored_ids(RUN) == evaluated
     (RUN / "groups/eval-step-000000.b00.i00.parquet").unlink()
     assert ids(resumed(RUN)) == [train, held_out]
