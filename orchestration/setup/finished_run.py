@@ -7,13 +7,16 @@ from pathlib import Path
 
 from quorum.configs.schema import RunConfig
 from quorum.data.model_files import load_tokenizer
+from quorum.errors import ConfigError
 from quorum.utils.hub import temporary_offline_mode
 
+from ..records.run_config import stored_config
 from ..records.run_dir import read_info
 from ..records.run_reader import RunReader
 from .inputs import load_training_prompts
 from .resume import resumed_config
 from .same_data import check_same_prompts
+from .steering import last_settings, steered_settings
 
 
 def finished_config(source: str | Path | RunConfig | None, overrides: Sequence[str], path: Path) -> RunConfig | None:
@@ -29,6 +32,11 @@ def finished_config(source: str | Path | RunConfig | None, overrides: Sequence[s
     config, _ = resumed_config(source, overrides, path)
     if RunReader(path).steps_done != config.run.num_steps:
         return None
+    if steered := steered_settings(last_settings(path, stored_config(path)), config):
+        raise ConfigError(
+            f"Run {path} has finished with other values for {', '.join(steered)}. To train on with the new ones, set "
+            f"run.num_steps to more than {config.run.num_steps}. To train with them from the start, change run.dir."
+        )
     with temporary_offline_mode():
         prompts, groups = load_training_prompts(config, load_tokenizer(config.model))
     prompts_hash = prompts.content_hash() if groups is None else groups.content_hash

@@ -112,7 +112,7 @@ def new_stretch(path: Path, new: RunConfig, prompts_hash: str) -> Stretch | None
     stretch = Stretch(
         incarnation=info.incarnation + 1,
         step=max(checkpoint_steps(path), default=0),
-        changes=_steered_settings(old, new),
+        changes=steered_settings(old, new),
         code=edited_readers(path, new, info.incarnation),
         earlier_rules=info.readers if follows_other_rules(path) else None,
         has_other_prompts=prompts_hash != info.prompts_hash,
@@ -122,7 +122,7 @@ def new_stretch(path: Path, new: RunConfig, prompts_hash: str) -> Stretch | None
     return stretch if stretch.has_changes or goes_back else None
 
 
-def _steered_settings(old: RunConfig, new: RunConfig) -> dict[str, tuple[Any, Any]]:
+def steered_settings(old: RunConfig, new: RunConfig) -> dict[str, tuple[Any, Any]]:
     """Return the old and the new JSON value of each changed setting. A file that has only moved is no change."""
     different = identity_differences(old, new)
     pairs = {

@@ -34,6 +34,7 @@ from quorum.orchestration.cluster.cluster import Cluster
 from quorum.orchestration.cluster.fleet import Place, Places
 from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.planning import memory as planner
+from quorum.orchestration.planning.disk import DiskNeed
 from quorum.orchestration.planning.gpu_budget import HEADROOM, RUNTIME_BYTES, sampler_memory
 from quorum.registry import Entry, Options
 from quorum.rollout import watchdog
@@ -424,7 +425,7 @@ class GpuNode:
             "torch.cuda.empty_cache": SimulatedRank.empty_cache,
             "quorum.orchestration.setup.machine.visible_gpus": lambda: listed,
             "quorum.orchestration.setup.preflight.blocking_problems": lambda *_: [],
-            "quorum.orchestration.planning.capacity._sizes_on_disk": lambda *_: None,  # Skips the disk check.
+            "quorum.orchestration.planning.disk.remaining_need": lambda *_: DiskNeed(0),  # No weights are written.
             "quorum.orchestration.planning.capacity.read_shape": lambda model: self.shape,
             "quorum.learner.memory.memory_bytes": lambda: (scaled_host, scaled_host),
             "quorum.learner.model.policy.score_groups": score_groups,

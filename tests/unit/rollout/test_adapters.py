@@ -66,6 +66,7 @@ def test_hub_name_is_resolved_from_the_local_cache(tmp_path, monkeypatch, receiv
     snapshot = repo / "snapshots" / "abc"
     snapshot.mkdir(parents=True)
     save_file(STATE, snapshot / "model.safetensors")
+    (snapshot / "config.json").write_text("{}")
     monkeypatch.setattr("transformers.utils.hub.constants.HF_HUB_CACHE", str(tmp_path))
     base = receiver.BaseWeights("someone/model")
     assert torch.equal(base.read("norm.weight", (3,)), STATE["norm.weight"])
