@@ -509,9 +509,10 @@ class Rank:
             check_safe_to_load(file)
         state = self._models.load(directory, manifest)
         updater.num_updates = state["num_updates"]
-        if updater.section.kl.target is not None:  # Otherwise the setting applies, which a resume may have changed.
+        section = settings.config.learner
+        if section.kl.target is not None:  # Otherwise the setting applies, which a resume may have changed.
             updater.kl_coefficient = state.get("kl_coefficient") or updater.kl_coefficient
-        if updater.section.max_update_kl is not None:
+        if section.max_update_kl is not None:
             updater.rate_factor = state.get("rate_factor", updater.rate_factor)
         self._report("loaded")
         return dict(state["client_state"])

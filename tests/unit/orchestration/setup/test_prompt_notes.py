@@ -81,7 +81,7 @@ def test_vision_model_runs_on_text_or_is_refused_without_torchvision(
     config = {"model_type": kind, "text_config": text, "vision_config": {"hidden_size": 32}}
     (model / "config.json").write_text(json.dumps(config))
     # The copied weights do not fit the new configuration.
-    monkeypatch.setattr("quorum.orchestration.setup.preflight.check_weights", lambda *_: None)
+    monkeypatch.setattr("quorum.orchestration.setup.preflight.check_weights", lambda *_, **__: None)
     run = load_run_config("counting", [f"model.path={model}", f"run.dir={tmp_path / 'run'}"])
     skips_tower = kind == "gemma3" and not is_installed
     assert vision.model_arguments(str(model), None).get("language_model_only", False) is skips_tower
