@@ -449,8 +449,7 @@ def _parse_rule(text: str, base: VotingSection) -> RuleChoice:
 def _preset(name: str, base: VotingSection) -> tuple[VotingSection, bool]:
     """Return the voting settings of a preset or YAML file, and whether they replace the data sources' extractors.
 
-    A run's `config.yaml` keeps the rules of that run's release. The settings `voting.labels` and `voting.service` are
-    always taken from `base`.
+    The settings `voting.labels` and `voting.service` are always taken from `base`.
     """
     run = run_of_config(name)
     config = load_config(name) if run is None else stored_config(run)
