@@ -164,7 +164,7 @@ def check_disk_space(config: RunConfig, model: ModelFacts | None, num_evaluation
         ResourceError: the checkpoints and the exported model do not fit.
     """
     need, free = remaining_need(config, model, num_evaluation_prompts), free_bytes(config.run_path)
-    has_only = f"{nearest_folder(config.run_path.absolute())} has only {free / GB:.1f} GB free"
+    has_only = f"{nearest_folder(config.run_path.absolute())} has only {format_size(free)} free"
     if free < need.weights:
         raise ResourceError(
             f"run.dir: the run needs {format_size(need.weights)} for {_describe_weights(need)}, but {has_only}. "

@@ -19,6 +19,7 @@ from quorum.orchestration.records.checkpoint import checkpoint_steps, latest_che
 from quorum.orchestration.records.group_table import read_groups
 from quorum.orchestration.records.jsonl import read_ledger
 from quorum.orchestration.records.run_dir import read_info
+from quorum.utils.deadline import poll
 from tests.support.integration.chaos import processes
 from tests.support.integration.exact_runs import PROMPTS, STEPS, plain_arguments
 from tests.support.integration.run_helpers import (
@@ -139,12 +140,15 @@ def test_a_full_disk_ends_the_run_and_keeps_what_was_written(tmp_path: Path) -> 
     mount = tmp_path / "small"
     mount.mkdir()
     mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=20m", "tmpfs", str(mount)], capture_output=True, timeout=30, check=False
+        ["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", str(mount)], capture_output=True, timeout=30, check=False
     )
     if mounted.returncode:
         pytest.skip("mounting a small file system needs root")
     try:
-        done = quorum(*plain_arguments(mount / "run", "checkpoint.every_steps=1", "checkpoint.keep=50", ONE_SAMPLER))
+        process = start(*plain_arguments(mount / "run", "checkpoint.every_steps=1", "checkpoint.keep=50", ONE_SAMPLER))
+        poll((mount / "run/run.json").exists, 120, "the run's start")
+        (mount / "another program's file").write_bytes(bytes(180 << 20))  # The run's own check has passed.
+        done = finish(process, time.monotonic())
         assert done.code == 5, done.output[-3000:]
         assert "disk full" in done.output and "--resume" in done.output
         written = [file for file in (mount / "run" / "groups").glob("*.parquet") if not file.name.startswith("greedy")]
