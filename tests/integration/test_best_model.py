@@ -113,14 +113,26 @@ def test_ground_truth_changes_the_selection_but_not_the_training(run):
 def test_the_selection_survives_a_stop_and_an_extension(run):
     with pytest.raises(Interrupted):
         run(improves_then_collapses, stop_at=1)
-    for override, advice in (("evaluation.max_prompts=5", "export=last"), ("guard.on_alarm=[rollback]", "new run")):
-        with pytest.raises(ConfigError, match=advice):
-            run(improves_then_collapses, override)
+    with pytest.raises(ConfigError, match="new run"):
+        run(improves_then_collapses, "guard.on_alarm=[rollback]")
     for overrides, num_steps in (((), 2), ((), 2), (("guard.on_alarm=[]",), 4)):
         result = run(improves_then_collapses, *overrides)
         assert (result.num_steps, (result.model / "origin").read_text()) == (num_steps, "step-000001")
     last = run(improves_then_collapses, "guard.on_alarm=[]", "checkpoint.export=last", "run.num_steps=5")
     assert (last.model / "origin").read_text() != "step-000001" and "model/ holds" not in summary(last)
+
+
+@pytest.mark.all
+@pytest.mark.parametrize(
+    ("change", "candidates"),
+    [("evaluation.max_prompts=20", [0, 2, 3]), ("voting.equivalence=numeric", [0, 1, 2, 3])],
+)
+def test_base_model_stays_a_candidate_when_a_colocated_run_is_measured_anew(run, change, candidates):
+    options = {"truth": lambda number: number % 2}
+    run(collapses, "guard.on_alarm=[]", "run.num_steps=2", **options)
+    result = run(collapses, "guard.on_alarm=[]", "run.num_steps=3", change, **options)
+    assert json.loads((result.path / "selection.json").read_text())["candidates"] == candidates
+    assert (result.model / "origin").read_text() == "base"
 
 
 @pytest.mark.all
