@@ -37,7 +37,7 @@ def describe_stretch(stretch: Stretch) -> str:
         parts.append("another release's rules for prompts and answers apply")
     if stretch.has_other_prompts:
         parts.append("the prompts are rendered differently")
-    return f"From step {stretch.step + 1} on, {', and '.join(parts)}."
+    return f"From step {stretch.step + 1} on, {'; '.join(parts)}."
 
 
 def _describe_change(name: str, old: Any, new: Any) -> str:
