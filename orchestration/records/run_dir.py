@@ -275,7 +275,7 @@ class RunDir:
             raise
         except BaseException as exc:
             self._record_failure(end_state(exc), f"{type(exc).__name__}: {' '.join(str(exc).split())}")
-            can_resume = self.info.prompts_hash and (self.path / "run.json").is_file()
+            can_resume = self.info.prompts_hash and (self.path / "run.json").exists()
             if isinstance(exc, (StageError, NothingToLearn)) and can_resume:
                 exc.add_note(f"Finished work has been saved. Resume with `{self.info.resume_command(self.path)}`")
             elif isinstance(exc, ResourceError) and can_resume:
