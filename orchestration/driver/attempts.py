@@ -135,7 +135,7 @@ class Attempts:
         return self._run
 
     def _fill(self, gaps: Gaps) -> None:
-        """Repeat the evaluations that the run's curve lacks, as an attempt of their own."""
+        """Repeat the evaluations that the run's curve lacks, in a separate attempt."""
         run = self._start(None)
         with ExitStack() as cleanup, self.signals.deferred():
             repair = CurveRepair(run, cleanup)

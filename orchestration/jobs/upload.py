@@ -1,4 +1,4 @@
-"""Selects the files that a job uploads to the cluster, and hands Ray a folder that holds only those."""
+"""Selects the files that a job uploads to the cluster, and gives Ray a folder that holds only those."""
 
 from __future__ import annotations
 

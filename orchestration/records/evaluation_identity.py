@@ -67,7 +67,7 @@ def incomparable_attempts(run_path: Path) -> frozenset[int]:
 
 
 def attempts_with_other_scores(run_path: Path) -> frozenset[int]:
-    """Return those of `incomparable_attempts` whose scores against ground truth cannot be compared either."""
+    """Return the attempts (starts or restarts) whose accuracy was sampled or graded in another way than now."""
     return attempts_with_other_sampling(run_path).union(range(first_graded_attempt(run_path)))
 
 

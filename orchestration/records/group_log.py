@@ -98,7 +98,7 @@ def read_log_stream(path: Path) -> list[pa.RecordBatch]:
 
 
 class StoredRewards(NamedTuple):
-    """What remains of a group's tally when its votes must be counted again: the values that no answer affects."""
+    """Holds the reward values that stay valid when a group's votes are counted again."""
 
     terms: tuple[TermValues, ...]
 

@@ -25,7 +25,7 @@ FILE_NAME = "stretches.json"
 
 
 class Stretch(BaseModel, frozen=True):
-    """What one resume has changed."""
+    """Records the settings, code and rules that one resume has changed."""
 
     incarnation: int
     """The first attempt of the stretch."""
