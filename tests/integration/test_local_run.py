@@ -70,7 +70,7 @@ class GatedRun:
                 with suppress(psutil.Error):
                     listening = [one for one in process.net_connections("tcp") if one.status == psutil.CONN_LISTEN]
                     self.listeners |= {(process.name(), one.laddr.ip) for one in listening}
-            time.sleep(0.2)
+            time.sleep(0.02)  # A single vLLM worker listens only briefly.
             self.process.poll()
 
     def run_until_update(self, step: int) -> None:
@@ -114,8 +114,7 @@ def test_run_listens_on_loopback_only_and_can_still_be_scaled(tmp_path: Path, nu
         run.finish()
     assert [listener for listener in run.listeners if not is_loopback(listener[1])] == []
     names = " ".join(name for name, _ in run.listeners)
-    assert all(name in names for name in ("gcs_server", "raylet", "ray::Rank", "ray::Sampler")), names
-    assert "VLLM" in names or num_workers == 1, "a single worker listens too briefly to be seen every time"
+    assert all(name in names for name in ("gcs_server", "raylet", "ray::Rank", "ray::Sampler", "VLLM")), names
     assert scaled.code == 0, scaled.output
 
 
