@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import importlib
+import io
 import json
 import os
 import re
@@ -15,13 +16,19 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
-import yaml
 from pydantic import BaseModel, ValidationError
+from ruamel.yaml import YAML
+from ruamel.yaml.composer import MaxDepthExceededError
+from ruamel.yaml.constructor import DuplicateKeyError
+from ruamel.yaml.error import MarkedYAMLError, YAMLError
+from ruamel.yaml.nodes import ScalarNode
+from ruamel.yaml.representer import SafeRepresenter
+from ruamel.yaml.resolver import VersionedResolver
 
 from quorum.errors import ConfigError, nearest
 from quorum.migration import has_other_rules, migrated_config, migrated_settings
 from quorum.registry import Registry
-from quorum.utils.text_files import read_text
+from quorum.utils.text_files import MAX_DEPTH, read_text
 
 from . import trust
 from .aliases import canonical_name, canonicalize_names
@@ -35,55 +42,36 @@ from .validation import check_plugin, describe, section_at, suggest_override_syn
 
 # ---- Reading and writing YAML, with safe types only, no duplicate keys and YAML 1.2 scalars
 
-_FLOAT = re.compile(
-    r"""^[-+]?(?:[0-9][0-9_]*\.[0-9_]*(?:[eE][-+]?[0-9]+)?
-    |\.[0-9][0-9_]*(?:[eE][-+]?[0-9]+)?
-    |[0-9][0-9_]*[eE][-+]?[0-9]+
-    |\.(?:inf|Inf|INF))$
-    |^\.(?:nan|NaN|NAN)$""",
-    re.VERBOSE,
-)
-"""Matches YAML 1.2 floats. YAML 1.1 would read `1e-6` as a string."""
-_INT = re.compile(r"^(?:[-+]?[0-9][0-9_]*|0o[0-7]+|0x[0-9a-fA-F_]+)$")
-"""Matches YAML 1.2 integers. YAML 1.1 would read `0042` as 34 and `1:30` as 90."""
-_BOOL = re.compile(r"^(?:true|True|TRUE|false|False|FALSE)$")
-"""Matches YAML 1.2 booleans. YAML 1.1 would read the value `off` of `learner.importance.mode` as false."""
+_TEXT_TAG = "tag:yaml.org,2002:str"
+_ALWAYS_TEXT = re.compile(r"\d{4}-\d|[-+]_|[-+]?\._|[-+]0o|0o\d*_")
+_YAML_1_1 = VersionedResolver(version=(1, 1))
 
 
-class _Loader(yaml.SafeLoader):
-    """A safe YAML loader that records duplicate keys in `duplicates`."""
+class _Resolver(VersionedResolver):
+    """Reads a date and a word such as "-_" as text. No setting is a date, and YAML 1.2 has no such number."""
 
-    def __init__(self, stream: str) -> None:
-        super().__init__(stream)
-        self.duplicates: list[str] = []
-
-    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        seen: dict[str, int] = {}
-        for key_node, _ in node.value:
-            key, line = str(key_node.value), key_node.start_mark.line + 1
-            if key in seen:
-                self.duplicates.append(f"line {line}: key {key!r} was already set on line {seen[key]}; remove one")
-            seen.setdefault(key, line)
-        return super().construct_mapping(node, deep)
-
-    def construct_yaml_int(self, node: yaml.ScalarNode) -> int:
-        text = str(self.construct_scalar(node)).replace("_", "")
-        return int(text, 0) if text[:2] in ("0o", "0x") else int(text)
+    def resolve(self, kind: Any, value: Any, implicit: Any) -> Any:
+        is_text = kind is ScalarNode and _ALWAYS_TEXT.match(value)
+        return self.DEFAULT_SCALAR_TAG if is_text else super().resolve(kind, value, implicit)
 
 
-class _Dumper(yaml.SafeDumper):
-    """A YAML writer that quotes strings such as "1e-6", which would otherwise be read back as another type."""
+class _Representer(SafeRepresenter):
+    """Writes values that mean the same in YAML 1.2 and in YAML 1.1, which users' scripts read with PyYAML."""
+
+    def represent_str(self, data: str) -> ScalarNode:
+        is_text = _YAML_1_1.resolve(ScalarNode, data, (True, False)) == _TEXT_TAG
+        is_plain = is_text and data.isprintable() and not data.startswith(("?", ":"))
+        return self.represent_scalar(_TEXT_TAG, data, style=None if is_plain else '"')
+
+    def represent_float(self, data: float) -> ScalarNode:
+        node = super().represent_float(data)
+        if "." not in node.value:
+            node.value = node.value.replace("e", ".0e")
+        return node
 
 
-_Loader.yaml_implicit_resolvers = {
-    first: [(tag, pattern) for tag, pattern in resolvers if not tag.endswith((":int", ":float", ":timestamp", ":bool"))]
-    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
-}
-for _class in (_Loader, _Dumper):  # the dumper also keeps the YAML 1.1 rules, so its output is safe for both
-    _class.add_implicit_resolver("tag:yaml.org,2002:float", _FLOAT, list("-+0123456789."))
-    _class.add_implicit_resolver("tag:yaml.org,2002:int", _INT, list("-+0123456789."))
-_Loader.add_implicit_resolver("tag:yaml.org,2002:bool", _BOOL, list("tTfF"))
-_Loader.add_constructor("tag:yaml.org,2002:int", _Loader.construct_yaml_int)
+_Representer.add_representer(str, _Representer.represent_str)
+_Representer.add_representer(float, _Representer.represent_float)
 
 
 class YamlError(ValueError):
@@ -102,46 +90,43 @@ def read_yaml(text: str) -> Any:
 @lru_cache(maxsize=256)
 def _parse_yaml(text: str) -> Any:
     """Parse and cache a document, because experiments and reports read the same configurations many times."""
-    loader = _Loader(_with_spaces(text))
+    yaml = YAML(typ="safe", pure=True)
+    yaml.Resolver = _Resolver
+    yaml.max_depth = MAX_DEPTH
     try:
-        value = loader.get_single_data()
-    except yaml.MarkedYAMLError as error:
-        where = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
-        raise YamlError([f"{where}not valid YAML: {error.problem or error.context}"]) from error
-    except (yaml.YAMLError, ValueError) as error:
+        return yaml.load(text)
+    except MarkedYAMLError as error:
+        raise YamlError([_describe_yaml_error(error)]) from error
+    except (YAMLError, ValueError, TypeError, LookupError) as error:
         raise YamlError([f"not valid YAML: {error}"]) from error
-    finally:
-        loader.dispose()
-    if loader.duplicates:
-        raise YamlError(loader.duplicates)
-    return value
 
 
-def _with_spaces(text: str) -> str:
-    """Replace tabs and non-breaking spaces where YAML does not accept them.
-
-    - A tab in indentation becomes two spaces. Tabs are kept if other lines are indented with spaces, because the
-      intended tab width is then unknown.
-    - A non-breaking space in indentation or after a colon becomes a normal space. Text copied from web pages often
-      contains such spaces.
-    """
-    text = re.sub(r"^[ \xa0]+|(?<=:)\xa0", lambda found: " " * len(found.group()), text, flags=re.MULTILINE)
-    indents = set(re.findall(r"^[ \t]+(?=[^\s#])", text, re.MULTILINE))
-    if not indents or any(indent.strip("\t") for indent in indents):
-        return text
-    return re.sub(r"^\t+", lambda found: "  " * len(found.group()), text, flags=re.MULTILINE)
+def _describe_yaml_error(error: MarkedYAMLError) -> str:
+    where = f"line {error.problem_mark.line + 1}: " if error.problem_mark else ""
+    problem = str(error.problem or error.context)
+    if isinstance(error, MaxDepthExceededError):
+        return f"{where}the YAML is nested more than {MAX_DEPTH} levels deep; flatten it"
+    if isinstance(error, DuplicateKeyError):  # The rest of the message shows the values, which may be secrets.
+        return f"{where}{problem.partition(' with value')[0]}; remove one"
+    fix = "; write spaces instead of tabs" if "'\\t'" in problem else ""
+    return f"{where}not valid YAML: {problem}{fix}"
 
 
-def write_yaml(value: Any) -> str:
+def write_yaml(value: Any, *, is_inline: bool = False) -> str:
     """Serialize a value as YAML that `read_yaml` reads back unchanged, preserving key order."""
-    return yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
+    yaml = YAML(typ="safe", pure=True)
+    yaml.Representer = _Representer
+    yaml.default_flow_style = is_inline
+    yaml.sort_base_mapping_type_on_output = False  # type: ignore[assignment]
+    yaml.width = sys.maxsize
+    text = io.StringIO()
+    yaml.dump(value, text)
+    return text.getvalue()
 
 
 def write_yaml_value(value: Any) -> str:
     """Serialize a value for the right side of an override."""
-    style = '"' if "\\" in repr(value) else None  # Double quotes keep line breaks and other special characters exact.
-    options: dict[str, Any] = {"default_style": style, "allow_unicode": not style, "width": sys.maxsize}
-    return str(yaml.dump([value], Dumper=_Dumper, sort_keys=False, default_flow_style=True, **options)).strip()[1:-1]
+    return write_yaml([value], is_inline=True).strip()[1:-1]
 
 
 # ---- Loading a complete configuration

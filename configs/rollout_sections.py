@@ -10,6 +10,7 @@ from pydantic import Field
 from quorum.registry import built_in_name
 
 from .sections import (
+    GroupSize,
     MinP,
     NonNegativeFloat,
     NonNegativeInt,
@@ -122,9 +123,9 @@ class RolloutSection(Section):
     """Use this to mix samplers with different devices or tensor-parallel sizes. Each item describes one kind of
     sampler. If empty, the run has `num_samplers` identical samplers.
     """
-    prompts_per_step: PositiveInt = 16
+    prompts_per_step: Annotated[int, Field(ge=1, le=65536)] = 16
     """Batch size in prompts per step. Each prompt gives one group of completions. On CPUs, the default is 8."""
-    completions_per_prompt: PositiveInt = 16
+    completions_per_prompt: GroupSize = 16
     """Number of completions sampled for each prompt (the group size). They vote together. On CPUs, the default is 8."""
     max_off_policy_steps: NonNegativeInt = 0
     """Maximum staleness of a trained token, in steps. 0 is synchronous, on-policy training. 1 or more enables

@@ -30,6 +30,7 @@ from .rollout_sections import RolloutSection
 from .run_sections import RunSection, SafePart
 from .sections import (
     EvalTemperature,
+    GroupSize,
     MinP,
     NonNegativeInt,
     Plugin,
@@ -119,7 +120,7 @@ class EvaluationSection(Section):
     while the collapse guard warns, and after a step in which the KL rose sharply. They are at least
     `guard.patience_steps` steps apart.
     """
-    completions_per_prompt: PositiveInt = 16
+    completions_per_prompt: GroupSize = 16
     """Number of completions per evaluation prompt, which is the n in avg@n and maj@n."""
     max_completion_tokens: PositiveInt | None = None
     """Maximum length of an evaluation completion in tokens. None uses `rollout.max_completion_tokens`."""

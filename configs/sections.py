@@ -20,6 +20,8 @@ from pydantic import (
 )
 
 PositiveInt = Annotated[int, Field(ge=1)]
+GroupSize = Annotated[int, Field(ge=1, le=4096)]
+"""A number of completions for one prompt."""
 NonNegativeInt = Annotated[int, Field(ge=0)]
 PositiveFloat = Annotated[float, Field(gt=0)]
 NonNegativeFloat = Annotated[float, Field(ge=0)]

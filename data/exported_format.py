@@ -1,12 +1,8 @@
-"""Saves a run's prompt format with an exported model: the chat template, the stop tokens and the model card."""
+"""Saves a run's prompt format with an exported model: the chat template, the generation settings and the model card."""
 
 from __future__ import annotations
 
 import json
-import os
-import re
-import shlex
-from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -14,16 +10,22 @@ from quorum.configs.schema import DataSection, RunConfig
 from quorum.utils.tokenizer import PLAIN_MARKER
 
 from .ground_truth.answer_forms import MARKS, compatible_suffix
+from .model_card import build_card, sampling_options
 from .model_files import load_tokenizer
-from .prompts.render import EXPORT_MARKER, ChatTemplate, Instructions, Renderer, custom_template, uses_chat_template
+from .prompts.preview import PromptSample, model_eos_ids
+from .prompts.render import EXPORT_MARKER, Instructions, Prefill, Renderer, embedded, leading_text
+from .prompts.shared_format import SharedFormat
 
 _TURNS = """\
-{{%- set asked = namespace(turns=[], adds_suffix=add_prompt_suffix | default(true)) -%}}
+{{%- set asked = namespace(turns=[], last=-1, adds_suffix=add_prompt_suffix | default(true)) -%}}
 {{%- if {system} and add_system_prompt | default(true) and messages[0]['role'] != 'system' -%}}
 {{%- set asked.turns = [{{'role': 'system', 'content': {system}}}] -%}}
 {{%- endif -%}}
 {{%- for turn in messages -%}}
-{{%- if {suffix} and asked.adds_suffix and loop.last and turn['role'] == 'user' -%}}
+{{%- if turn['role'] == 'user' -%}}{{%- set asked.last = loop.index -%}}{{%- endif -%}}
+{{%- endfor -%}}
+{{%- for turn in messages -%}}
+{{%- if {suffix} and asked.adds_suffix and loop.index == asked.last -%}}
 {{%- set parts = [{{'text': turn['content']}}] if turn['content'] is string else turn['content'] -%}}
 {{%- set text = parts[-1]['text'] | default('') -%}}
 {{%- set asked.extra = {suffix} -%}}
@@ -48,55 +50,41 @@ _PLAIN = (
     "{%- for turn in messages -%}{{ turn['content'] }}{%- if not loop.last -%}{{ '\\n\\n' }}{%- endif -%}{%- endfor -%}"
 )
 """Chat template for a model that was trained without one. It joins the turns with blank lines."""
-_MAX_STOP_STRINGS = 4
-"""The number of stop strings that vLLM accepts in a request by default."""
-_CARD = """\
----
-{base_field}tags: [quorum, self-rewarded-training]
----
-Quorum trained this model from {base}{method}.
-Run the examples in the folder that contains this directory.
-{format}
-
-```
-{serve}
-curl 127.0.0.1:8000/v1/chat/completions -H "Content-Type: application/json" \\
-  -d {request}
-```
-
-```python
-from transformers import pipeline
-
-ask = pipeline("text-generation", {pipeline})
-options = {options}
-print(ask([{{"role": "user", "content": "..."}}], **options)[0]["generated_text"][-1]["content"])
-```
+_CAPTURE = """\
+{%- set is_prefilled = add_prefill | default(true) and add_generation_prompt and messages[-1]['role'] == 'user' -%}
+{%- set rendered -%}
 """
-_SAME_FORMAT = "The chat template applies the prompt format used in training, so send only the question:"
-_DIFFERENT_FORMATS = """The data sources were
-prompted differently, so the chat template does not add the following texts. Add those of the source that matches your
-task: append a `prompt_suffix` to the question, and send a `system_prompt` as the system message.
-
-```json
-{}
-```
-
-Then send the request:"""
+_EDIT = """\
+{{%- endset -%}}
+{{%- if not rendered.lstrip().startswith({start}.strip()) -%}}{{{{- {start} -}}}}{{%- endif -%}}
+{{%- if is_prefilled -%}}
+{{{{- (rendered[:(rendered | length) - {length}] if rendered.endswith({removed}) else rendered) + {added} -}}}}
+{{%- else -%}}{{{{- rendered -}}}}{{%- endif -%}}"""
+"""Jinja code that follows `_CAPTURE` and a template. It adds the BOS token and the prefill to the template's text."""
+_NO_THINKING = "{%- if keep_thinking_mode | default(true) -%}{%- set enable_thinking = false -%}{%- endif -%}\n"
+"""Jinja code that turns thinking off. A default would not do, because llama.cpp always passes `enable_thinking`."""
 
 
 def has_training_template(model: str) -> bool:
     """Return whether the directory `model` holds a Quorum export with a modified chat template.
 
-    A modified template adds the system prompt, prompt suffix and template arguments that were used in training.
+    A modified template adds the system prompt, prompt suffix, prefill and template arguments of its training run.
     """
     template = Path(model) / "chat_template.jinja"
     return template.is_file() and template.read_text(encoding="utf-8").startswith(EXPORT_MARKER)
 
 
 def write_prompt_format(
-    directory: Path, config: RunConfig, path: Path | None = None, extractor: str | None = None, method: str = ""
+    directory: Path,
+    config: RunConfig,
+    path: Path | None = None,
+    extractor: str | None = None,
+    method: str = "",
+    *,
+    sample: PromptSample | None = None,
+    max_context: int | None = None,
 ) -> None:
-    """Write the chat template, stop tokens and model card of an exported model, so that it is prompted as in training.
+    """Write the chat template, generation settings and model card of an export, so that it answers as in training.
 
     Args:
         directory: The directory that holds the exported model now.
@@ -105,87 +93,38 @@ def write_prompt_format(
         extractor: Name of the run's answer extractor. If given, the template avoids asking for a second answer format
             in a prompt that already asks for one.
         method: The words with which the model card says how the model was trained, such as "on ground-truth answers".
+        sample: The run's first training prompt, with the format that all share. None takes the settings' format alone.
+        max_context: The longest context in tokens with which vLLM serves the trained model, if there is a limit.
 
     Raises:
         DataError: The tokenizer or chat template cannot be read.
         OSError: The files cannot be written.
     """
     tokenizer = load_tokenizer(config.model.with_path(str(directory)))
-    if (template := _build_export_template(tokenizer, config.data, extractor)) is not None:
+    shared = sample.shared_format if sample and sample.shared_format else SharedFormat()
+    if (template := _build_export_template(tokenizer, config.data, extractor, shared)) is not None:
         (directory / "chat_template.jinja").write_text(template, encoding="utf-8")
         for file in directory.glob("additional_chat_templates/*.jinja"):  # such as tool_use, for requests with tools
-            named = _build_export_template(tokenizer, config.data, extractor, file.read_text(encoding="utf-8"))
+            named = _build_export_template(tokenizer, config.data, extractor, shared, file.read_text(encoding="utf-8"))
             file.write_text(named or template, encoding="utf-8")
-    (directory / "README.md").write_text(_build_card(config, (path or directory).name, method), encoding="utf-8")
-    ends = Renderer(tokenizer, config.data, config.rollout.stop).end_token_ids
-    file = directory / "generation_config.json"
-    if not ends:
-        return
-    values = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
-    named = values.get("eos_token_id", tokenizer.eos_token_id)
-    own = [named] if isinstance(named, int) else list(named or ())
-    values["eos_token_id"] = list(dict.fromkeys([*own, *ends]))
-    file.write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+    example = sample.text if sample and not shared.is_complete else None
+    card = build_card(config, (path or directory).name, method, example, max_context)
+    (directory / "README.md").write_text(card, encoding="utf-8")
+    _write_generation_config(directory, config, tokenizer)
 
 
-def public_name(model_or_file: str) -> str:
-    """Return a Hub name unchanged, and only the last part of a local path, which a published card must not reveal."""
-    return model_or_file if _is_hub_name(model_or_file) else Path(os.path.abspath(model_or_file)).name
+def _write_generation_config(directory: Path, config: RunConfig, tokenizer: Any) -> None:
+    """Write the run's sampling settings, and every token that ended its completions.
 
-
-def _is_hub_name(model: str) -> bool:
-    return bool(re.fullmatch(r"\w[\w.-]*(/[\w.-]+)?", model)) and not Path(model).exists()
-
-
-def _build_card(config: RunConfig, path: str, method: str) -> str:
-    """Return the model card, whose examples use the run's temperature, length limit and stop strings."""
-    model, rollout = config.model, config.rollout
-    is_hub_name = _is_hub_name(model.path)
-    messages = [{"role": "user", "content": "..."}]
-    request: dict[str, Any] = {"messages": messages, "temperature": rollout.temperature}
-    options: dict[str, Any] = {"do_sample": rollout.temperature > 0, "temperature": rollout.temperature}
-    request["max_tokens"] = options["max_new_tokens"] = rollout.max_completion_tokens
-    if rollout.stop:
-        request["stop"] = options["stop_sequence"] = list(rollout.stop)
-    serve = f"vllm serve {shlex.quote(path)} --host 127.0.0.1"
-    if len(rollout.stop) > _MAX_STOP_STRINGS:
-        serve = f"VLLM_MAX_STOP_STRINGS={len(rollout.stop)} {serve}"
-    return _CARD.format(
-        base_field=f"base_model: {model.path}\n" if is_hub_name else "",  # The Hub rejects a local path here.
-        base=f"{model.path} (revision {model.revision})" if is_hub_name and model.revision else public_name(model.path),
-        method=f" {method}".rstrip(),
-        format=_describe_format(config.data),
-        serve=serve + " --trust-remote-code" * model.trust_remote_code,
-        request=shlex.quote(json.dumps(request, ensure_ascii=False)),
-        pipeline=repr(path) + ", trust_remote_code=True" * model.trust_remote_code,
-        options=options,
-    )
-
-
-def _plain_template(tokenizer: Any) -> str:
-    """Return a chat template that gives the tokens of plain text, including special tokens that precede it."""
-    encoded = tokenizer("x", return_special_tokens_mask=True)
-    ids = encoded["input_ids"]
-    num_added = len(list(takewhile(bool, encoded["special_tokens_mask"])))
-    start = "".join(tokenizer.convert_ids_to_tokens(ids[:num_added]))
-    # SentencePiece puts a space before plain text, but not before text that follows a special token.
-    fitting = (one for one in (start, start + " ") if tokenizer.encode(one + "x", add_special_tokens=False) == ids)
-    return f"{{{{- {json.dumps(next(fitting, start), ensure_ascii=False)} -}}}}" + _PLAIN
-
-
-def _describe_format(section: DataSection) -> str:
-    """Return the paragraph of the model card that explains how to prompt the model.
-
-    If the training data sets used different system prompts or suffixes, the paragraph lists them.
+    The length limit is left out, because vLLM would refuse to exceed it.
     """
-    each = [Instructions.of(section, source) for source in section.train]
-    columns = zip(("prompt_suffix", "system_prompt"), zip(*each, strict=True), strict=True)
-    differing = {name: texts for name, texts in columns if len({text or "" for text in texts}) > 1}
-    listed = [
-        {"data": Path(source.path).name} | {name: texts[index] or "" for name, texts in differing.items()}
-        for index, source in enumerate(section.train)
-    ]
-    return _DIFFERENT_FORMATS.format(json.dumps(listed, indent=2, ensure_ascii=False)) if differing else _SAME_FORMAT
+    file = directory / "generation_config.json"
+    saved = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
+    values = {name: saved[name] for name in ("bos_token_id", "pad_token_id") if name in saved}
+    ends = model_eos_ids(config.model.with_path(str(directory)), tokenizer)
+    ends += Renderer(tokenizer, config.data, config.rollout.stop).end_token_ids
+    values |= {"do_sample": True, "eos_token_id": list(dict.fromkeys(ends)) or None, **sampling_options(config.rollout)}
+    file.write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
 def _shared_instructions(section: DataSection) -> Instructions:
@@ -195,32 +134,63 @@ def _shared_instructions(section: DataSection) -> Instructions:
 
 
 def _build_export_template(
-    tokenizer: Any, section: DataSection, extractor: str | None, named: str | None = None
+    tokenizer: Any, section: DataSection, extractor: str | None, shared: SharedFormat, named: str | None = None
 ) -> str | None:
     """Build a chat template for an exported model that formats prompts as the run did during training.
 
-    The template adds a system prompt or suffix only if all training data sets used the same one. It extends the
-    tokenizer's default template, or the template text in `named` if that is given. Return None if the tokenizer's
-    template needs no change.
+    The template extends the tokenizer's default template, or the template text in `named` if that is given. Return None
+    if the tokenizer's template needs no change.
     """
-    shared = _shared_instructions(section)
-    suffix, system = (text or "" for text in shared)
-    is_plain = not uses_chat_template(tokenizer, section)
-    if is_plain:
-        template = _plain_template(tokenizer)
+    renderer = Renderer(tokenizer, section)
+    instructions = _shared_instructions(section)
+    head = _adding_turns(section, extractor, instructions.suffix or "", shared.system or instructions.system or "")
+    start = ""
+    if renderer.template is None:
+        template = f"{{{{- {_literal(leading_text(tokenizer, 'x'))} -}}}}{_PLAIN}"
     else:
-        template = named if named and section.is_template_named else ChatTemplate(tokenizer, section).text
-    head = []
-    if suffix or system:
-        readers = {source.extractor or extractor for source in section.train}
-        reader = readers.pop() if extractor is not None and len(readers) == 1 else extractor
-        fitting = suffix if reader is None else compatible_suffix(suffix, MARKS[0] + "7", reader)
-        asked = {"suffix": suffix, "system": system, "fitting": fitting, "marks": MARKS}
-        head.append(_TURNS.format(**{name: json.dumps(value, ensure_ascii=False) for name, value in asked.items()}))
-    for name, value in ({} if is_plain else section.chat_template_kwargs).items():
-        head.append(f"{{%- set {name} = {name} if {name} is defined else {json.dumps(value)} -%}}\n")
-    if template.startswith(EXPORT_MARKER):  # The base model is an export too. This run's texts replace its texts.
-        head += [f"{{%- set {name} = false -%}}\n" for name in shared.switches()]
+        template = named if named and section.is_template_named else renderer.template.text
+        head += "".join(_setting_argument(name, value) for name, value in section.chat_template_kwargs.items())
+        start = "" if section.is_template_named else renderer.template.start
+    if template.startswith(EXPORT_MARKER):  # The base model is an export too. This run's format replaces its format.
+        switches = [*instructions.switches()]
+        switches += ["keep_thinking_mode"] * ("enable_thinking" in section.chat_template_kwargs)
+        head += "".join(f"{{%- set {name} = false -%}}\n" for name in switches)
+    if start or shared.prefill:
+        prefill = renderer.prefill(shared.prefill) if shared.prefill else Prefill()
+        return EXPORT_MARKER + head + _editing(template.removeprefix(EXPORT_MARKER), start, prefill)
     if head:
-        return EXPORT_MARKER + "".join(head) + template.removeprefix(EXPORT_MARKER)
-    return PLAIN_MARKER + template if is_plain else custom_template(section)
+        return EXPORT_MARKER + head + embedded(template.removeprefix(EXPORT_MARKER))
+    if renderer.template is None:
+        return PLAIN_MARKER + template
+    return None if section.is_template_named else template
+
+
+def _adding_turns(section: DataSection, extractor: str | None, suffix: str, system: str) -> str:
+    """Return the Jinja code that adds a suffix and a system prompt, or "" if both are empty."""
+    if not suffix and not system:
+        return ""
+    readers = {source.extractor or extractor for source in section.train}
+    reader = readers.pop() if extractor is not None and len(readers) == 1 else extractor
+    fitting = suffix if reader is None else compatible_suffix(suffix, MARKS[0] + "7", reader)
+    asked = {"suffix": suffix, "system": system, "fitting": fitting, "marks": MARKS}
+    return _TURNS.format(**{name: _literal(value) for name, value in asked.items()})
+
+
+def _setting_argument(name: str, value: Any) -> str:
+    if name == "enable_thinking" and value is False:
+        return _NO_THINKING
+    literal = "none" if value is None else _literal(value)
+    return f"{{%- set {name} = {name} if {name} is defined else {literal} -%}}\n"
+
+
+def _editing(template: str, start: str, prefill: Prefill) -> str:
+    """Return a template that puts `start` before the text of `template`, and the prefill after it."""
+    texts = {"start": start, "removed": prefill.removed, "added": prefill.added}
+    edit = _EDIT.format(length=len(prefill.removed), **{name: _literal(text) for name, text in texts.items()})
+    replacing = "{%- set add_prefill = false -%}" if prefill.added else ""  # The template may be that of an export.
+    # Jinja drops the last line break of a template.
+    return _CAPTURE + replacing + embedded(template.removesuffix("\n")) + "{{ '' }}" + edit
+
+
+def _literal(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False)

@@ -12,7 +12,7 @@ environment=.venv-312
 [[ -x $environment/bin/python ]] || "$python" -m venv "$environment"
 # Install the base package at the locked versions, and the test runner. Try uv first, because it is faster.
 grep -v '^torch==' requirements/cpu.lock >"$environment/constraints.txt"
-wanted=(--constraint "$environment/constraints.txt" . pytest pytest-timeout pytest-xdist hypothesis jsonschema)
+wanted=(--constraint "$environment/constraints.txt" . pytest pytest-timeout pytest-xdist hypothesis jsonschema pyyaml)
 (source scripts/pip_settings.sh && .venv/bin/uv pip install --quiet --python "$environment/bin/python" \
   --index-strategy unsafe-best-match "${wanted[@]}") ||
   "$environment/bin/python" -m pip install -qq --disable-pip-version-check "${wanted[@]}"

@@ -24,7 +24,12 @@ from ..sources.tools import Tools, read_tools
 from ..sources.unused_columns import is_missing_from
 from ..sources.voting_columns import encode_columns
 from .render import Remark, RenderedText, Renderer
+from .shared_format import SharedFormat
 from .table import SCHEMA
+
+MAX_CHARACTERS_PER_TOKEN = 32
+MIN_OVERSIZED_CHARACTERS = 100_000
+"""A question with more characters than this, and than 32 per allowed token, is too long without being tokenized."""
 
 
 @dataclass
@@ -35,6 +40,10 @@ class Findings:
     """Hashes of the prompt texts that were kept. Forked processes hash a text as their parent does."""
     dropped_lengths: list[int] = field(default_factory=list)
     """Token counts of the prompts that were dropped as too long."""
+    oversized: list[str] = field(default_factory=list)
+    """The locations and sizes of the prompts that were dropped without being tokenized."""
+    shared_format: SharedFormat | None = None
+    """The format of the prompts that were kept."""
     remarks: Counter[Remark] = field(default_factory=Counter)
     num_missing: Counter[str] = field(default_factory=Counter)
     """The number of prompts that lack the content of each unused column."""
@@ -50,6 +59,9 @@ class Findings:
         """Add the findings of the rows that follow."""
         self.text_hashes |= later.text_hashes
         self.dropped_lengths += later.dropped_lengths
+        self.oversized += later.oversized
+        if later.shared_format is not None:
+            self.shared_format = later.shared_format.shared_with(self.shared_format)
         self.remarks.update(later.remarks)
         self.num_missing.update(later.num_missing)
         self.shown_columns |= later.shown_columns
@@ -65,6 +77,7 @@ class _View(NamedTuple):
     question_hash: str
     included: frozenset[str]
     """The columns that need no warning about missing content."""
+    format: SharedFormat
 
 
 @dataclass(frozen=True)
@@ -88,6 +101,7 @@ class BatchRenderer:
         """Render and tokenize `rows`. Raises DataError if a row is invalid."""
         findings = Findings(last_row=rows[-1])
         settings = ("prompt", "paraphrase") if self.source.columns.paraphrase else ("prompt",)
+        rows = [row for row in rows if not self._is_oversized(row, findings)]
         views = [self._render(row, setting, findings) for row in rows for setting in settings]
         tokens = self.renderer.tokenize([view.text for view in views])
         prompts = []
@@ -96,6 +110,21 @@ class BatchRenderer:
             if self._fits(row, tokens[own], findings):
                 prompts += self._prompts(row, views[own], tokens[own], findings)
         return pa.RecordBatch.from_pylist(prompts, SCHEMA), findings
+
+    def _is_oversized(self, row: Row, findings: Findings) -> bool:
+        """Return whether a row is dropped for its number of characters. Tokenizing 20 MB would take 5 GiB."""
+        limit = max(MIN_OVERSIZED_CHARACTERS, MAX_CHARACTERS_PER_TOKEN * self.max_tokens)
+        if sum(len(value if isinstance(value, str) else str(value)) for value in row.values.values()) <= limit:
+            return False
+        asked = read_whole_question(row, self.source).asked  # The long value may be no part of the prompt.
+        size = len(asked.begun) + sum(len(turn.content) for turn in asked.turns())
+        if size <= limit:
+            return False
+        problem = f"{row.where}: the prompt has {size:,} characters, far more than {self.max_tokens:,} tokens"
+        if self.section.on_long_prompt == "error":
+            raise DataError(f"{problem}; raise data.max_prompt_tokens or set data.on_long_prompt to drop")
+        findings.oversized.append(problem)
+        return True
 
     def _render(self, row: Row, setting: str, findings: Findings) -> _View:
         _check_text_only(row)
@@ -106,7 +135,9 @@ class BatchRenderer:
         text = self.renderer.render(asked, row.where, self.extractor)
         included = CHOICE_COLUMNS.intersection(question.columns)  # Their labels may have been rewritten.
         included |= set(map(fold, question.withheld))  # These columns get a separate note.
-        return _View(text, _hash_question(asked), included)
+        is_bare = not question.columns and Remark.CARRIES_TEMPLATE not in text.remarks
+        found = self.renderer.format_of(asked, row.where, is_bare=is_bare)
+        return _View(text, _hash_question(asked), included, found)
 
     def _with_tools(self, asked: ParsedPrompt, row: Row, findings: Findings) -> ParsedPrompt:
         """Add the row's tool definitions, or else the run's, to a prompt."""
@@ -149,6 +180,7 @@ class BatchRenderer:
         for place, (view, token_ids) in enumerate(zip(views, tokens, strict=True)):
             text = view.text.text
             findings.text_hashes.add(hash(text))
+            findings.shared_format = view.format.shared_with(findings.shared_format)
             findings.remarks.update(view.text.remarks)
             findings.remarks[Remark.ENDED] += self.renderer.ends_with_end_token(token_ids)
             for name in unused:

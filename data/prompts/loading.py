@@ -293,17 +293,22 @@ class _Loader:
         """Return the collected statistics after the last row is read. Raises DataError if no prompt is left."""
         findings = self._findings
         dropped = findings.dropped_lengths
+        num_dropped = len(dropped) + len(findings.oversized)
+        if not findings.text_hashes and not dropped:
+            raise DataError(f"{findings.oversized[0]}, and no prompt is left. Check that each row holds one prompt.")
         if not findings.text_hashes:
             files = ", ".join(source.path for source in self._sources)
             raise DataError(
-                f"{files}: no prompt is left: all {len(dropped):,} are longer than {self._limit:,} tokens. Raise "
+                f"{files}: no prompt is left: all {num_dropped:,} are longer than {self._limit:,} tokens. Raise "
                 f"data.max_prompt_tokens; the shortest has {min(dropped):,} tokens."
             )
         notes = [note for one in self._renderers if one.template for note in one.template.notes(self._stop)]
         notes += [unused_column_note(path, name, count) for (path, name), count in self._num_missing.items() if count]
+        notes += [f"{problem} (data.max_prompt_tokens). It is skipped." for problem in findings.oversized[:3]]
         return PromptFacts(
+            shared_format=findings.shared_format,
             num_distinct=len(findings.text_hashes),
-            num_dropped_too_long=len(dropped),
+            num_dropped_too_long=num_dropped,
             remarks={remark.value: count for remark, count in findings.remarks.items() if count},
             end_token_ids=self._renderers[0].end_token_ids,
             notes=tuple(dict.fromkeys([*notes, *self._withheld_notes, *self._notes])),

@@ -10,6 +10,7 @@ from typing import Any
 from quorum.configs.schema import DataSource, ModelSection
 
 from .loading import PromptSet
+from .shared_format import SharedFormat
 
 TOKENS_SHOWN = 8
 
@@ -38,6 +39,8 @@ class PromptSample:
     """
     extractor_setting: str = "voting.extractor"
     """Name of the setting that selects the prompt's answer extractor."""
+    shared_format: SharedFormat | None = None
+    """What all prompts of the set have in common. None means unknown."""
 
 
 def preview_first_prompt(
@@ -46,7 +49,7 @@ def preview_first_prompt(
     """Build a preview of the first prompt and its stop conditions. `prompts` must have been loaded from `sources`."""
     first = prompts.prompts[0]
     ids = first.token_ids.tolist()
-    ends = dict.fromkeys([*_model_eos_ids(model, tokenizer), *first.end_token_ids])
+    ends = dict.fromkeys([*model_eos_ids(model, tokenizer), *first.end_token_ids])
     parts = prompts.facts.parts if prompts.facts is not None else ()
     counts = [part.stop - part.start for part in parts] or [len(prompts.prompts)]
     return PromptSample(
@@ -56,10 +59,11 @@ def preview_first_prompt(
         end_tokens=tuple((token, tokenizer.decode([token])) for token in ends),
         stop=tuple(text for text in stop if text not in map(tokenizer.decode, ends)),
         sources=tuple((source.path, count) for source, count in zip(sources, counts, strict=False)),
+        shared_format=prompts.facts.shared_format if prompts.facts is not None else None,
     )
 
 
-def _model_eos_ids(model: ModelSection, tokenizer: Any) -> list[int]:
+def model_eos_ids(model: ModelSection, tokenizer: Any) -> list[int]:
     """Return the EOS token IDs from the model's tokenizer and configuration files, as vLLM determines them."""
     from transformers import AutoConfig, GenerationConfig
 

@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import datetime
 from enum import StrEnum
 from functools import cached_property
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,12 +20,22 @@ from quorum.configs.schema import DataSection, DataSource
 from quorum.errors import DataError, one_line
 from quorum.migration import fixed_suffixes
 from quorum.types import Int32Array, Message
+from quorum.utils.reasoning import ALL_MARKERS
+from quorum.utils.template_reasoning import reasoning_tokens, special_tokens_in
 from quorum.utils.text_files import read_text
 from quorum.utils.tokenizer import encode_texts
 
 from ..ground_truth.answer_forms import adds_second_format, compatible_suffix
-from ..sources.conversation import KNOWN_USER_TURN, ParsedPrompt, ToolMessage, restore_backslashes, validate_text
+from ..sources.conversation import (
+    KNOWN_USER_TURN,
+    ONE_TAG,
+    ParsedPrompt,
+    ToolMessage,
+    restore_backslashes,
+    validate_text,
+)
 from ..sources.tools import Tools, read_tool_fields
+from .shared_format import SharedFormat
 
 TEMPLATE_DATE = datetime(2024, 7, 26)
 """Fixed date for chat templates that print today's date, so that a run resumed on another day has the same prompts.
@@ -41,11 +52,18 @@ _FIXED_DATE = (
     "{{ date.text }}{% endmacro %}\n"
 )
 """A line that makes a chat template print `TEMPLATE_DATE`. transformers passes only data to templates, no functions."""
+_SYSTEM_IN_QUESTION = """\
+{%- if messages | length > 1 and messages[0]['role'] == 'system' -%}
+{%- set joined = messages[0]['content'] + '\\n\\n' + messages[1]['content'] -%}
+{%- set messages = [{'role': messages[1]['role'], 'content': joined}] + messages[2:] -%}
+{%- endif -%}
+"""
+"""Jinja code that puts the system prompt before the question, for a user's template that shows no system turn."""
 EXPORT_MARKER = "{#- Asks as the model was trained to be asked. -#}\n"
 """Comment line that marks a chat template as modified by Quorum during model export.
 
-Such a template adds the run's prompt suffix, system prompt and template arguments itself. Do not reword the line,
-because Quorum recognizes existing exports by its exact text.
+Such a template adds the run's prompt suffix, system prompt, prefill and template arguments itself. Do not reword the
+line, because Quorum recognizes existing exports by its exact text.
 """
 _ASKED, _ANSWERED, _ASKED_AGAIN = "quorumasks", "quorumanswers", "quorumasksagain"
 """Texts of the test messages that are rendered to analyze a chat template.
@@ -76,6 +94,16 @@ class Delimiters(NamedTuple):
     The sign of this is that a header like `<|im_start|>assistant` appears before finished answers, but not at the end
     of a prompt.
     """
+
+
+class Prefill(NamedTuple):
+    """The edit that turns the end of a prompt into the start of an answer: remove `removed`, then append `added`."""
+
+    removed: str = ""
+    added: str = ""
+
+    def apply(self, prompt: str) -> str:
+        return prompt.removesuffix(self.removed) + self.added
 
 
 class Instructions(NamedTuple):
@@ -124,7 +152,15 @@ class ChatTemplate:
         self.text = str(template)
         self._instructions, self._configured = Instructions.of(section, source), tuple(section.chat_template_kwargs)
         if self.text.startswith(EXPORT_MARKER):
-            self._arguments = self._instructions.switches() | self._arguments
+            switches = self._instructions.switches() | {"add_prefill": False}
+            if "enable_thinking" in self._arguments:
+                switches["keep_thinking_mode"] = False
+            self._arguments = switches | self._arguments
+        self._omitted: dict[tuple[object, ...], str | None] = {}
+        chat = [Message(role="system", content=_ASKED), Message(role="user", content=_ASKED)]
+        if "chat_template" in self._arguments and self.omitted_role(chat, ()) == "system":
+            self.text = self._arguments["chat_template"] = _SYSTEM_IN_QUESTION + embedded(self.text)
+            self._omitted.clear()
 
     def notes(self, stop: Sequence[str] = ()) -> list[str]:
         """Return one-line warnings about likely problems with the template. `stop` is the value of `rollout.stop`."""
@@ -133,9 +169,6 @@ class ChatTemplate:
             for name in self._configured
             if not re.search(rf"\b{re.escape(name)}\b", self.text)
         ]
-        asked = self._try_render([Message(role="user", content=_ASKED)])
-        if asked and _ASKED not in asked:
-            notes.append("the chat template omits the question; it must render messages[-1].content")
         end = self._end_of_answer()
         if end and self.end_token is None and not any(text.strip() and text.strip() in end for text in stop):
             notes.append(
@@ -165,22 +198,61 @@ class ChatTemplate:
         rest = self._try_render([Message(role="user", content=question)]).partition(question.strip())[2]
         return next((text for text in fixed_suffixes(self.text) if text.strip() and text.strip() in rest), "")
 
-    def render(self, messages: Sequence[Message], *, with_header: bool = True, tools: Tools = ()) -> str:
+    def render(self, messages: Sequence[Message], *, with_header: bool = True, tools: Tools = (), **more: bool) -> str:
         """Render a chat, followed by the generation prompt if `with_header` is set. Template errors propagate.
 
-        The tool calls in `messages` are rendered only if `tools` holds tool definitions.
+        The tool calls in `messages` are rendered only if `tools` holds tool definitions. `more` holds further
+        arguments for transformers or the template.
         """
         turns = [{"role": message.role, "content": message.content} for message in messages]
         for turn, message in zip(turns, messages, strict=True):
             if tools and isinstance(message, ToolMessage):
                 turn |= read_tool_fields(message.fields)
-        arguments = self._arguments | ({"tools": list(tools)} if tools else {})
+        arguments = self._arguments | more | ({"tools": list(tools)} if tools else {})
         if "strftime_now" in self.text:
             template = self._tokenizer.get_chat_template(arguments.get("chat_template"), arguments.get("tools"))
             arguments |= {"chat_template": _FIXED_DATE + template, "date_fields": _DATE_FIELDS}
         return str(
             self._tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=with_header, **arguments)
         )
+
+    def prefill(self, begun: str) -> Prefill:
+        """Return the edit that places `begun` where transformers' `continue_final_message` does.
+
+        The edit comes from a test chat, because some templates drop the system turn of a chat that ends with an answer.
+        A text with a reasoning marker directly follows the generation prompt, because templates rewrite reasoning.
+        """
+        ask = Message(role="user", content=_ASKED)
+        prompt = self._try_render([ask], with_header=True)
+        continued = self._try_render([ask, Message(role="assistant", content=begun)], continue_final_message=True)
+        if _ASKED not in continued or any(marker in begun for marker in ALL_MARKERS):
+            continued = _append_begun(prompt, begun)
+        before = prompt.rpartition(_ASKED)[2]
+        after = continued.rpartition(_ASKED)[2]
+        num_shared = len(os.path.commonprefix([before, after]))
+        return Prefill(before[num_shared:], after[num_shared:])
+
+    def omitted_role(self, messages: Sequence[Message], tools: Tools) -> str | None:
+        """Return the role of a turn that the template leaves out of a chat, or None if it shows all of them."""
+        shape = (bool(tools), *((type(turn), turn.role, bool(turn.content.strip())) for turn in messages))
+        if shape not in self._omitted:
+            # The real texts would not do, because a template may trim or escape them, or remove earlier reasoning.
+            turns = [replace(turn, content=f"{_ASKED}{place}x") for place, turn in enumerate(messages)]
+            text = self._try_render(turns, with_header=True, tools=tools)
+            pairs = zip(messages, turns, strict=True)
+            # Many templates show a turn's tool calls in place of its text.
+            spoken = [test for turn, test in pairs if turn.content.strip() and not _calls_tools(turn)]
+            self._omitted[shape] = next((test.role for test in spoken if text and test.content not in text), None)
+        return self._omitted[shape]
+
+    @cached_property
+    def start(self) -> str:
+        """The text of the BOS token that a prompt must begin with, or "". A model's own template decides for itself."""
+        prompt = self._try_render([Message(role="user", content=_ASKED)], with_header=True)
+        if "chat_template" in self._arguments:
+            return leading_text(self._tokenizer, prompt)
+        beginning = str(getattr(self._tokenizer, "bos_token", None) or "")
+        return beginning if prompt.startswith(beginning) else ""
 
     @cached_property
     def signs(self) -> Delimiters:
@@ -204,9 +276,11 @@ class ChatTemplate:
             and in_chat != in_prompt,
         )
 
-    def _try_render(self, messages: Sequence[Message], *, with_header: bool = False, tools: Tools = ()) -> str:
+    def _try_render(
+        self, messages: Sequence[Message], *, with_header: bool = False, tools: Tools = (), **more: bool
+    ) -> str:
         try:
-            return self.render(messages, with_header=with_header, tools=tools)
+            return self.render(messages, with_header=with_header, tools=tools, **more)
         except Exception:  # noqa: BLE001 - templates raise arbitrary errors for chats that they do not support
             return ""
 
@@ -237,7 +311,38 @@ class ChatTemplate:
     @cached_property
     def end_token(self) -> int | None:
         """The ID of the special token with which the template ends an assistant turn, or None if it uses none."""
-        return special_token(self._tokenizer, self.signs.after_answer.strip(), at_start=True)
+        first = special_token(self._tokenizer, self.signs.after_answer.strip(), at_start=True)
+        reasoning = reasoning_tokens(self._tokenizer, self._arguments.get("chat_template"))
+        if reasoning is None or first != reasoning.end:
+            return first
+        later = special_tokens_in(self._tokenizer, self.signs.after_answer)[1:]
+        return later[0] if later else None
+
+
+def embedded(template: str) -> str:
+    """Return a template that keeps its leading whitespace after a Jinja statement."""
+    return "{{ '' }}" + template if template[:1].isspace() and not template.lstrip(" \t").startswith("{%") else template
+
+
+def _calls_tools(turn: Message) -> bool:
+    return isinstance(turn, ToolMessage) and "tool_calls" in turn.fields
+
+
+def leading_text(tokenizer: Any, sample: str) -> str:
+    """Return the text of the special tokens, such as BOS, that the tokenizer puts before a text like `sample`."""
+    encoded = tokenizer(sample or "x", return_special_tokens_mask=True)
+    ids = encoded["input_ids"]
+    num_added = len(list(takewhile(bool, encoded["special_tokens_mask"])))
+    start = "".join(tokenizer.convert_ids_to_tokens(ids[:num_added]))
+    # SentencePiece puts a space before plain text, but not before text that follows a special token.
+    spaced = tokenizer.encode(f"{start} {sample}", add_special_tokens=False)
+    unspaced = tokenizer.encode(start + sample, add_special_tokens=False)
+    needs_space = unspaced != ids[: len(unspaced)] and spaced == ids[: len(spaced)]
+    return f"{start} " if start and needs_space else start
+
+
+def _with_start(text: str, start: str) -> str:
+    return text if text.lstrip().startswith(start.strip()) else start + text
 
 
 def special_token(tokenizer: Any, text: str, *, at_start: bool = False) -> int | None:
@@ -320,6 +425,7 @@ class Renderer:
         self._tokenizer = tokenizer
         self.template = ChatTemplate(tokenizer, section, source) if uses_chat_template(tokenizer, section) else None
         self._suffix, self._system = (text or "" for text in Instructions.of(section, source))
+        self._last_prefill = ("", Prefill())
         self.end_token_ids = self._ends(stop)
         self._end_ids = frozenset((*self.end_token_ids, getattr(tokenizer, "eos_token_id", None)))
 
@@ -351,9 +457,7 @@ class Renderer:
         rendered = rendered or self._render_turns(asked, where, extractor, found)
         if any(tool["function"]["name"] not in rendered.text for tool in asked.tools):
             found[Remark.TOOLS_IGNORED] = True
-        found[Remark.CALLS_LEFT_OUT] = not (asked.tools and self.template) and any(
-            isinstance(one, ToolMessage) and "tool_calls" in one.fields for one in asked.messages
-        )
+        found[Remark.CALLS_LEFT_OUT] = not (asked.tools and self.template) and any(map(_calls_tools, asked.messages))
         return rendered._replace(remarks=frozenset(remark for remark, applies in found.items() if applies))
 
     def _render_turns(
@@ -367,20 +471,43 @@ class Renderer:
         prompt_text = "\n".join(message.content for message in messages if message.role != "assistant")
         messages = append_suffix(messages, self._suffix_for(prompt_text, extractor, found), where)
         if self.template is None:
-            text = _append_begun("\n\n".join(message.content for message in messages), asked, "\n\n")
+            text = _append_begun("\n\n".join(message.content for message in messages), asked.begun, "\n\n")
             beginning = getattr(self._tokenizer, "bos_token", None)
             is_whole = bool(beginning) and text.startswith(str(beginning))
             return RenderedText(text, messages if asked.messages else (), is_whole)
         found[Remark.NO_HEADER] = self.template.signs.lacks_header
         found[Remark.TOOLS_IGNORED] = bool(asked.tools) and self.template.ignores_tools
+        # Without a prefill from the data, the template of an exported model adds that of its training run.
+        own_prefill = {"add_prefill": not asked.begun} if self.template.text.startswith(EXPORT_MARKER) else {}
         try:
-            text = self.template.render(messages, tools=asked.tools)
+            text = self.template.render(messages, tools=asked.tools, **own_prefill)
         except Exception as exc:  # Jinja templates can raise any exception class.
             raise DataError(
                 f"{where}: the tokenizer's chat template rejected the prompt ({one_line(exc)}). "
                 "Correct this row, or set data.chat_template to another template."
             ) from exc
-        return RenderedText(_append_begun(text, asked), messages, is_whole=True)
+        if role := self.template.omitted_role(messages, asked.tools):
+            raise DataError(
+                f"{where}: the chat template leaves out a turn with the role {role!r}, so the model would not see it. "
+                "Correct the role, remove the turn, or set data.chat_template to a template that shows it."
+            )
+        if asked.begun:
+            text = self.prefill(asked.begun).apply(text)
+        return RenderedText(_with_start(text, self.template.start), messages, is_whole=True)
+
+    def prefill(self, begun: str) -> Prefill:
+        """Return the edit that starts the answer to a rendered prompt with the text `begun`."""
+        if begun != self._last_prefill[0]:
+            edit = self.template.prefill(begun) if self.template else Prefill(added=_append_begun("", begun, "\n\n"))
+            self._last_prefill = (begun, edit)
+        return self._last_prefill[1]
+
+    def format_of(self, asked: ParsedPrompt, where: str, *, is_bare: bool) -> SharedFormat:
+        """Describe a prompt's format, with its texts as `render` gives them to the model."""
+        found = SharedFormat.of(asked, self._system, is_bare=is_bare)
+        if not found.system and not found.prefill:
+            return found
+        return replace(found, system=validate_text(found.system, where), prefill=validate_text(found.prefill, where))
 
     def _suffix_for(self, prompt: str, extractor: str | None, found: dict[Remark, bool]) -> str:
         fitting = self._suffix if extractor is None else compatible_suffix(self._suffix, prompt, extractor)
@@ -409,7 +536,9 @@ class Renderer:
         found[Remark.ANSWER_LEFT_OUT] |= question + rest != text
         found[Remark.NO_HEADER] = header not in rest
         text = append_once(question, self._suffix_for(question, extractor, found)) + rest
-        return RenderedText(text if asked.begins_with_tag_only else _append_begun(text, asked), (), is_whole=True)
+        if asked.begun and not text.rstrip().endswith(asked.begun.strip()):
+            text = self.prefill(asked.begun).apply(text)
+        return RenderedText(_with_start(text, self.template.start), (), is_whole=True)
 
     def _has_foreign_markers(self, text: str) -> bool:
         """Return whether a text contains turn markers, such as "[INST]", from another model's chat template.
@@ -456,17 +585,17 @@ def append_once(text: str, end: str) -> str:
     return text if text.rstrip().endswith(end.strip()) else text + end
 
 
-def _append_begun(text: str, asked: ParsedPrompt, separator: str = "") -> str:
-    """Append the prefilled start of the answer, `asked.begun`, to the rendered prompt `text`.
+def _append_begun(text: str, begun: str, separator: str = "") -> str:
+    """Append the prefilled start of the answer, `begun`, to the rendered prompt `text`.
 
     A tag such as <think> is not repeated if the chat template has already added it. `separator` is inserted before the
     prefill unless the prefill is only a tag.
     """
-    if not asked.begun or asked.begins_with_tag_only:
-        return append_once(text, asked.begun)
-    if not separator and (opened := _LAST_TAG.search(text)) and opened[1] in asked.begun:
+    if not begun or ONE_TAG.fullmatch(begun):
+        return append_once(text, begun)
+    if not separator and (opened := _LAST_TAG.search(text)) and opened[1] in begun:
         text = text[: opened.start()]
-    return text + separator + asked.begun
+    return text + separator + begun
 
 
 def append_suffix(messages: tuple[Message, ...], suffix: str, where: str) -> tuple[Message, ...]:

@@ -29,6 +29,7 @@ from quorum.utils.storage import replacing
 from ..sources.rows import content_fingerprint, split_of
 from .order import Part
 from .render import custom_template
+from .shared_format import SharedFormat
 
 _TEXTS = ("prompt_id", "data_source", "text", "extractor", "other_view", "messages", "columns", "question_hash")
 SCHEMA = pa.schema([*((name, pa.string()) for name in _TEXTS), ("token_ids", pa.list_(pa.int32()))])
@@ -40,7 +41,7 @@ the question as the data has it, without the configured prompt suffix and system
 _FACTS = b"quorum.facts"
 FOLDER = ".prompts"
 """Name of the folder that caches tokenized prompts. It is created next to the run directory."""
-FORMAT = 5
+FORMAT = 6
 """Version of the cache format and the rendering logic. Increase it to invalidate existing cache files."""
 MIN_CACHED_BYTES = 1 << 18
 """Tokenized prompts are cached only for data of at least this size. Less data is tokenized in a second or two."""
@@ -67,6 +68,7 @@ class PromptFacts:
     """Index range of each data source."""
     withheld_notes: tuple[str, ...] = ()
     """The `notes` about parts of the question that `voting.columns` keeps out of the prompts."""
+    shared_format: SharedFormat | None = None
 
 
 class PromptTable(Sequence[Prompt]):

@@ -109,7 +109,7 @@ def match_columns(columns: Iterable[str], wanted: frozenset[str] | None) -> dict
     """
     if wanted is None:
         return {name: name for name in columns}
-    columns = list(columns)
+    columns = list(dict.fromkeys(columns))
     kept = {name: name for name in columns if name in wanted}
     folded = {fold(name): name for name in wanted - kept.keys()}
     matches = [name for name in columns if fold(name) in folded and name not in kept]

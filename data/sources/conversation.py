@@ -38,7 +38,7 @@ KNOWN_USER_TURN = re.compile(
     re.DOTALL,
 )
 """Matches the start of a user turn in the chat templates of common model families."""
-_TAG = re.compile(r"\s*<\w+>\s*")
+ONE_TAG = re.compile(r"\s*<\w+>\s*")
 # An assistant turn that ends with such a tag has only begun its reasoning, so it cannot be a finished answer.
 _OPENS_REASONING = re.compile(r"<(?:think|thinking|reasoning|thought)>\s*\Z")
 _TOOL_KEYS = ("tool_calls", "tool_call_id", "name")
@@ -47,10 +47,11 @@ _QUOTED_TWICE = ('\\"role\\"', '\\"from\\"')
 _QUOTED = ('"role"', "'role'", '"from"', "'from'")
 _PLACEHOLDERS = ("<image>", "<video>", "<audio>")
 _DAMAGED_LATEX = re.compile(
-    r"\x08(?=[a-z])|\x0c(?=rac|orall|loor|lat)|\x07(?=lpha|ngle|pprox|st)|\x0b(?=ec|ar|dots)|\t(?=imes|heta|ext\{|frac)"
+    r"\x07(?=lpha|ngle|pprox|st)|\x08(?=[a-z])|\x0b(?=ec\{|arphi|arepsilon|dots)|\x0c(?=(?:rac|orall|loor|lat)(?![a-z]))"
+    r"|\t(?=(?:imes|heta|frac)(?![a-z])|ext(?:[a-z]{2})? ?\{)|\r(?=ight)"
 )
 """Matches a LaTeX command damaged by an unescaped backslash. For example, JSON and YAML read \\f as a form feed."""
-_LETTERS = {"\x08": "\\b", "\x0c": "\\f", "\x07": "\\a", "\x0b": "\\v", "\t": "\\t"}
+_LETTERS = {"\x07": "\\a", "\x08": "\\b", "\x0b": "\\v", "\x0c": "\\f", "\t": "\\t", "\r": "\\r"}
 # NumPy prints a list of dicts without the commas between them.
 _ADJACENT_RECORDS = re.compile(r"\}\s*\n\s*\{")
 
@@ -78,11 +79,6 @@ class ParsedPrompt(NamedTuple):
     """The row's system prompt, if it is stored in a separate column."""
     tools: tuple[Mapping[str, Any], ...] = ()
     """Definitions of the tools that the model may call."""
-
-    @property
-    def begins_with_tag_only(self) -> bool:
-        """Whether the prefilled start of the assistant's answer is just one tag, such as "<think>"."""
-        return _TAG.fullmatch(self.begun) is not None
 
     def turns(self, system: str = "") -> tuple[Message, ...]:
         """Return the prompt as chat turns, adding a system turn if it has none.
@@ -168,7 +164,7 @@ def _begins_answer(last: Message, *, is_record: bool, is_continued: bool) -> boo
     if last.role != "assistant" or isinstance(last, ToolMessage):
         return False
     opens_reasoning = not is_record and _OPENS_REASONING.search(last.content)
-    return bool(is_continued or opens_reasoning or _TAG.fullmatch(last.content))
+    return bool(is_continued or opens_reasoning or ONE_TAG.fullmatch(last.content))
 
 
 def _turns_from_mapping(value: Mapping[str, Any]) -> list[Any]:
@@ -272,6 +268,21 @@ def parsed(text: str) -> Any:
 def _with_commas(text: str) -> str:
     """Convert a list printed by NumPy to a valid Python literal."""
     return _ADJACENT_RECORDS.sub("}, {", re.sub(r"array\((.*?)(?:,\s*dtype=\w+)?\)", r"\1", text, flags=re.DOTALL))
+
+
+def find_damaged_latex(value: Any) -> str:
+    r"""Return the first LaTeX command in a text, list or record that has lost its backslash, or "" if there is none.
+
+    Example:
+        >>> print(find_damaged_latex([{"content": "2 \times 3"}]))
+        \times
+    """
+    if isinstance(value, str):
+        found = _DAMAGED_LATEX.search(value) if any(map(value.__contains__, _LETTERS)) else None
+        return _LETTERS[found[0]] + re.split("[^a-z]", value[found.end() :], maxsplit=1)[0] if found else ""
+    if isinstance(value, dict):
+        value = list(value.values())
+    return next(filter(None, map(find_damaged_latex, value)), "") if isinstance(value, list) else ""
 
 
 def restore_backslashes(text: str) -> str:

@@ -53,10 +53,11 @@ def find_split(source: DataSource, rows: Iterable[Row]) -> Split:
     hashes: list[bytes] = []
     keys: list[str] = []
     is_by_line = True
+    path = Path(source.path)
     for number, row in enumerate(rows, start=1):
         hashes.append(_hash_question(source, row))
         keys.append(row_key(row, keyed))
-        is_by_line = is_by_line and row.where.endswith(f" line {number}")
+        is_by_line = is_by_line and row.where == f"{path} line {number}"
     chosen = _fixed_rows(source, keys) if source.held_out.prompt_ids else _seeded_rows(source, hashes)
     first_index = {hashes[index]: index for index in reversed(chosen)}
     held_out = tuple(index for index, one in enumerate(hashes) if one in first_index)

@@ -28,18 +28,21 @@ from ..prepare.hints import how_to_make
 from .choices import find_choices
 from .columns import (
     PROMPT_COLUMNS,
+    RARE_PROMPT_COLUMNS,
     Row,
     detect_prompt_column,
     fold,
     match_columns,
     top_level,
 )
-from .file_formats import BLANK, HEAD_BYTES, csv_rows, decompression_errors, json_rows, table_format, text_of, unpacked
+from .conversation import find_damaged_latex
+from .csv_files import BLANK, csv_rows
+from .file_formats import HEAD_BYTES, decompression_errors, table_format, text_of, unpacked
 from .holdout import MIN_STORED_BYTES, Split, find_split, read_split, split_path, with_key_column, write_split
 from .hub_datasets import load_hub_dataset
-from .json_escapes import escape_latex
+from .json_files import json_rows, load_json
 from .prompt_template import check_template, template_fields
-from .questions import PART_COLUMNS, part_cells, whole_question_columns
+from .questions import part_cells, whole_question_columns
 from .reasoning_gym_source import PREFIX, generate_rows, has_wrong_answer
 
 SUFFIXES = {
@@ -67,8 +70,36 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
         wanted: Top-level columns to include in `Row.values`. None includes all.
 
     Raises:
-        DataError: The source is missing, unreadable or empty.
+        DataError: The source is missing, unreadable or empty, or a wanted value is ambiguous.
     """
+    is_json = source_format(source) == "jsonl"
+    columns: tuple[str, ...] = ()
+    for row in read_unchecked_rows(source, wanted):
+        if row.columns != columns:
+            columns = row.columns
+            _check_unique_names(row, wanted)
+        if is_json:
+            _check_backslashes(row)
+        yield row
+
+
+def _check_unique_names(row: Row, wanted: frozenset[str] | None) -> None:
+    for name in match_columns(row.columns, wanted):
+        if row.columns.count(name) > 1:
+            raise DataError(f"{row.where}: several columns are named {name!r}. Rename or remove all but one.")
+
+
+def _check_backslashes(row: Row) -> None:
+    for name, value in row.values.items():
+        if command := find_damaged_latex(value):
+            raise DataError(
+                f"{row.where}: {name!r} has a control character where it seems to mean {command}. Write each "
+                f"backslash twice, as in \\{command}."
+            )
+
+
+def read_unchecked_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row]:
+    """Yield rows like `read_rows`, but accept ambiguous values. This is for looking at columns that a run ignores."""
     read = READERS[source_format(source)] if source.part == "all" else _rows_of_part
     rows = read(source, wanted)
     rows = islice(rows, source.size)
@@ -111,10 +142,7 @@ def _rows_on_lines(source: DataSource, wanted: frozenset[str] | None, indices: f
     with text_of(path) as text:
         lines = {index: line for index, line in enumerate(text) if index in indices}
     for index, line in lines.items():
-        try:
-            values = json.loads(escape_latex(line))
-        except json.JSONDecodeError:
-            return []
+        values = load_json(line.strip(BLANK), path, index + 1)
         if not isinstance(values, dict):
             return []
         columns = tuple(values)
@@ -316,17 +344,21 @@ def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) ->
             "Set format=FORMAT with the file's real format."
         )
     named = top_level([source.columns.prompt, *template_fields(source.prompt_template)])
-    # A name such as "a" or "table" may also be a cell above the header.
-    header = ((wanted or frozenset()) - PART_COLUMNS) | named
     with text_of(path) as text:
-        rows = csv_rows(text, path, header) if kind == "csv" else json_rows(text, path, source.split, named)
+        header: tuple[str, ...] = ()
+        rows: Iterator[tuple[str, dict[str, Any]]]
+        if kind == "csv":
+            usual = (*PROMPT_COLUMNS, *RARE_PROMPT_COLUMNS) if source.columns.prompt == "prompt" else ()
+            header, rows = csv_rows(text, path, {*map(fold, named), *usual})
+        else:
+            rows = json_rows(text, path, source.split, named)
         columns: tuple[str, ...] = ()
         kept: dict[str, str] = {}
-        for index, (line, values) in enumerate(rows):
-            if tuple(values) != columns:
-                columns = tuple(values)
+        for index, (place, values) in enumerate(rows):
+            if (names := header or tuple(values)) != columns:
+                columns = names
                 kept = match_columns(columns, wanted)
-            yield Row(f"{path} line {line}", str(index), {kept[name]: values[name] for name in kept}, columns)
+            yield Row(f"{path} {place}", str(index), {kept[name]: values[name] for name in kept}, columns)
 
 
 def _table_rows(path: Path, kind: str, wanted: frozenset[str] | None) -> Iterator[Row]:

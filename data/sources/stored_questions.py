@@ -9,21 +9,26 @@ from quorum.configs.schema import DataSource
 
 from .columns import detect_prompt_column
 from .identity import resolved, row_ids, source_identities
-from .questions import read_own_question, whole_question_columns
+from .questions import read_own_question, read_whole_question, whole_question_columns
 from .rows import columns_of, read_rows
 
 _ESCAPE = re.compile(r"\\+[bfnrt]")
 r"""Matches the start of a LaTeX command such as `\neq`, which JSON may have read as a control character."""
+_SHORT_RUN = re.compile(r"(?<![^\x00-\x7f])[^\x00-\x7f]{1,3}(?![^\x00-\x7f])")
+"""Matches up to three non-ASCII characters in a row, which a stored prompt may have in a wrong encoding."""
 
 
-def read_own_questions(sources: Sequence[DataSource]) -> dict[str, str]:
-    """Map each prompt ID to the question in its row, without the passage and choices that a rule may add."""
+def read_questions(sources: Sequence[DataSource], *, is_whole: bool = False) -> dict[str, str]:
+    """Map each prompt ID to its row's question. Only `is_whole` adds the passage and choices, as today's rules do."""
     found = {}
     for given, identity in zip(map(resolved, sources), source_identities(sources), strict=True):
         source = detect_prompt_column(given, columns_of(given))
         for row in read_rows(source, whole_question_columns(source)):
             for prompt_id, setting in zip(row_ids(row, source, identity), ("prompt", "paraphrase"), strict=False):
-                found[prompt_id] = read_own_question(row, source, setting)
+                if is_whole:
+                    found[prompt_id] = read_whole_question(row, source, setting).asked.turns()[-1].content.strip()
+                else:
+                    found[prompt_id] = read_own_question(row, source, setting)
     return found
 
 
@@ -40,4 +45,5 @@ def has_words_of(prompt: str, question: str) -> bool:
 
 def _words(text: str) -> list[str]:
     """Split a text into words and arithmetic signs."""
-    return re.findall(r"\w+|[-+*/=^<>]", _ESCAPE.sub(" ", text))
+    text = _SHORT_RUN.sub(" ", _ESCAPE.sub(" ", text))
+    return re.findall(r"\w+|[-+*/=^<>]", text)

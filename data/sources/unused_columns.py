@@ -13,7 +13,7 @@ from .answer_columns import reveals_answer
 from .cells import decode_cell
 from .columns import DATA_SOURCE_COLUMN, PICTURE_COLUMNS, SEPARATE_QUESTION_COLUMNS, Row, fold, lookup
 from .questions import layout_template, read_whole_question, whole_question_columns
-from .rows import first_rows_of, read_rows, source_format
+from .rows import first_rows_of, read_unchecked_rows, source_format
 
 _TOOL_COLUMNS = ("tools", "functions")
 # `ability` and `extra_info` belong to verl's data format.
@@ -80,7 +80,7 @@ def other_column_notes(source: DataSource, known: Sequence[str]) -> list[str]:
     if source_format(source) == "reasoning_gym":
         return []
     sample = first_rows_of(source)
-    there = list(dict.fromkeys(name for row in read_rows(sample, frozenset()) for name in row.columns))
+    there = list(dict.fromkeys(name for row in read_unchecked_rows(sample, frozenset()) for name in row.columns))
     skipped = {*map(fold, known), *(fold(name) for _, name in source.columns if name), *_METADATA_COLUMNS}
 
     @cache
@@ -91,7 +91,7 @@ def other_column_notes(source: DataSource, known: Sequence[str]) -> list[str]:
     missing: set[str] = set()
     wanted = whole_question_columns(source)
     others = set(map(fold, filter(is_candidate, there))) - set(map(fold, wanted))
-    for row in read_rows(sample, wanted | others):
+    for row in read_unchecked_rows(sample, wanted | others):
         question = read_whole_question(row, source)
         prompt = "\n".join(turn.content for turn in question.asked.turns())
         included = {part for name in question.columns for part in name.split(".")}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import torch
 from torch import nn
 
@@ -10,6 +12,8 @@ from quorum.errors import DataError
 from quorum.utils.hub import model_location
 
 from .sampler_parity import match_sampler
+
+_DROPOUT_RATE = re.compile("dropout|pdrop|layerdrop")
 
 
 def load_policy_model(
@@ -55,9 +59,11 @@ def load_policy_model(
 
 
 def _turn_dropout_off(model: nn.Module) -> None:
+    """Set every dropout rate to 0. Some layers, such as Falcon's, read theirs from the configuration in each pass."""
     for module in model.modules():
         if isinstance(module, nn.Dropout):
             module.p = 0.0
-        for name, value in vars(module).items():
-            if ("dropout" in name or name == "layerdrop") and isinstance(value, float):
-                setattr(module, name, 0.0)
+        for owner in (module, getattr(module, "config", None)):
+            for name, value in getattr(owner, "__dict__", {}).items():
+                if isinstance(value, float) and _DROPOUT_RATE.search(name):
+                    setattr(owner, name, 0.0)

@@ -312,7 +312,7 @@ def write_model(
     path: Path,
     adapter: dict[str, Tensor] | None = None,
 ) -> None:
-    """Write weights, configuration, generation defaults and tokenizer to `path`. No partial directory is left there.
+    """Write weights, configuration, special tokens and tokenizer to `path`. No partial directory is left there.
 
     The model and tokenizer configurations can be read by transformers 4, transformers 5 and vLLM.
 
@@ -332,7 +332,7 @@ def write_model(
     with weight_write_errors(path):
         remove_directory(staged)
         staged.mkdir(parents=True)
-        keep_valid_defaults(model)
+        _drop_generation_defaults(model)
         is_converted = state is not None  # transformers must not convert the state a second time.
         names = model.config.architectures
         model.save_pretrained(staged, state_dict=state, save_original_format=not is_converted)
@@ -408,22 +408,12 @@ def _copy_base_files(section: ModelSection, directory: Path, chat_template: obje
             shutil.copyfile(file, directory / file.name)
 
 
-def keep_valid_defaults(model: Any) -> None:
-    """Make the model's generation config valid, so that transformers can save it.
-
-    Some older models set a temperature without enabling sampling. transformers loads such a config with a warning, but
-    refuses to save it. An invalid config is replaced by one that keeps only the BOS, EOS and padding token IDs.
-    """
+def _drop_generation_defaults(model: Any) -> None:
+    """Keep only the special tokens of the model's generation config, because no run has sampled with the rest."""
     from transformers import GenerationConfig
 
-    given = model.generation_config
-    if given is None:
-        return
-    try:
-        given.validate(strict=True)
-    except ValueError:
-        names = ("bos_token_id", "eos_token_id", "pad_token_id")
-        model.generation_config = GenerationConfig(**{name: getattr(given, name) for name in names})
+    names = ("bos_token_id", "eos_token_id", "pad_token_id")
+    model.generation_config = GenerationConfig(**{name: getattr(model.generation_config, name, None) for name in names})
 
 
 def _rewrite(file: Path, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:

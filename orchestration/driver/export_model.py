@@ -7,12 +7,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from pydantic import TypeAdapter
+
 from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig, VotingSection
 from quorum.configs.sections import changed
-from quorum.data.exported_format import public_name, write_prompt_format
-from quorum.data.model_files import check_model_dir
-from quorum.errors import ConfigError, DataError
+from quorum.data.exported_format import write_prompt_format
+from quorum.data.model_card import public_name
+from quorum.data.model_files import check_model_dir, load_tokenizer
+from quorum.data.prompts.preview import PromptSample, preview_first_prompt
+from quorum.data.prompts.shared_format import SharedFormat
+from quorum.errors import ConfigError, DataError, QuorumError
+from quorum.learner.model.sampler_parity import long_rope_threshold
 from quorum.learner.rank_group import LearnerRanks
 from quorum.utils.signals import StopSignals
 from quorum.utils.storage import fsync_dir, remove_directory, staging_beside, storage_errors
@@ -22,13 +28,15 @@ from ..cluster.resources import resolve_device
 from ..cluster.stored_address import with_reachable_cluster
 from ..config_loader import registries
 from ..guard.selection import Candidates
+from ..planning.shape import read_model_config
 from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
 from ..records.checkpoint_files import being_read
 from ..records.guard_record import GuardRecord
 from ..records.model_folder import FOLDER, has_model, install_model
 from ..records.run_config import stored_config
-from ..records.run_dir import resolve_run
+from ..records.run_dir import SAMPLE_FILE, resolve_run
 from ..records.selection_record import Selection, read_selection
+from ..setup.inputs import load_run_prompts
 from ..setup.model_versions import check_base_model
 from ..setup.reward_text import describe_run
 from ..setup.stretch_text import describe_stretch, stretches_in_force
@@ -99,7 +107,9 @@ def _write_files(
     """Write the weights, the prompt format and the model card to `staged`, for a model that will be at `final`."""
     learner.export(str(staged))
     method = describe_run(config.run_path, config, name_of=public_name)
-    write_prompt_format(staged, config, final, config.voting.extractor.name, method)
+    extractor = config.voting.extractor.name
+    sample = _training_sample(config)
+    write_prompt_format(staged, config, final, extractor, method, sample=sample, max_context=_max_context(config))
     with open(staged / "README.md", "a", encoding="utf-8") as card:
         card.write(describe_rewards(config.voting))
         if changes := [f"- {describe_stretch(stretch)}\n" for stretch in stretches_in_force(config.run_path)]:
@@ -107,6 +117,29 @@ def _write_files(
         if selection is not None:
             weights = f"the weights of step {selection.step}" if selection.step else "the untrained base model"
             card.write(f"\n## Selection\n\nThis directory holds {weights}, the best candidate of the run.\n")
+
+
+def _training_sample(config: RunConfig) -> PromptSample | None:
+    """Return the run's first prompt with the format of all. A run that has not stored it gets it from its data."""
+    try:
+        stored = TypeAdapter(PromptSample).validate_json((config.run_path / SAMPLE_FILE).read_bytes())
+    except (OSError, ValueError):
+        stored = None
+    if stored is not None and stored.shared_format is not None:
+        return stored
+    try:
+        tokenizer = load_tokenizer(config.model)
+        prompts = load_run_prompts(config, config.data.train, tokenizer)
+    except QuorumError as error:
+        _LOG.warning(f"The exported chat template cannot add a system turn or prefill from the training data. {error}")
+        return stored and replace(stored, shared_format=SharedFormat(is_complete=False))
+    return preview_first_prompt(prompts, config.data.train, config.model, tokenizer, config.rollout.stop)
+
+
+def _max_context(config: RunConfig) -> int | None:
+    """Return the longest context in tokens that keeps LongRoPE's short factors, if the run has trained with these."""
+    threshold = long_rope_threshold(read_model_config(config.model))
+    return threshold if threshold is not None and config.max_model_len <= threshold else None
 
 
 def describe_rewards(section: VotingSection) -> str:

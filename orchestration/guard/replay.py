@@ -17,7 +17,9 @@ from typing import Any
 import numpy as np
 
 from quorum.configs.schema import GuardSection, Plugin
-from quorum.data.sources.file_formats import csv_rows, text_of
+from quorum.data.sources.columns import fold
+from quorum.data.sources.csv_files import csv_rows
+from quorum.data.sources.file_formats import text_of
 from quorum.errors import ConfigError, DataError, join_names
 from quorum.migration import migrated_metrics, with_supported_noise
 from quorum.registry import built_in_name
@@ -193,7 +195,7 @@ def read_source(source: Path, columns: Mapping[str, str]) -> Rows:
     points: Sequence[Mapping[str, Any]]
     if source.suffix.lower() in (".csv", ".tsv"):
         with text_of(source) as text:
-            points = [row for _, row in csv_rows(text, source, frozenset(("step", *columns)))]
+            points = [row for _, row in csv_rows(text, source, ("step", *map(fold, columns)))[1]]
     else:
         points = _read_json_rows(source)
     if any("incarnation" in row for row in points):

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import dis
+import hashlib
 import logging
 import pickle
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import partial
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
-from types import CodeType, ModuleType
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
@@ -22,7 +24,6 @@ from quorum.configs.tool_sections import tool_name
 from quorum.configs.trust import with_working_directory
 from quorum.errors import DataError, QuorumError, one_line
 from quorum.utils.fingerprint import saved_fingerprint
-from quorum.utils.source_hashes import ALL_NAMES, SourceHash, SourceReader
 from quorum.utils.storage import write_atomic
 
 _LOG = logging.getLogger(__name__)
@@ -32,12 +33,17 @@ _SAVED = "saved object"
 _READERS = ("plug-in module", "similarity function")
 
 
-class _Version(BaseModel):
+class _Hash(NamedTuple):
+    path: Path
+    digest: str
+
+
+class _Version(BaseModel, extra="allow"):
     """The code that a run has used from the attempt `incarnation` onwards."""
 
     incarnation: int
-    code: dict[str, dict[str, str]]
-    """Maps a title, such as "tool search", to the hash of each module that the function uses."""
+    hashes: dict[str, dict[str, str]] = {}
+    """Maps a title, such as "tool search", to the hashes of the function's file and of its saved object."""
 
 
 _VERSIONS = TypeAdapter(list[_Version])
@@ -47,8 +53,8 @@ def record_code(path: Path, config: RunConfig, incarnation: int) -> None:
     """Add the current hashes to the record of the run in `path`, unless they equal the latest ones."""
     code = {title: _digests(_hashes(address)) for title, address in _addresses(config).items()}
     versions = _read(path)
-    if code and (not versions or versions[-1].code != code):
-        versions.append(_Version(incarnation=incarnation, code=code))
+    if code and (not versions or versions[-1].hashes != code):
+        versions.append(_Version(incarnation=incarnation, hashes=code))
         write_atomic(path / CODE_FILE, _VERSIONS.dump_json(versions, indent=2).decode() + "\n")
 
 
@@ -65,7 +71,7 @@ def code_changes(path: Path, old: RunConfig, new: RunConfig, started_at: str) ->
     for title, address in _addresses(new).items():
         if not (hashes := _hashes(address)):
             continue
-        current, recorded = _digests(hashes), [one.code[title] for one in versions if one.code.get(title)]
+        current, recorded = _digests(hashes), [one.hashes[title] for one in versions if one.hashes.get(title)]
         earlier = recorded or [_digests(_hashes(_addresses(old).get(title, address))) or current]
         if current != earlier[0]:
             yield (
@@ -84,7 +90,7 @@ def code_changes(path: Path, old: RunConfig, new: RunConfig, started_at: str) ->
 
 def edited_readers(path: Path, config: RunConfig, incarnation: int) -> tuple[str, ...]:
     """Return the titles of the code that may read or compare answers, and has changed since that attempt."""
-    last = next((version.code for version in reversed(_read(path)) if version.incarnation <= incarnation), {})
+    last = next((version.hashes for version in reversed(_read(path)) if version.incarnation <= incarnation), {})
     readers = {title: address for title, address in _addresses(config).items() if title.startswith(_READERS)}
     return tuple(
         title for title, address in readers.items() if last.get(title) and last[title] != _digests(_hashes(address))
@@ -100,89 +106,80 @@ def _addresses(config: RunConfig) -> dict[str, str]:
     if function := config.voting.similarity_function:
         found["similarity function"] = function
     found |= {f"tool {tool_name(tool)}": tool for tool in config.rollout.tools}
-    return found | {f"plug-in module {module}": f"{module}:{ALL_NAMES}" for module in config.run.plugins}
+    return found | {f"plug-in module {module}": f"{module}:" for module in config.run.plugins}
 
 
-def _hashes(address: str) -> dict[str, SourceHash]:
-    """Return the hash of each module that a function uses. The result is empty if the function cannot be read."""
-    source, _, name = address.rpartition(":")
+def _hashes(address: str) -> dict[str, _Hash]:
+    """Hash the file that defines a function. The result is empty if the function cannot be read."""
+    source = address.rpartition(":")[0]
     try:
-        path, folders = Path(source).expanduser().absolute(), with_working_directory(sys.path)
+        path = Path(source).expanduser().absolute()
         if is_saved_function(source):
             return _hashes_of_saved(address, path.with_suffix(".pickle"))
-        if is_file_source(source):
-            reader = SourceReader(name.split("."), [*folders, str(path.resolve().parent)])
-            reader.add_file(path)
-        else:
-            reader = SourceReader(name.split("."), folders)
-            reader.add_module(source, even_if_installed=True)
-        return reader.hashes()
-    except (QuorumError, OSError, SyntaxError):  # The checks before a run report a function that cannot be loaded.
+        return _hash_file(path if is_file_source(source) else _find_module(source, with_working_directory(sys.path)))
+    except (QuorumError, OSError):  # The checks before a run report a function that cannot be loaded.
         return {}
     except Exception as error:  # noqa: BLE001 - a user's object can raise anything
         _LOG.warning(f"Cannot hash {address} ({one_line(error)}), so a resume will not notice changes to it.")
         return {}
 
 
+def _hash_file(path: Path | None) -> dict[str, _Hash]:
+    if path is None:
+        return {}
+    with path.open("rb") as file:
+        return {"file": _Hash(path, hashlib.file_digest(file, "sha256").hexdigest())}
+
+
+def _find_module(name: str, folders: Sequence[str]) -> Path | None:
+    """Return the file of a user's module, without importing the module or its parent packages."""
+    first, *rest = name.split(".")
+    if first in ("", "__main__", "quorum"):
+        return None
+    spec = PathFinder.find_spec(first, folders) or find_spec(first)  # An editable installation has its own finder.
+    for part in rest:
+        spec = spec and PathFinder.find_spec(part, list(spec.submodule_search_locations or ()))
+    return Path(spec.origin) if spec and spec.origin and spec.has_location else None
+
+
 class _ListingUnpickler(pickle.Unpickler):
-    """Lists the functions and classes of which a pickle holds only the names, as (module, name, object)."""
+    """Lists the functions and classes of which a pickle holds only the names. `imported` maps their IDs to these."""
 
     def __init__(self, file: IO[bytes]) -> None:
         super().__init__(file)
-        self.imported: list[tuple[str, str, Any]] = []
+        self.imported: dict[int, str] = {}
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        self.imported.append((module, name, found))
+        self.imported[id(found)] = name
         return found
 
 
-def _hashes_of_saved(address: str, path: Path) -> dict[str, SourceHash]:
-    """Hash the object in the pickle `path`, and the modules that it imports."""
+def _hashes_of_saved(address: str, path: Path) -> dict[str, _Hash]:
+    """Hash the object in the pickle `path`, and the module that defines it."""
     load_function(address, "quorum.train")  # This checks the user's approval and extends sys.path.
     with path.open("rb") as file:
         unpickler = _ListingUnpickler(file)
         function = unpickler.load()
-    names = {part for module, name, _ in unpickler.imported if module != "builtins" for part in name.split(".")}
-    modules = {module for module, _, _ in unpickler.imported}
-    for value in unpickler.memo.copy().values():
-        if isinstance(value, ModuleType):
-            modules.add(value.__name__)
-        elif isinstance(value, CodeType):
-            names.update(value.co_names)
-            modules.update(_imports_in(value))
-    reader = SourceReader(names, sys.path)
-    for module in sorted(modules):
-        reader.add_module(module, even_if_installed=module == getattr(function, "__module__", None))
-    imported = {id(value): name for _, name, value in unpickler.imported}
-    return reader.hashes() | {_SAVED: SourceHash(path, saved_fingerprint(function, imported))}
+    defined = function.func if isinstance(function, partial) else function
+    module = _find_module(getattr(defined, "__module__", None) or "", sys.path)
+    return _hash_file(module) | {_SAVED: _Hash(path, saved_fingerprint(function, unpickler.imported))}
 
 
-def _imports_in(code: CodeType) -> Iterator[str]:
-    """Yield the dotted names that the import statements inside a function refer to."""
-    module = ""
-    for instruction in dis.get_instructions(code):
-        if instruction.opname == "IMPORT_NAME":
-            module = instruction.argval
-            yield module
-        elif instruction.opname == "IMPORT_FROM":
-            yield f"{module}.{instruction.argval}"
-
-
-def _digests(hashes: Mapping[str, SourceHash]) -> dict[str, str]:
+def _digests(hashes: Mapping[str, _Hash]) -> dict[str, str]:
     return {name: one.digest for name, one in hashes.items()}
 
 
-def _differences(earlier: Mapping[str, str], hashes: Mapping[str, SourceHash]) -> str:
+def _differences(earlier: Mapping[str, str], hashes: Mapping[str, _Hash]) -> str:
     places = [
         "the object that was passed to quorum.train" if name == _SAVED else str(one.path)
         for name, one in hashes.items()
         if earlier.get(name) != one.digest
     ]
-    return ", ".join(places) or "the modules that it imports"
+    return ", ".join(places) or "its files"
 
 
-def _modified_after(started_at: str, hashes: Mapping[str, SourceHash]) -> Path | None:
+def _modified_after(started_at: str, hashes: Mapping[str, _Hash]) -> Path | None:
     """Return a source file that is newer than the time `started_at`, which is rounded down to seconds."""
     limit = datetime.fromisoformat(started_at).timestamp() + 1
     return next((one.path for name, one in hashes.items() if name != _SAVED and one.path.stat().st_mtime > limit), None)

@@ -9,7 +9,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import load_tokenizer
 from quorum.data.sources.reasoning_gym_source import PREFIX
-from quorum.data.sources.stored_questions import has_words_of, read_own_questions
+from quorum.data.sources.stored_questions import has_words_of, read_questions
 from quorum.errors import DataError
 from quorum.types import Role
 
@@ -79,7 +79,7 @@ def _has_stored_questions(path: Path, new: RunConfig) -> bool:
     trained = stored_prompts(path, Role.TRAIN)
     all_rows = [changed(source, {"part": "all"}) for source in new.data.train]
     all_rows = [one if one.path.startswith(PREFIX) else changed(one, {"size": None}) for one in all_rows]
-    questions = read_own_questions(all_rows)
+    questions = read_questions(all_rows)
     # Today's rules leave out a generated problem whose answer is wrong.
     may_lack_rows = any(source.path.startswith(PREFIX) for source in all_rows)
     if not may_lack_rows and not trained.keys() <= questions.keys():

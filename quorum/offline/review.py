@@ -17,14 +17,11 @@ from typing import Any
 
 from quorum.configs import trust
 from quorum.configs.load import ONE_VIEW, source_like
-from quorum.configs.schema import DataSource, RunConfig
+from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.configs.tool_sections import tool_name
-from quorum.data.sources.columns import detect_prompt_column
-from quorum.data.sources.identity import resolved, row_ids, source_identities
-from quorum.data.sources.questions import read_whole_question, whole_question_columns
-from quorum.data.sources.rows import columns_of, content_fingerprint, read_rows, source_format
-from quorum.data.sources.stored_questions import has_words_of, read_own_questions
+from quorum.data.sources.rows import content_fingerprint, source_format
+from quorum.data.sources.stored_questions import has_words_of, read_questions
 from quorum.learner.checkpoint import MANIFEST
 from quorum.migration import review_key_fields
 from quorum.orchestration.config_loader import registries
@@ -159,17 +156,16 @@ class _AnswerSource:
         asked = {prompt.prompt_id: prompt.text for prompt in last.answers}
         # Other rules may have left out a passage or the choices, so only the row's own question is looked for.
         is_loose = follows_other_rules(self._path)
-        read_questions = read_own_questions if is_loose else _read_questions
         is_asked = has_words_of if is_loose else operator.contains
         questions = None
         if is_named or [one.path for one in sources] != [one.path for one in stored.evaluation.data]:
-            questions = read_questions(sources)
+            questions = read_questions(sources, is_whole=not is_loose)
             if questions.keys() != asked.keys():
                 return False
         else:
             with suppress(DataError):  # A person can judge the stored answers without the prompt file.
                 if not {source_format(one) for one in sources} & {"hub", "reasoning_gym"}:
-                    questions = read_questions(sources)
+                    questions = read_questions(sources, is_whole=not is_loose)
         if questions is None:
             return True
         return all(key in questions and is_asked(text, questions[key]) for key, text in asked.items())
@@ -274,18 +270,6 @@ class _AnswerSource:
             session.display.phase("generate", "greedy answers")
             Evaluator(config, session.rollout, session.log, session.prompts, branch=0).run(0, version=0)
         return closed_files(folder / "run", Role.EVAL)[0].path
-
-
-def _read_questions(sources: Sequence[DataSource]) -> dict[str, str]:
-    """Map the ID of each held-out prompt to its text in the data file. For a chat, the text is the last message."""
-    found = {}
-    for given, identity in zip(map(resolved, sources), source_identities(sources), strict=True):
-        source = detect_prompt_column(given, columns_of(given))
-        for row in read_rows(source, whole_question_columns(source)):
-            for prompt_id, setting in zip(row_ids(row, source, identity), ("prompt", "paraphrase"), strict=False):
-                asked = read_whole_question(row, source, setting).asked
-                found[prompt_id] = asked.turns()[-1].content.strip()
-    return found
 
 
 def _answer_settings(config: RunConfig) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from typing import Any
 
 from quorum.types import GroupRequest
 from quorum.utils.reasoning import ALL_MARKERS
+from quorum.utils.template_reasoning import reasoning_tokens
 
 from ..stop_strings import text_until_stop
 
@@ -96,7 +97,19 @@ def _decode(tokenizer: Any, token_ids: list[int], kept: tuple[str, ...]) -> str:
         for index, token in enumerate(token_ids)
         if token not in left_out or _starts_marker(tokenizer, token_ids[index : index + MAX_MARKER_TOKENS])
     ]
-    return _decode_all(tokenizer, token_ids)
+    text = _decode_all(tokenizer, token_ids)
+    for name, tag in _reasoning_tags(tokenizer).items():
+        text = text.replace(name, tag)
+    return text
+
+
+@lru_cache(maxsize=8)
+def _reasoning_tags(tokenizer: Any) -> dict[str, str]:
+    """Map a model's own tokens around its reasoning to the tags that the readers of a completion know."""
+    if (found := reasoning_tokens(tokenizer)) is None:
+        return {}
+    opening, closing = tokenizer.convert_ids_to_tokens([found.opening, found.answer_opening])
+    return {opening: "<think>", closing: "</think>"}
 
 
 def _starts_marker(tokenizer: Any, token_ids: list[int]) -> bool:
@@ -126,7 +139,7 @@ def _left_out(tokenizer: Any, kept: tuple[str, ...]) -> frozenset[int]:
     named = {name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)} if special else set()
     opening = {name for name in special if len(name) > 1 and f"{name[0]}/{name[1:]}" in special}
     tags = (opening | {f"{name[0]}/{name[1:]}" for name in opening}) - named - BEGIN_AND_END
-    tags |= special.keys() & {*kept, *ALL_MARKERS}
+    tags |= special.keys() & {*kept, *ALL_MARKERS, *_reasoning_tags(tokenizer)}
     if "<|channel|>" in special:
         tags |= CHANNELS & special.keys() - named
     return frozenset(number for name, number in special.items() if name not in tags)

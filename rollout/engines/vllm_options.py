@@ -84,6 +84,11 @@ OWNED = {
 
 Each name maps to what determines the argument, such as the setting "model.path". Error messages quote that text.
 """
+_CHANGING_THE_MODEL = (
+    *("hf_config_path", "model_weights", "model_class_overrides", "code_revision", "tokenizer_revision"),
+    *("disable_sliding_window", "logits_processors", "masked_token_ids", "watermark_config"),
+)
+"""The vLLM arguments with which the samplers would run another model than the learner and the export."""
 
 
 def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]) -> None:
@@ -209,7 +214,11 @@ def validate_engine_options(options: Mapping[str, Any], *, device: str | None = 
     Returns:
         One message per problem. Unknown names and wrong types are detected only if vLLM is installed.
     """
-    problems = []
+    problems = [
+        f"rollout.engine.options.{name} would change the model of the samplers, but not that of the learner or the "
+        "export. Remove this option. To change the model, edit config.json in a copy of it, and set model.path to that."
+        for name in _model_changes(options)
+    ]
     known = _argument_types() if set(options) - set(OWNED) else {}
     for name, value in options.items():
         if name in OWNED:
@@ -226,6 +235,14 @@ def validate_engine_options(options: Mapping[str, Any], *, device: str | None = 
             "kernels for speculative decoding. Remove this option."
         )
     return problems
+
+
+def _model_changes(options: Mapping[str, Any]) -> list[str]:
+    """Return the dotted names of the options that change the model. `head_dtype` changes only its rounding."""
+    names = [name for name in _CHANGING_THE_MODEL if options.get(name)]
+    if isinstance(overrides := options.get("hf_overrides"), Mapping):
+        names += [f"hf_overrides.{key}" for key in overrides if key != "head_dtype"]
+    return names
 
 
 def _type_problems(name: str, value: Any, hint: Any) -> list[str]:

@@ -306,7 +306,12 @@ def test_every_imported_library_is_declared() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = itertools.chain(project["dependencies"], *project["optional-dependencies"].values())
     declared = {re.split(r"[\[<>=]", line)[0].replace("-", "_") for line in requirements}
-    packages = {"antlr4": "antlr4_python3_runtime", "fla": "fla_core", "yaml": "pyyaml", "pydantic_core": "pydantic"}
+    packages = {
+        "antlr4": "antlr4_python3_runtime",
+        "fla": "fla_core",
+        "ruamel": "ruamel.yaml",
+        "pydantic_core": "pydantic",
+    }
     modules = {name.partition(".")[0] for path in rules.sources() for _, name in rules.imported(path)}
     libraries = {packages.get(name, name) for name in modules - sys.stdlib_module_names - {"quorum"}}
     # Users install the tracker that they already work with. Quorum only probes for Reasoning Gym's SAT solver.

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import csv
-import io
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from ...data.sources.csv_files import read_table
+from ...data.sources.file_formats import text_of
 from ...errors import ConfigError, DataError
 from ...utils.storage import replacing
 from ...utils.terminal import escape_control_characters
-from ...utils.text_files import read_text
 from ..report.report_page import cut
 from .items import Item, Reply, hash_id, shared_ends
 from .judgements import Mark
@@ -37,7 +36,6 @@ _CELL_CHARACTERS = 25_000
 """Longer texts are cut, because a cell in Excel holds at most 32,767 characters."""
 # A program that expects another separator starts a new cell after a semicolon, tab or line break inside a text.
 _FORMULA_START = re.compile(r'([;\t\n][ "]*)(?=[=+\-@])')
-_SEPARATORS = ",;\t|"
 _WORKBOOK_SIGNATURES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _Place = tuple[str, int]
 """An item's key and the index of one of its answers."""
@@ -103,7 +101,7 @@ def read_sheet(path: Path, items: Sequence[Item]) -> tuple[list[Mark], list[str]
         for index, spellings in enumerate(item.answers)
         for reply in spellings
     }
-    rows = list(_rows(path))
+    rows = _rows(path)
     _check_alignment(path, rows, items)
     marked, blank, strangers = _read_marks(path, rows, places)
     if not marked:
@@ -140,7 +138,7 @@ def _check_alignment(path: Path, rows: Sequence[_Row], items: Sequence[Item]) ->
         for spellings in item.answers
         for reply in spellings
     }
-    # A text that matches no answer proves nothing, because saving in another encoding can change characters.
+    # A text that matches no answer proves nothing, because a spreadsheet program can change characters.
     known = set[str]().union(*written.values())
     for row in rows:
         if row.id in written and row.answer in known and row.answer not in written[row.id]:
@@ -191,46 +189,26 @@ def _plain(cell: str) -> str:
     return unicodedata.normalize("NFKC", cell).casefold().strip().strip("='\"\ufeff\u200b").strip()
 
 
-def _rows(path: Path) -> Iterator[_Row]:
-    """Yield the rows below the sheet's header, with normalized IDs."""
-    text = _decode(path)
-    headers = [(*found, separator) for separator in _SEPARATORS if (found := _find_header(text, separator))]
-    if not headers:
+def _rows(path: Path) -> list[_Row]:
+    """Return the rows below the sheet's header, with normalized IDs."""
+    try:
+        if path.read_bytes().startswith(_WORKBOOK_SIGNATURES):
+            raise DataError(f"{path} is a spreadsheet workbook. Save it as CSV, and give that file instead.")
+        with text_of(path) as text:
+            header, records = read_table(text, path, {CORRECT})
+            rows = list(records)
+    except OSError as error:
+        raise DataError(f"Cannot read the sheet {path}: {error.strerror}. Check the path.") from error
+    names = list(map(_plain, header))
+    if ID not in names or CORRECT not in names:
         raise DataError(
             f"{path} has no header row with the columns `{ID}` and `{CORRECT}`. Give a sheet that --write-sheet wrote, "
             "and keep its header."
         )
-    first, names, separator = min(headers)
     if names.count(ID) > 1 or names.count(CORRECT) > 1:
         raise DataError(f"{path} has several columns named `{ID}` or `{CORRECT}`. Rename all but one of each.")
-    number, reader = 0, csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)
-    try:
-        for number, row in enumerate(reader, 1):
-            cells = dict(zip(names, row, strict=False))
-            if number > first:
-                yield _Row(number, _plain(cells.get(ID, "")), cells.get(ANSWER, ""), cells.get(CORRECT, ""))
-    except csv.Error as error:
-        raise DataError(f"{path}, row {number + 1} is not valid CSV ({error}). Save the file as CSV again.") from error
-
-
-def _find_header(text: str, separator: str) -> tuple[int, list[str]] | None:
-    """Return the number and the normalized cells of the header row, or None if `separator` gives no such row."""
-    with suppress(csv.Error):
-        reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, skipinitialspace=True)
-        for number, row in enumerate(reader, 1):
-            if {ID, CORRECT} <= set(names := list(map(_plain, row))):
-                return number, names
-    return None
-
-
-def _decode(path: Path) -> str:
-    try:
-        data = path.read_bytes()
-        if data.startswith(_WORKBOOK_SIGNATURES):
-            raise DataError(f"{path} is a spreadsheet workbook. Save it as CSV, and give that file instead.")
-        with suppress(ValueError):
-            return read_text(path)
-    except OSError as error:
-        raise DataError(f"Cannot read the sheet {path}: {error.strerror}. Check the path.") from error
-    # Only the IDs and marks are used, so the exact code page of the prompts does not matter.
-    return data.decode("cp1252", "replace")
+    found = []
+    for record in rows:
+        cells = dict(zip(names, record.cells, strict=False))
+        found.append(_Row(record.row, _plain(cells.get(ID, "")), cells.get(ANSWER, ""), cells.get(CORRECT, "")))
+    return found

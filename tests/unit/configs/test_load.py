@@ -124,9 +124,20 @@ def test_all_problems_are_reported_at_once(tmp_path):
 
 def test_duplicate_keys_are_refused_with_their_lines(tmp_path):
     found = problems_of(write(tmp_path, "run:\n  dir: a\n  dir: b\nmodel: {path: m}\nrun:\n  dir: c\n"))
-    assert len(found) == 2
-    assert any("line 3: key 'dir' was already set on line 2" in problem for problem in found)
-    assert any("line 5: key 'run' was already set on line 1" in problem for problem in found)
+    assert len(found) == 1 and 'line 5: found duplicate key "run"; remove one' in found[0]
+    assert 'line 3: found duplicate key "dir"' in problems_of(write(tmp_path, "run:\n  dir: a\n  dir: b\n"))[0]
+
+
+@pytest.mark.parametrize("depth", [101, 5000])
+def test_deep_nesting_is_refused_with_the_file_and_line(tmp_path, depth):
+    path = write(tmp_path, "\nrun: " + "[" * depth + "]" * depth)
+    assert problems_of(path)[0] == f"{path}: line 2: the YAML is nested more than 100 levels deep; flatten it"
+
+
+@pytest.mark.parametrize("name", ["rollout.completions_per_prompt", "evaluation.completions_per_prompt"])
+def test_huge_group_is_refused(name):
+    [problem] = problems_of("demo", [f"{name}=1000000000"])
+    assert name in problem and "4096" in problem.replace(",", "")
 
 
 @pytest.mark.parametrize("text", ["run: [1, 2", "run: !!python/object:os.system {}", "- a\n- b", "run: {dir: \t}"])
@@ -313,10 +324,9 @@ data:
 """
 
 
-def test_indentation_by_tabs_alone_is_read_and_a_mixture_refused(tmp_path):
-    tabs = TEXT.replace("    - path", "\t\t- path").replace("\n  ", "\n\t")
-    assert "\t" in tabs and load_config(write(tmp_path, tabs, "RUN.YAML")) == load_config(write(tmp_path, TEXT))
-    assert "line 4" in problems_of(write(tmp_path, TEXT.replace("  seed", "\tseed")))[0]
+def test_indentation_by_tabs_is_refused_with_the_line(tmp_path):
+    [problem] = problems_of(write(tmp_path, TEXT.replace("  seed", "\tseed")))
+    assert "line 4" in problem and "write spaces instead of tabs" in problem
 
 
 @pytest.mark.parametrize(
@@ -331,11 +341,19 @@ def test_indentation_by_tabs_alone_is_read_and_a_mixture_refused(tmp_path):
         ("1:30", "1:30"),
         ("2026-12-22", "2026-12-22"),
         ("off", "off"),
+        ("-_1", "-_1"),
+        ("+0o7", "+0o7"),
     ],
 )
 def test_yaml_scalars_follow_yaml_1_2(text, value):
     assert read_yaml(text) == value
     assert read_yaml(write_yaml(text)) == text  # a string that looks like another type stays a string
+
+
+def test_written_yaml_means_the_same_to_pyyaml():
+    values = ["off", "1:30", "089", "1e-6", "?a", "a\n\xa0b\x85", "é " * 200, 1e-6, 1e20, None, {"y": [True]}]
+    assert yaml.safe_load(write_yaml(values)) == read_yaml(write_yaml(values)) == values
+    assert read_yaml(write_yaml(values, is_inline=True)) == values
 
 
 def test_a_tilde_is_the_home_directory(tmp_path):

@@ -39,8 +39,8 @@ def test_export_adds_the_end_of_turn_token_to_the_eos_tokens(tmp_path):
 
 
 def test_export_includes_the_custom_chat_template(tmp_path):
-    template = "{{ messages[-1].content }}\nA:"
-    assert ends(tmp_path, f"data.chat_template={json.dumps(template)}") == ([], template)
+    template = "{% for turn in messages %}{{ turn.content }}{% endfor %}\nA:"
+    assert ends(tmp_path, f"data.chat_template={json.dumps(template)}") == (["<|endoftext|>"], template)
 
 
 PLAIN, FOR_FORM = "What is 2 + 2?", 'How many? Output the final answer after "####".'

@@ -26,7 +26,6 @@ from quorum.orchestration.setup.evaluation_passes import evaluation_sources
 from quorum.orchestration.setup.preflight import Preflight
 from quorum.orchestration.setup.resume import resume_notes
 from quorum.utils.ray_job import JOB_CONFIG
-from quorum.utils.source_hashes import SourceReader
 from tests.support.kinds import others
 from tests.support.resolving import config_of_run
 
@@ -142,8 +141,6 @@ SCORE = "reward function score"
             ("rewards = ['my_code:score']", [], SCORE),
             ("import my_code, functools; rewards = [functools.partial(my_code.score, x=1)]", [], SCORE),
             ("import my_code; rewards = [my_code.Scorer()]", [], "reward function Scorer"),
-            (in_script("return [my_values.value()]", "import my_values"), [], SCORE),
-            (in_script("from my_values import value; return [value()]"), [], SCORE),
             ("from my_code import search; tools = [search]", [], "tool search"),
             ("", ["rollout.tools=my_code.py:search"], "tool search"),
             ("", ["rollout.tools=my_code:search"], "tool search"),
@@ -156,38 +153,25 @@ def test_every_resume_names_edited_code(project, caplog, script, overrides, titl
     project.train(script, overrides)
     project.train(script, overrides)
     assert not project.notes and not caplog.text
-    edit("my_values.py", "+1", "-1")
+    edit("my_code.py", "trial", "edited")
     for resume in (project.resume, lambda: project.train(script, overrides)):
         caplog.clear()
         resume()
-        warning = f"The {title} has changed since the run started, in {Path.cwd()}/my_values.py."
+        warning = f"The {title} has changed since the run started, in {Path.cwd()}/my_code.py."
         assert warning in project.notes and warning in caplog.text
-    edit("my_values.py", "-1", "+1")
+    edit("my_code.py", "edited", "trial")
     project.resume()
     assert "changed back" in project.notes
     assert [one["incarnation"] for one in json.loads((RUN / "code.json").read_text())] == [0, 2, 4]
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "counts"),
-    [
-        ("[1 * sign()]", "[\n1*sign(),  # A comment.\n]", False),
-        ("return sign()", "return 0", False),
-        ("trial", "other", False),
-        ("1 *", "2 *", True),
-        ("class ", "score.scale = 2\nclass ", True),
-        ("def search", "@register\ndef search", True),
-    ],
-)
-def test_only_reachable_code_is_hashed(project, old, new, counts):
-    def hashes():
-        reader = SourceReader(["score"], [os.getcwd()])
-        reader.add_module("my_code")
-        return reader.hashes()
-
-    before = hashes()
-    edit("my_code.py", old, new)
-    assert (hashes() != before) == counts
+def test_hashes_of_reachable_code_are_kept_but_not_compared(project):
+    project.train(BY_FILE)
+    stored = {"incarnation": 0, "code": {SCORE: {"my_code.py": "c29ee6cbcd3a57d5"}}}
+    (RUN / "code.json").write_text(json.dumps([stored]))
+    project.resume()
+    first, second = json.loads((RUN / "code.json").read_text())
+    assert not project.notes and first["code"] == stored["code"] and SCORE in second["hashes"]
 
 
 def test_refusal_does_not_promise_a_saved_version_of_an_imported_function(project):
@@ -232,7 +216,7 @@ def test_run_without_a_record_names_a_newer_file(project):
     project.resume()
     assert not project.notes
     remove_records()
-    os.utime("my_values.py", (time.time() + 9,) * 2)
+    os.utime("my_code.py", (time.time() + 9,) * 2)
     project.resume()
     assert "score may have changed" in project.notes
 

@@ -155,3 +155,16 @@ def test_vllm_speculative_config_is_rejected_only_on_cpu() -> None:
     [problem] = validate_engine_options(options, device="cpu")
     assert "'ngram'" in problem and "Remove this option" in problem
     assert validate_engine_options(options, device="cuda") == []
+
+
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [
+        ({"hf_overrides": {"head_dtype": "model", "rope_parameters": {}}}, "hf_overrides.rope_parameters"),
+        ({"hf_config_path": "other"}, "hf_config_path"),
+        ({"disable_sliding_window": True}, "disable_sliding_window"),
+    ],
+)
+def test_options_that_change_the_model_of_the_samplers_are_refused(options, name):
+    [problem] = validate_engine_options(options)
+    assert problem.startswith(f"rollout.engine.options.{name} would change the model") and "config.json" in problem

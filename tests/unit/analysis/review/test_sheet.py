@@ -48,11 +48,11 @@ def counts(opened: Review) -> tuple[int, int, int]:
     ("yes", "no", "encoding", "delimiter"),
     [
         ("x", "", "utf-8-sig", ","),
-        ("TRUE", "FALSE", "utf-16", "\t"),
-        ("WAHR", "FALSCH", "cp1252", ";"),
-        ("1", "0", "utf-16-le", ";"),
-        ("1,00", "0,00", "cp1250", ";"),
-        (" Yes ", "No", "mac-roman", ","),
+        ("TRUE", "FALSE", "utf-8", "\t"),
+        ("WAHR", "FALSCH", "utf-8", ";"),
+        ("1", "0", "utf-8", ";"),
+        ("1,00", "0,00", "utf-8", ";"),
+        (" Yes ", "No", "utf-8", ","),
         ("\uff11", "\uff10", "utf-8", ","),
         ("✔\ufe0f", "✗", "utf-8", ","),
     ],
@@ -65,6 +65,12 @@ def test_sheet_is_read_as_spreadsheets_save_it(
     rows = [["My review"], [], [*(name.title() for name in reversed(head)), "Notes"], *rows, [""] * 6]
     opened.read_sheet(save(opened, rows, encoding, delimiter=delimiter))
     assert counts(opened) == (6, 2, 0)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "cp1252"])
+def test_sheet_in_another_encoding_is_refused(opened: Review, encoding: str) -> None:
+    with pytest.raises(DataError, match="filled.csv: not UTF-8 text.*CSV UTF-8"):
+        opened.read_sheet(save(opened, [[*row, "geprüft"] for row in filled(opened)], encoding))
 
 
 def test_unmarked_and_unknown_rows_are_reported(opened: Review) -> None:

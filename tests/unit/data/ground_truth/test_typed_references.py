@@ -1,20 +1,14 @@
-"""Tests loading ground truth and LaTeX as people type them."""
+"""Tests loading ground truth as people type it."""
 
 from __future__ import annotations
-
-import io
-import json
-from pathlib import Path
 
 import pytest
 
 from quorum.configs.schema import ColumnNames, DataSource
 from quorum.data.ground_truth.answer_forms import accepted_answers
 from quorum.data.ground_truth.references import load_label_table, load_references
-from quorum.data.sources.file_formats import json_rows
 from quorum.data.sources.identity import row_ids
 from quorum.data.sources.rows import read_rows
-from quorum.errors import DataError
 from tests.support.sample_data import write_jsonl, write_parquet
 
 
@@ -83,68 +77,3 @@ def test_label_table_may_store_numbers(tmp_path):
     rows = [{"prompt_id": key, "label": label, "agreement": 1.0} for key, label in labels.items()]
     table = load_label_table(str(write_parquet(tmp_path / "labels.parquet", rows)))
     assert [table.get(key) for key in labels] == ["43", "0.5", None, None]
-
-
-def parse(text):
-    return [row for _, row in json_rows(io.StringIO(text), Path("a.jsonl"), "train")]
-
-
-@pytest.mark.parametrize(
-    "latex",
-    [
-        *(
-            r"x \neq 0",
-            r"x\neq0",
-            r"\neq",
-            r"\rho",
-            r"2\rho",
-            r"\nu",
-            r"$h\nu$",
-            r"\(a\ne b\)",
-            r"x \ne 0",
-            r"\nabla f",
-        ),
-        *(r"\frac{1}{2}", r"3 \times 4", r"\boxed{7}", r"\theta", r"\beta", r"\text{ cm}", r"\textbf{A}", r"\tau"),
-        *(
-            r"\left(\sqrt{2}\right)",
-            r"\tan x",
-            r"\tan(x)",
-            r"x \to 0",
-            r"x \notin A",
-            r"\underline{3}",
-            r"\{1\}",
-            r"5\%",
-        ),
-        *(r"\begin{pmatrix}1\\2\end{pmatrix}", r"\begin{array}{c}a \\ b\\\hline n\\\end{array}"),
-        *(r"\pi", r"$\neg p$", r"\triangle ABC", r"a \rightarrow b", r"\binom{4}{2}", r"\forall x"),
-    ],
-)
-def test_single_backslashes_in_json_are_latex(latex):
-    row = {"prompt": f"First\nthen {latex}" if latex != r"\nu" else latex, "answer": latex}
-    for indent in (None, 2):
-        assert parse(json.dumps(row, indent=indent)) == [row]
-        assert parse(json.dumps(row, indent=indent).replace("\\\\", "\\")) == [row]
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        *("a\nequal b", "Solve:\neq1: x = 2\neq2: y = 3", "see\neq. 3", "x = 1\nu = 2\ne = 3", "a\ne) 5", "a\nequação"),
-        *("it is\nnot so", "a\r\nhow", "one\ttwo\tto\tan apple", "$$\nu = 5\n$$", "$5 or\ne) $6", "$a$,\ne.g. $b$"),
-        *("$z = 1 +\ni$", "$y =\ne^x$", "\\(w = 2 +\nu\\)", "$\\pi +\nu$", "d) 5$\ne) 6$"),
-        *("id\ttext\ttime", "page\fracing", "a \\\\\nb", "C:\\new", "é\u2212/", 'a "b"', "x\neq = 5", "a\neqé"),
-    ],
-)
-def test_real_line_breaks_and_tabs_stay(text):
-    assert parse(json.dumps({"prompt": text})) == [{"prompt": text}]
-
-
-def test_latex_command_is_not_read_as_a_line_break():
-    line = r'{"prompt": "x \neq 0"}'
-    assert parse(line) == [{"prompt": r"x \neq 0"}]
-
-
-@pytest.mark.parametrize("path", [r"C:\data\new", r".\src\new", r"src\data\new.txt", r"%HOME%\data\temp"])
-def test_unescaped_windows_path_is_refused(path):
-    with pytest.raises(DataError, match="write each backslash twice"):
-        parse(f'{{"prompt": "Open {path}"}}')

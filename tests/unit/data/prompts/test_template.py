@@ -39,6 +39,9 @@ def test_prompts_have_the_tokens_of_the_first_release(tmp_path):
         if known.get(name, {}).get("template") == one["template"]
     }
     assert len(made) > 40  # a later TRL changes some templates
+    # These templates read only lists of parts, so the first release gave them prompts without the question.
+    omitting = [name for name in made if name.startswith(("idefics", "smolvlm", "llava_next"))]
+    assert all(set(made.pop(name)["prompts"]) == {"refused"} for name in omitting)
     assert made == {name: known[name] for name in made}
 
 
@@ -65,10 +68,6 @@ WRONG_BEFORE = {
     "other names of roles": (
         [{"role": "developer", "content": "Be brief."}, {"role": "Human", "content": "1 + 1?"}],
         "<|im_start|>system\nBe brief.<|im_end|>\n" + ASKED,
-    ),
-    "LaTeX without its backslash": (
-        "\x0crac{1}{2} in \x08oxed{}?",
-        ASKED.replace("1 + 1?", "\\frac{1}{2} in \\boxed{}?"),
     ),
     "a field of each turn": ({"role": ["user"], "content": ["1 + 1?"]}, ASKED),
     "an answer that is begun": (

@@ -11,7 +11,7 @@ from transformers import AutoConfig, GenerationConfig, LlamaConfig, LlamaForCaus
 
 from quorum.configs.schema import ModelSection
 from quorum.learner.rank_group import LearnerRanks
-from quorum.learner.sync.export import keep_valid_defaults, with_older_rope, with_older_tokenizer, write_model
+from quorum.learner.sync.export import with_older_rope, with_older_tokenizer, write_model
 from tests.support.integration.learner_processes import make_config
 from tests.support.renderings import made_up_tokenizer
 
@@ -24,22 +24,14 @@ def tiny() -> LlamaForCausalLM:
     )
 
 
-def test_invalid_generation_config_is_reduced_to_special_tokens(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_valid", [False, True])
+def test_generation_config_is_reduced_to_special_tokens(tmp_path: Path, is_valid: bool) -> None:
     model = tiny()
-    model.generation_config = GenerationConfig(temperature=0.9, top_p=0.6, eos_token_id=[3, 4], pad_token_id=5)
-    with pytest.raises(ValueError, match="GenerationConfig is invalid"):
-        model.save_pretrained(tmp_path)
-    keep_valid_defaults(model)
-    model.save_pretrained(tmp_path)
-    saved = GenerationConfig.from_pretrained(tmp_path)
+    model.generation_config = GenerationConfig(do_sample=is_valid, top_p=0.6, eos_token_id=[3, 4], pad_token_id=5)
+    made_up_tokenizer().save_pretrained(tmp_path / "base")
+    write_model(model, None, ModelSection(path=str(tmp_path / "base")), "float32", tmp_path / "out")
+    saved = GenerationConfig.from_pretrained(tmp_path / "out")
     assert (saved.eos_token_id, saved.pad_token_id, saved.top_p) == ([3, 4], 5, GenerationConfig().top_p)
-
-
-def test_valid_generation_config_is_kept() -> None:
-    model = tiny()
-    model.generation_config = GenerationConfig(do_sample=True, temperature=0.9)
-    keep_valid_defaults(model)
-    assert model.generation_config.temperature == 0.9
 
 
 DEFAULT = {"rope_type": "default", "rope_theta": 5e5}

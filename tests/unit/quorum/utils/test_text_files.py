@@ -1,4 +1,4 @@
-"""Tests for detecting text encodings and for escaping terminal control characters."""
+"""Tests for reading text files and for escaping terminal control characters."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import pytest
 
 from quorum.utils.terminal import escape_control_characters
 from quorum.utils.text_files import read_text
-from tests.support.rows import rows
 
 GERMAN = "prompt\nWie groß wäre die Fläche in m²? Kosten: 3 €\n"
 
@@ -17,29 +16,14 @@ def written(tmp_path, data: bytes):
     return path
 
 
-@pytest.mark.parametrize(
-    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32", "utf-16-le", "utf-16-be", "cp1252"], ids=str
-)
-@pytest.mark.parametrize("text", [GERMAN, "plain\n", "Où est l’été ? Combien coûte « ça » ?\n"])
-def test_text_is_read_whatever_it_was_saved_as(tmp_path, encoding, text):
-    assert read_text(written(tmp_path, text.encode(encoding))) == text
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_utf8_is_read_with_or_without_its_mark(tmp_path, encoding):
+    assert read_text(written(tmp_path, GERMAN.encode(encoding))) == GERMAN
 
 
-@pytest.mark.ci
-def test_non_utf8_bytes_late_in_a_file_set_its_encoding(tmp_path):
-    text = "a line of text\n" * 200_000 + "Größe\n"
-    assert read_text(written(tmp_path, text.encode("cp1252"))) == text
-
-
-@pytest.mark.parametrize(("text", "encoding"), rows("code_pages"))
-def test_another_code_page_is_refused_with_the_line(tmp_path, text, encoding):
-    with pytest.raises(ValueError, match=r"^line 3: not UTF-8 text.*iconv"):
-        read_text(written(tmp_path, b"first\nsecond\n" + text.encode(encoding)))
-
-
-def test_a_stray_byte_in_utf8_text_is_refused(tmp_path):
-    with pytest.raises(ValueError, match="line 2: not UTF-8"):
-        read_text(written(tmp_path, "Fläche\nGr".encode() + b"\xf6sse und \xe9\n"))
+def test_a_stray_byte_late_in_a_file_is_refused_with_the_text_around_it(tmp_path):
+    with pytest.raises(ValueError, match="not UTF-8 text, at .*Gr\ufffdsse.*iconv"):
+        read_text(written(tmp_path, GERMAN.encode() * 9999 + b"Gr\xf6sse\n"))
 
 
 def test_control_and_direction_characters_are_escaped():

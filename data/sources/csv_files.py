@@ -1,0 +1,150 @@
+"""Reads CSV files of prompts and review sheets. The header is the first line that names a required column."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice, tee
+from pathlib import Path
+from typing import NamedTuple
+
+from quorum.errors import DataError
+
+from .columns import ANSWER_COLUMNS, fold
+
+BLANK = " \t\r\n\ufeff"
+"""The characters around a name or a line that are no content. Concatenated files contain byte order marks."""
+_SEPARATORS = "\t;,|"
+_NO_SEPARATOR = "\x1f"
+"""The separator of a file with a single column. Text does not contain it, so no line is split."""
+_MAX_TITLE_LINES = 50
+_MAX_CELL_CHARACTERS = 2**31 - 1
+_NOTE = re.compile(r"#(?!\s*[,;\t|])|```|sep=|[\s,;|]*$", re.IGNORECASE)
+"""Matches a comment, a code fence, Excel's `sep=` line or an empty row. "#,prompt" is a header and does not match."""
+_MARKDOWN = re.compile(r":?-{3,}:?|```")
+
+
+class Record(NamedTuple):
+    """A row of cells. `line` counts the file's lines and `row` counts its rows, both from 1."""
+
+    line: int
+    row: int
+    cells: list[str]
+
+
+class _Header(NamedTuple):
+    num_above: int
+    separator: str
+    names: list[str]
+
+
+def read_table(
+    lines: Iterator[str], path: Path, required: Collection[str], exact: Collection[str] = ()
+) -> tuple[list[str], Iterator[Record]]:
+    """Return the column names of a CSV file, and its rows that have content.
+
+    Args:
+        lines: The file's lines, with their line endings.
+        path: The file, for error messages.
+        required: Normalized column names. The header has one of them. If no line has any, the header is the first line.
+        exact: The normalized names of the columns in which even unquoted text keeps the spaces around it.
+
+    Raises:
+        DataError: A row is not valid CSV.
+    """
+    csv.field_size_limit(_MAX_CELL_CHARACTERS)
+    lines, ahead = tee(lines)
+    content = ((index, line) for index, line in enumerate(ahead) if not _NOTE.match(line))
+    candidates = [_split_line(index, line, required) for index, line in islice(content, _MAX_TITLE_LINES)]
+    if not candidates:
+        return [], iter(())
+    header = _choose_header(candidates, required)
+    # A header with spaces around its names shows that the writer pads all cells.
+    is_padded = any(name != name.strip(" ") for name in header.names)
+    records = _parse(islice(lines, header.num_above, None), header, path, is_padded=is_padded)
+    names = [name.strip(BLANK) for name in next(records)[0].cells]
+    keeps_spaces = {place for place, name in enumerate(names) if fold(name) in exact and not is_padded}
+    return names, _with_content(records, names, keeps_spaces)
+
+
+def csv_rows(
+    lines: Iterator[str], path: Path, required: Collection[str]
+) -> tuple[tuple[str, ...], Iterator[tuple[str, dict[str, str | None]]]]:
+    """Return the column names of a data file, and (location, cells by name) for each row. Empty cells are None.
+
+    The columns in `required` keep their spaces. Raises DataError if a row has another width than the header.
+    """
+    names, records = read_table(lines, path, required, exact=required)
+    width = max((place + 1 for place, name in enumerate(names) if name), default=0)
+
+    def rows() -> Iterator[tuple[str, dict[str, str | None]]]:
+        for line, _, cells in records:
+            if len(cells) < width or any(cells[len(names) :]):
+                raise DataError(
+                    f"{path} line {line}: the header has {len(names)} columns, but this row has {len(cells)}. Give "
+                    "every row a cell for each column, and put quotes around text with a separator or a line break."
+                )
+            yield f"line {line}", {name: cell or None for name, cell in zip(names, cells, strict=False) if name}
+
+    return tuple(filter(None, names)), rows()
+
+
+def _split_line(index: int, line: str, required: Collection[str]) -> _Header:
+    """Split a line at the separator that reveals a required name, or else at the first separator that it has."""
+    splits = [_Header(index, separator, next(csv.reader([line], delimiter=separator))) for separator in _SEPARATORS]
+    splits = [split for split in splits if len(split.names) > 1]
+    splits.append(_Header(index, _NO_SEPARATOR, next(csv.reader([line], delimiter=_NO_SEPARATOR))))
+    return next((split for split in splits if _named(split, required)), splits[0])
+
+
+def _named(header: _Header, names: Collection[str]) -> set[str]:
+    return {fold(name.strip(BLANK + '"')) for name in header.names}.intersection(names)
+
+
+def _choose_header(candidates: Sequence[_Header], required: Collection[str]) -> _Header:
+    """Return the first line with a required name, unless it is a heading such as "Input" right above the header."""
+    place = next((place for place, line in enumerate(candidates) if _named(line, required)), None)
+    if place is None:
+        return candidates[0]
+    first = candidates[place]
+    second = candidates[min(place + 1, len(candidates) - 1)]
+    known = {*required, *ANSWER_COLUMNS}
+    has_more_names = len(_named(second, known)) > len(_named(first, known))
+    repeats_title = sum(map(bool, first.names)) == 1 and _named(second, required) == _named(first, required)
+    is_wider = len(second.names) >= len(first.names) and second.separator != _NO_SEPARATOR
+    return second if is_wider and _named(second, required) and (has_more_names or repeats_title) else first
+
+
+def _parse(lines: Iterable[str], header: _Header, path: Path, *, is_padded: bool) -> Iterator[tuple[Record, str]]:
+    """Yield each row from the header onwards, with its text as the file has it."""
+    lines, copies = tee(lines)
+    reader = csv.reader(lines, delimiter=header.separator, skipinitialspace=is_padded, strict=True)
+    num_read = 0
+    try:
+        for row, cells in enumerate(reader, start=header.num_above + 1):
+            written = "".join(islice(copies, reader.line_num - num_read))
+            yield Record(header.num_above + num_read + 1, row, cells), written
+            num_read = reader.line_num
+    except csv.Error as error:
+        raise DataError(
+            f"{path} line {header.num_above + num_read + 1}: not CSV ({error}). Put quotes around text that contains "
+            'quotes or separators, and double each quote inside it ("").'
+        ) from error
+
+
+def _with_content(
+    records: Iterable[tuple[Record, str]], names: Sequence[str], keeps_spaces: Collection[int]
+) -> Iterator[Record]:
+    """Strip unquoted cells. Skip empty rows, the rules and fences of Markdown, and the headers of appended files."""
+    header = list(filter(None, names))
+    for record, written in records:
+        stripped = [cell.strip(BLANK) for cell in record.cells]
+        filled = list(filter(None, stripped))
+        if filled == header or all(map(_MARKDOWN.fullmatch, filled)):
+            continue
+        for place, cell in enumerate(record.cells if stripped != record.cells else ()):
+            is_quoted = '"{}"'.format(cell.replace('"', '""')) in written
+            if stripped[place] and (is_quoted or place in keeps_spaces):
+                stripped[place] = cell
+        yield Record(record.line, record.row, stripped)
