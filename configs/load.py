@@ -90,15 +90,23 @@ def read_yaml(text: str) -> Any:
 @lru_cache(maxsize=256)
 def _parse_yaml(text: str) -> Any:
     """Parse and cache a document, because experiments and reports read the same configurations many times."""
+    if found := re.search(r"^\xa0", text, re.MULTILINE):  # It would become part of a key.
+        raise YamlError([_describe_no_break_space(text, found.start())])
     yaml = YAML(typ="safe", pure=True)
     yaml.Resolver = _Resolver
     yaml.max_depth = MAX_DEPTH
     try:
         return yaml.load(text)
     except MarkedYAMLError as error:
-        raise YamlError([_describe_yaml_error(error)]) from error
+        causes = [_describe_no_break_space(text, text.index(":\xa0"))] if ":\xa0" in text else []
+        raise YamlError([_describe_yaml_error(error), *causes]) from error
     except (YAMLError, ValueError, TypeError, LookupError) as error:
         raise YamlError([f"not valid YAML: {error}"]) from error
+
+
+def _describe_no_break_space(text: str, place: int) -> str:
+    line = text.count("\n", 0, place) + 1
+    return f"line {line}: YAML reads a no-break space (U+00A0) as text; replace it with an ordinary space"
 
 
 def _describe_yaml_error(error: MarkedYAMLError) -> str:

@@ -56,7 +56,7 @@ PARTS = (
     Part("ci", f"ci and {IN_CI}"),
     Part("units", SLOW, folder="tests/unit"),
     Part("engines", SLOW, "*engine* arrived_weights cpu_kernels families in_flight scheduler two_workers *transfer*"),
-    Part("models", SLOW, "exported_model long_completions lora_* *mixture* qwen3_5 routing_* weight_check"),
+    Part("models", SLOW, "export* long_completions lora_* *mixture* qwen3_5 routing_* weight_check"),
     Part("learner", SLOW, "average* fused_head learner_* *_memory objective relayout scores sequence* skipping zero_*"),
     Part("faults", SLOW, "chaos *_failures exits failed_start rank_actors *resume* safe_mode slow_storage"),
     Part("clusters", SLOW, "alerts fleet gpu_places installed jobs* multi_host node* *pythons prometheus *simulated*"),

@@ -350,6 +350,11 @@ def test_yaml_scalars_follow_yaml_1_2(text, value):
     assert read_yaml(write_yaml(text)) == text  # a string that looks like another type stays a string
 
 
+@pytest.mark.parametrize("text", ["run:\n\xa0\xa0dir: a\n", "run:\n  dir:\xa0a\n  seed: 1\n"])
+def test_no_break_space_is_named(tmp_path, text):
+    assert "line 2: YAML reads a no-break space" in problems_of(write(tmp_path, text))[-1]
+
+
 def test_written_yaml_means_the_same_to_pyyaml():
     values = ["off", "1:30", "089", "1e-6", "?a", "a\n\xa0b\x85", "é " * 200, 1e-6, 1e20, None, {"y": [True]}]
     assert yaml.safe_load(write_yaml(values)) == read_yaml(write_yaml(values)) == values

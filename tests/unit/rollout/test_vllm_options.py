@@ -157,6 +157,9 @@ def test_vllm_speculative_config_is_rejected_only_on_cpu() -> None:
     assert validate_engine_options(options, device="cuda") == []
 
 
+@pytest.mark.stack
+@pytest.mark.xdist_group("engine")
+@pytest.mark.timeout(200)
 @pytest.mark.parametrize(
     ("options", "name"),
     [
