@@ -125,9 +125,7 @@ def ask_server(port, body):
         return json.load(response)["choices"][0]["message"]["content"] or ""
 
 
-@pytest.mark.parametrize(
-    ("prepare", "prompt"), [(base_model, "<unk>Calculate {}."), (chat_model, "Calculate {}.3, ")]
-)
+@pytest.mark.parametrize(("prepare", "prompt"), [(base_model, "<unk>Calculate {}."), (chat_model, "Calculate {}.3, ")])
 def test_examples_of_the_card_repeat_the_greedy_answers_of_the_evaluation(tmp_path, prepare, prompt):
     model = shutil.copytree(load_config("guessing").model.path, tmp_path / "base")
     run = tmp_path / "run"

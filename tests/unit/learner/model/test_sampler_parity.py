@@ -118,6 +118,23 @@ def test_only_the_context_turns_on_the_attention_temperature_of_llama_4(context,
     assert model.model.layers[0].self_attn.attn_temperature_tuning is is_tuned
 
 
+@pytest.mark.parametrize(
+    ("family", "rates"),
+    [
+        ("falcon", {"hidden_dropout": 0.5, "attention_dropout": 0.5}),
+        ("mpt", {"attn_config": {"attn_pdrop": 0.5}, "resid_pdrop": 0.5}),
+        ("llama", {"attention_dropout": 0.5}),
+    ],
+)
+def test_training_has_no_dropout(tmp_path, family, rates):
+    sizes = {"vocab_size": 32, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.AutoConfig.for_model(family, initializer_range=0.3, **sizes, **rates)
+    saved = transformers.AutoModelForCausalLM.from_config(config).eval()
+    saved.save_pretrained(tmp_path)
+    model = load_policy_model(ModelSection(path=str(tmp_path)), torch.float32)
+    torch.testing.assert_close(model(TOKENS).logits, saved(TOKENS).logits)
+
+
 def test_dynamic_rope_is_never_rescaled():
     rope = {"rope_type": "dynamic", "rope_theta": 1e4, "factor": 4.0}
     model = model_of("llama", max_position_embeddings=16, rope_parameters=rope)

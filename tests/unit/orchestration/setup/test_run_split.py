@@ -96,6 +96,22 @@ def test_old_run_keeps_its_split_although_its_questions_gain_a_passage():
     assert ids(resumed(RUN)) == [train, held_out]
 
 
+def test_old_run_resumes_with_its_split_once_its_file_is_saved_as_utf8():
+    text, evaluated = DATA.read_text(), set(stored_prompts(RUN, Role.EVAL))
+    DATA.write_text(text, "utf-16")
+    with pytest.raises(DataError, match="mine.csv: not UTF-8 text"):
+        resumed(RUN)
+    DATA.write_text(text, "utf-8-sig")
+    train, held_out = ids(resumed(RUN))
+    assert held_out == evaluated and len(train) == 45 and train.isdisjoint(evaluated)
+
+
+def test_question_is_recognized_in_a_prompt_that_was_decoded_wrongly():
+    question = "What is 12 × π?"
+    stored = question.encode("gbk").decode("cp1252")
+    assert has_words_of(stored, question) and not has_words_of(stored, question.replace("12", "13"))
+
+
 def test_readers_of_an_old_run_find_its_held_out_prompts():
     add_context()
     config, evaluated = stored_config(RUN), stored_prompts(RUN, Role.EVAL)
