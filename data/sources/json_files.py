@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
@@ -111,12 +112,9 @@ _DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys)
 
 def _is_too_deep(value: Any) -> bool:
     level = [value]
-    for _ in range(MAX_DEPTH + 1):
-        containers = [one.values() if isinstance(one, dict) else one for one in level if isinstance(one, dict | list)]
-        if not containers:
-            return False
-        level = list(chain.from_iterable(containers))
-    return True
+    for _ in range(MAX_DEPTH):
+        level = gc.get_referents(*level)  # These are the items of the lists and objects, found at the speed of C.
+    return any(isinstance(one, list | dict) for one in level)
 
 
 def _rows_in_object(holder: dict[str, Any], path: Path, split: str, names: Sequence[str]) -> Sequence[Any]:

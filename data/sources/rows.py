@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterator
-from functools import lru_cache
+from functools import cache, lru_cache, partial
 from importlib import metadata
 from itertools import islice, takewhile
 from pathlib import Path
@@ -73,13 +73,14 @@ def read_rows(source: DataSource, wanted: frozenset[str] | None) -> Iterator[Row
         DataError: The source is missing, unreadable or empty, or a wanted value is ambiguous.
     """
     is_json = source_format(source) == "jsonl"
+    is_undoubled = cache(partial(_has_undoubled, source))
     columns: tuple[str, ...] = ()
     for row in read_unchecked_rows(source, wanted):
         if row.columns != columns:
             columns = row.columns
             _check_unique_names(row, wanted)
         if is_json:
-            _check_backslashes(row)
+            _check_backslashes(row, is_undoubled)
         yield row
 
 
@@ -89,9 +90,19 @@ def _check_unique_names(row: Row, wanted: frozenset[str] | None) -> None:
             raise DataError(f"{row.where}: several columns are named {name!r}. Rename or remove all but one.")
 
 
-def _check_backslashes(row: Row) -> None:
+def _has_undoubled(source: DataSource, command: str) -> bool:
+    r"""Return whether a source's files have `command` with a single backslash. An escape such as \u0009 is meant."""
+    pattern = re.compile(rf"(?<!\\)(?:\\\\)*{re.escape(command)}".encode())
+    for path in _matching_files(source):
+        with decompression_errors(path), unpacked(path) as file:
+            if any(map(pattern.search, file)):
+                return True
+    return False
+
+
+def _check_backslashes(row: Row, is_undoubled: Callable[[str], bool]) -> None:
     for name, value in row.values.items():
-        if command := find_damaged_latex(value):
+        if (command := find_damaged_latex(value)) and is_undoubled(command):
             raise DataError(
                 f"{row.where}: {name!r} has a control character where it seems to mean {command}. Write each "
                 f"backslash twice, as in \\{command}."

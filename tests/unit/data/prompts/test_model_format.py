@@ -8,10 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-pytest.importorskip("transformers")
-
-from tokenizers import Tokenizer, models, pre_tokenizers, processors  # noqa: E402
-from transformers import AutoTokenizer, PreTrainedTokenizerFast  # noqa: E402
+transformers = pytest.importorskip("transformers")
+tokenizers = pytest.importorskip("tokenizers")
 
 from quorum.configs.load import load_config  # noqa: E402
 from quorum.data.exported_format import write_prompt_format  # noqa: E402
@@ -33,7 +31,7 @@ PREFILL = {"role": "assistant", "content": "The sum is"}
 
 def adding_bos(tokenizer):
     bos = [("<s>", tokenizer.bos_token_id)]
-    tokenizer.backend_tokenizer.post_processor = processors.TemplateProcessing("<s> $A", special_tokens=bos)
+    tokenizer.backend_tokenizer.post_processor = tokenizers.processors.TemplateProcessing("<s> $A", special_tokens=bos)
     return tokenizer
 
 
@@ -54,7 +52,7 @@ def run(folder, tokenizer, rows, **data):
     tokenizer.save_pretrained(model := folder / "model")
     sample = preview_first_prompt(prompts, config.data.train, config.model.with_path(str(model)), tokenizer, ())
     write_prompt_format(model, config, sample=sample)
-    exported = AutoTokenizer.from_pretrained(model)
+    exported = transformers.AutoTokenizer.from_pretrained(model)
 
     def ask(*turns, **options):
         return exported.apply_chat_template(list(turns), tokenize=False, **{"add_generation_prompt": True} | options)
@@ -83,9 +81,11 @@ def test_prompt_has_one_bos_token_unless_the_own_template_has_none(tmp_path, own
 
 
 def test_template_gives_the_tokens_of_plain_text_under_sentencepiece(tmp_path):
-    backend = Tokenizer(models.BPE({name: index for index, name in enumerate(["<s>", "▁", *"Q:1?"])}, []))
-    backend.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="first")
-    tokenizer = adding_bos(PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<s>"))
+    backend = tokenizers.Tokenizer(
+        tokenizers.models.BPE({name: index for index, name in enumerate(["<s>", "▁", *"Q:1?"])}, [])
+    )
+    backend.pre_tokenizer = tokenizers.pre_tokenizers.Metaspace(prepend_scheme="first")
+    tokenizer = adding_bos(transformers.PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<s>"))
     made = run(tmp_path, tokenizer, ["1?"], chat_template="Q: {{ messages[-1].content }}")
     assert made.first.token_ids.tolist() == tokenizer.encode("Q: 1?")
     assert made.tokenizer.encode(made.ask(USER), add_special_tokens=False) == tokenizer.encode("Q: 1?")

@@ -189,6 +189,10 @@ def test_line_breaks_and_tabs_in_json_stay(tmp_path, text):
     assert read(tmp_path, "a.jsonl", json.dumps({"prompt": text})) == [{"prompt": text}]
 
 
+def test_control_character_with_a_unicode_escape_is_meant(tmp_path):
+    assert read(tmp_path, "a.jsonl", r'{"prompt": "\u0009imes \\times"}') == [{"prompt": "\times \\times"}]
+
+
 def test_only_quoted_text_and_prompts_keep_their_spaces(tmp_path):
     assert read(tmp_path, "a.csv", 'prompt,answer\n  x = 1, 2 \ny," 3"\n') == [
         {"prompt": "  x = 1", "answer": "2"},

@@ -122,7 +122,7 @@ def test_only_the_context_turns_on_the_attention_temperature_of_llama_4(context,
     ("family", "rates"),
     [
         ("falcon", {"hidden_dropout": 0.5, "attention_dropout": 0.5}),
-        ("mpt", {"attn_config": {"attn_pdrop": 0.5}, "resid_pdrop": 0.5}),
+        ("gpt2", {"attn_pdrop": 0.5, "resid_pdrop": 0.5}),
         ("llama", {"attention_dropout": 0.5}),
     ],
 )

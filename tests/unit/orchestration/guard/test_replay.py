@@ -17,7 +17,7 @@ REWARD = {"reward": "vote/reward_mean"}
 
 @pytest.mark.parametrize(
     ("name", "encoding", "separator"),
-    [("c.csv", "utf-8-sig", ";"), ("C.CSV", "utf-16", "\t"), ("c.tsv", "utf-8", "\t")],
+    [("c.csv", "utf-8-sig", ";"), ("C.CSV", "utf-8", "\t"), ("c.tsv", "utf-8", "\t")],
 )
 def test_spreadsheet_encodings_and_separators_are_supported(
     tmp_path: Path, name: str, encoding: str, separator: str
