@@ -274,7 +274,7 @@ def learner_config(
             "data": {"train": [{"path": "unused.jsonl"}], "max_prompt_tokens": PROMPT_TOKENS},
             "cluster": {"cpus_per_rank": cores},
             "rollout": dict(rollout or {}),
-            "learner": learner,
+            "learner": {"max_update_kl": None, "dither": False, **learner},  # The baselines do neither.
         }
     )
 

@@ -55,7 +55,7 @@ WITHOUT_SIDE_EFFECTS = (
 )
 """Overrides that turn off work between steps, writes to outside services, and automatic scaling."""
 WORKLOAD = (*STEP_SIZE, "rollout.completions_per_prompt", "learner.lora.rank")
-"""Settings that `run.auto` must not choose differently for a smaller layout."""
+"""Settings that Quorum must not choose differently for a smaller layout."""
 POLL_SECONDS = 0.05
 
 StepMetrics = Mapping[str, float]
@@ -144,10 +144,9 @@ def plan_layouts(source: str, overrides: Sequence[str], samplers: Sequence[int])
     # With wider samplers, the requested numbers would need more GPUs.
     run = resolve(source, overrides, keep_placement=bool(samplers))
     base = run.config
-    if base.run.auto:  # Every layout gets the settings that training would choose, so that all do the same work.
-        choices = step_choices(run.choices)
-        fixed = [f"{name}={attrgetter(name)(base)}" for name in WORKLOAD]
-        overrides = [*overrides, *(one.override for one in choices), *fixed]
+    # Every layout gets the settings that training would choose, so that all do the same work.
+    fixed = [f"{name}={attrgetter(name)(base)}" for name in WORKLOAD]
+    overrides = [*overrides, *(one.override for one in step_choices(run.choices)), *fixed]
     if base.rollout.fleet:
         if samplers:
             raise ConfigError(

@@ -85,10 +85,10 @@ class SearchSpace:
     def overrides(self, config: RunConfig) -> list[str]:
         """Return the overrides with which `quorum train` runs `config`.
 
-        They also fix the settings that Quorum could choose differently after a change. For example, `run.auto` could
+        They also fix the settings that Quorum could choose differently after a change. For example, it could
         choose another batch size for another layout.
         """
-        fixed = [*_LAYOUT[self.plan.device], *((*_MEMORY, *WORKLOAD) if config.run.auto else [_CHECKPOINTING])]
+        fixed = [*_LAYOUT[self.plan.device], *_MEMORY, *WORKLOAD]
         if config.rollout.fleet:
             fixed = [name for name in fixed if name not in (_SAMPLERS, _WIDTH)]
         return as_overrides({name: attrgetter(name)(config) for name in fixed} | self.changes(config))

@@ -74,7 +74,7 @@ class DataSource(Section):
     """Split to read from a `datasets` directory or a Hub data set."""
     part: Literal["all", "train", "held_out"] = "all"
     """The rows to use. `held_out` is a random 10% of the distinct prompts, but at most 200, and `train` is the rest.
-    `held_out` has one copy of each of its prompts, and `train` has none of them. `quorum train --data` sets this.
+    `held_out` has one copy of each of its prompts, and `train` has none of them. If unset, Quorum may set it.
     """
     columns: ColumnNames = ColumnNames()
     """Names of the columns that hold the prompt, the answer and other fields."""
@@ -169,7 +169,9 @@ class DataSection(Section):
     the format is omitted, which leaves "Think step by step." in this example.
     """
     max_prompt_tokens: PositiveInt = 1024
-    """Maximum prompt length in tokens. `on_long_prompt` decides what happens to longer prompts."""
+    """Maximum prompt length in tokens. `on_long_prompt` decides what happens to longer prompts. If unset, Quorum raises
+    it to at most 8,192 for longer prompts.
+    """
     on_long_prompt: Literal["drop", "error"] = "drop"
     """How to handle a prompt longer than `max_prompt_tokens`. `drop` skips and counts it, and `error` stops the run."""
 

@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import PurePosixPath
 from typing import Any
 
-from quorum.migration import is_hashed
+from quorum.migration import is_hashed, is_hashed_if_changed
 
 from .schema import RunConfig
 from .sections import flattened
@@ -217,11 +217,12 @@ def has_result_fields(config: RunConfig, stored: Mapping[str, Any]) -> bool:
     """Return whether `config` matches an earlier run in every setting that affects results.
 
     `stored` holds the earlier run's settings by dotted name, as `result_fields` returned them. If a newer release added
-    a setting that `stored` lacks, `config` matches only if it leaves that setting at its default.
+    a setting that `stored` lacks, `config` matches only if it leaves that setting at its first default.
     """
     fields = result_fields(config)
     given = dict(flattened(config.model_dump(mode="json", exclude_defaults=True)))
-    return all(fields.get(name) == stored.get(name) for name in stored.keys() | (fields.keys() & given.keys()))
+    changed = {name for name in fields if name in given or is_hashed_if_changed(name)}
+    return all(fields.get(name) == stored.get(name) for name in stored.keys() | changed)
 
 
 def result_fields(config: RunConfig) -> dict[str, Any]:

@@ -26,7 +26,7 @@ class KLSection(Section):
     """Weight of the KL penalty. 0 disables it. The SRT paper uses 0.001."""
     place: Literal["reward", "loss"] = "reward"
     """Placement of the KL penalty. `reward` subtracts each completion's summed KL from its reward, as in SRT.
-    `loss` adds a separate loss term, as in GRPO.
+    `loss` adds a separate loss term, and is the default with the algorithm `grpo`.
     """
     estimator: Literal["k1", "k2", "k3"] | None = None
     """Per-token KL estimator, in John Schulman's notation. If unset, a penalty in the reward uses k1 and a penalty in
@@ -72,7 +72,7 @@ class ImportanceSection(Section):
     mode: Literal["off", "truncate", "mask"] = "off"
     """Importance sampling correction for off-policy tokens and training-inference mismatch. `truncate` caps the weights
     at `high` (truncated importance sampling). `mask` excludes tokens whose weight is outside [low, high]. The section
-    can also be written as `rollout_correction`.
+    can also be written as `rollout_correction`. If unset, a run that needs a correction takes `truncate`.
     """
     level: Literal["token", "sequence"] = "token"
     """Whether importance weights apply to tokens or to whole completions. With `sequence`, a completion's weight is the
@@ -122,13 +122,13 @@ class SkipSection(Section):
 
     enabled: bool = True
     """Whether to skip completions that have no gradient, and to run the model only once on identical completions of a
-    prompt. The gradient stays the same up to rounding. Runs started by release 0.3 or earlier default to false.
+    prompt. The gradient stays the same up to rounding.
     """
     sample_share: Annotated[float, Field(gt=0, le=1)] = 0.125
     """Fraction of the skipped completions that the model still runs on, to estimate metrics such as entropy and KL for
     the whole batch. With 1, these metrics are exact.
     """
-    min_sample: Annotated[int, Field(ge=1)] = 64
+    min_sample: Annotated[int, Field(ge=1)] = 1
     """Minimum number of an update's skipped completions from which metrics such as entropy and KL are estimated. The
     metrics are exact if the update skips at most this many distinct completions. A lower value saves forward passes,
     but the noisier metrics can hide a collapse from the collapse guard.
@@ -137,7 +137,7 @@ class SkipSection(Section):
     """Whether to skip a prompt whose completions all have zero advantage even if a KL penalty or an entropy bonus
     applies to it. The prompt then gets neither term, which changes the gradient.
     """
-    zero_gradient: bool = False
+    zero_gradient: bool = True
     """Whether to skip the optimizer if no completion of an update has a gradient. Otherwise Adam's momentum and the
     weight decay still move the weights in such an update.
     """
@@ -158,7 +158,7 @@ class LoraSection(Section):
     """LoRA training with PEFT instead of full fine-tuning. `sync.lora` controls how adapters reach the samplers."""
 
     rank: NonNegativeInt = 0
-    """Rank of the LoRA adapters. 0 disables LoRA and trains all weights."""
+    """Rank of the LoRA adapters. 0 trains all weights. If unset, a run that would not fit in memory takes 16."""
     alpha: PositiveFloat = 32.0
     """LoRA scaling parameter. The adapter's output is multiplied by alpha / rank."""
     target_modules: tuple[str, ...] = ()
@@ -261,8 +261,8 @@ class LearnerSection(Section):
     """Skipping of completions that have no gradient or are identical to another."""
     critic: CriticSection = CriticSection()
     """The value model for `ppo`."""
-    learning_rate: NonNegativeFloat = 1e-6
-    """Peak learning rate. In CPU runs, which train only small models, the default is 5e-6."""
+    learning_rate: NonNegativeFloat = 2e-6
+    """Peak learning rate, which `max_update_kl` can lower. With LoRA, the default is 5e-5."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """Learning rate schedule after warm-up. `linear` and `cosine` decay to `min_learning_rate` over `decay_updates`.
     Alias: `lr_schedule`.
@@ -273,20 +273,20 @@ class LearnerSection(Section):
     """
     decay_updates: PositiveInt | None = None
     """Optimizer update at which the learning rate reaches `min_learning_rate`. The count includes the warm-up updates.
-    The `linear` and `cosine` schedules require this setting.
+    If unset, the `linear` and `cosine` schedules end with the run.
     """
     min_learning_rate: NonNegativeFloat = 0.0
     """Final learning rate of the `linear` and `cosine` schedules."""
-    max_update_kl: PositiveFloat | None = None
-    """Ceiling on the KL divergence that one update causes (`learn/update_kl`), in nats per token. If set, training
+    max_update_kl: PositiveFloat | None = 0.01
+    """Ceiling on the KL divergence that one update causes (`learn/update_kl`), in nats per token. Training
     starts at a quarter of the learning rate. The rate then falls while updates exceed the ceiling, and otherwise rises
-    to its scheduled value.
+    to its scheduled value. None trains at the scheduled rate.
     """
     max_kl_sample_tokens: PositiveInt | None = None
     """Upper limit on the tokens on which `learn/update_kl` is measured, which are otherwise 1/16 of the update's. The
     sample always has at least one completion.
     """
-    dither: bool = False
+    dither: bool = True
     """Whether to start each float32 master weight at a random point of its bfloat16 rounding interval, so that small
     updates reach the model. With LoRA, the base weights are dithered when the adapters are merged into bfloat16. The
     initial model is unchanged. The setting has no effect in float32.

@@ -25,9 +25,8 @@ from quorum.utils.text_files import read_text
 
 from . import trust
 from .aliases import canonical_name, canonicalize_names
-from .auto_holdout import with_auto_holdout
 from .places import Places
-from .saved_values import named_settings, with_saved_fields, without_values
+from .saved_values import named_settings, with_saved_fields
 from .schema import Plugin, RunConfig, is_commit
 from .secrets import HIDDEN, find_secrets, hide_secrets, refuse_secrets
 from .sections import flattened, merged
@@ -211,7 +210,6 @@ def load_config(
     config, found = _validate(tree)
     problems.extend(found)
     if config is not None:
-        config = with_auto_holdout(config)
         if home:
             config = read_places(home).with_moved_paths(home, config, overrides)
         if stored:
@@ -250,14 +248,9 @@ def _resumed_tree(
 
 
 def _own_tree(source: str | Path | RunConfig) -> dict[str, Any]:
-    """Return the settings of `source` that do not come from a built-in preset.
-
-    A loaded configuration does not know its preset. Only the values of the preset `auto` are recognized in it.
-    """
+    """Return the settings of `source` that do not come from a built-in preset. A loaded configuration has none."""
     if isinstance(source, RunConfig):
-        tree = _read_source(source)[0]
-        preset = _read_source("auto")[0] if source.run.auto else {}
-        return without_values(tree, preset | {"run": {}})
+        return _read_source(source)[0]
     tree = _read_chain(find_file(source), with_presets=False)[0]
     _anchor_shipped_paths(tree)
     return tree
@@ -432,7 +425,7 @@ def _check_plugins(config: RunConfig, registries: Mapping[str, Registry]) -> lis
     except ConfigError as error:
         problems += error.problems
     if config.run.plugins:  # Some conflicts depend on what the modules have just registered.
-        problems += config.problems()
+        problems += config.unfixable_problems()
     for location, plugin in plugin_fields(config):
         field = re.sub(r"\.\d+$", "", location)
         if field in registries:

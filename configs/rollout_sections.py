@@ -32,7 +32,7 @@ class DispatchSection(Section):
     """Order in which a step's prompts are sent to the samplers. `admitted` keeps the prompts in order. `longest_first`
     starts with the prompts whose earlier completions were long.
     """
-    split_groups: Literal["never", "tail", "spread"] = "never"
+    split_groups: Literal["never", "tail", "spread"] = "spread"
     """Whether the completions of one prompt may be generated on several samplers. `never` uses one sampler per prompt.
     `tail` also uses samplers that would otherwise be idle. `spread` divides a step's completions evenly among all
     samplers, except for groups that `rollout.stop_decided` may stop early. Each of a prompt's samplers repeats its
@@ -145,7 +145,7 @@ class RolloutSection(Section):
     the gradient noisier. None turns it off, and `{}` turns it on with its defaults.
     """
     max_completion_tokens: PositiveInt = 1024
-    """Maximum completion length in tokens. Longer completions are truncated. On CPUs, the default is 256."""
+    """Maximum completion length in tokens. Longer completions are truncated. If unset, Quorum fits it to the model."""
     temperature: Temperature = 1.0
     """Sampling temperature for training completions."""
     top_p: Annotated[float, Field(gt=0, le=1)] = 1.0

@@ -24,10 +24,8 @@ class RunSection(Section):
     seed: NonNegativeInt = 0
     """Random seed for the prompt order and for all sampling."""
     num_steps: PositiveInt = 100
-    """Number of training steps. Each step trains the policy on the completions of one batch of prompts."""
-    auto: bool = False
-    """Choose the unset settings for the model, the data and the hardware when the run starts. The preset `auto` turns
-    this on. Later releases may choose differently. The run's `config.yaml` stores the chosen values.
+    """Number of training steps. Each step trains the policy on the completions of one batch of prompts. If this and
+    the batch are unset, the 100 updates are made in 25 steps of 4.
     """
     plugins: tuple[str, ...] = ()
     """Python modules that register custom plug-ins. Quorum imports them in the driver, the samplers, the voting

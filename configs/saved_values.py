@@ -58,14 +58,3 @@ def named_settings(tree: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
             yield from named_settings(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}"
-
-
-def without_values(tree: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the nested settings `tree` without those that have the same value in `other`."""
-    kept = {}
-    for key, value in tree.items():
-        if isinstance(value, Mapping) and isinstance(other.get(key), Mapping):
-            kept[key] = without_values(value, other[key])
-        elif key not in other or value != other[key]:
-            kept[key] = value
-    return kept

@@ -7,10 +7,11 @@ starts.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Literal, get_args
 
 from pydantic import (
     Field,
@@ -24,6 +25,7 @@ from quorum.registry import built_in_name
 from .data_sections import ColumnNames as ColumnNames
 from .data_sections import DataSection as DataSection
 from .data_sections import DataSource as DataSource
+from .implied import Fix, possible_fixes
 from .learner_sections import LearnerSection
 from .node_labels import LabelSelector
 from .rollout_sections import RolloutSection
@@ -40,6 +42,7 @@ from .sections import (
     TopK,
     UserPath,
     changed,
+    given_settings,
 )
 from .voting_sections import VotingSection
 
@@ -103,13 +106,19 @@ class EvaluationSection(Section):
     """Evaluation on held-out prompts during training. Evaluation completions are never trained on."""
 
     data: tuple[DataSource, ...] = ()
-    """Held-out data sets. Accuracy is reported for those that have ground-truth answers. Empty disables evaluation."""
-    every_steps: StepInterval = 0
-    """Evaluate every N steps. 0 evaluates only before the first step and after the last. N can have a fraction: 2.5
-    evaluates after steps 3, 5, 8, 10 and so on.
+    """Held-out data sets. Accuracy is reported for those that have ground-truth answers. If unset, a run with about
+    100 prompts or more holds out a tenth of them, and at most 200 per data set. `[]` disables evaluation.
     """
+    every_steps: StepInterval = 0
+    """Evaluate every N steps, as well as before the first step and after the last. N can have a fraction: 2.5 evaluates
+    after steps 3, 5, 8, 10 and so on. If the setting is unset, Quorum chooses `doubling_from`.
+    """
+    doubling_from: StepInterval = 0
+    """If `every_steps` is 0, evaluate after N steps, then after 2N, 4N and so on. 0 disables these evaluations."""
     max_prompts: NonNegativeInt = 0
-    """During training, evaluate a fixed random sample of at most this many prompts of each data set. 0 uses all."""
+    """During training, evaluate a fixed random sample of at most this many prompts of each data set. 0 uses all. If
+    unset, Quorum limits a large set so that evaluations take at most a quarter of the run.
+    """
     skip_prompts: NonNegativeInt = 0
     """During training, skip the N prompts of each data set that `max_prompts=N` would select. `max_prompts` then
     applies to the rest. This leaves the prompts that an earlier run has not used, if it rendered them in the same way.
@@ -120,7 +129,7 @@ class EvaluationSection(Section):
     `guard.patience_steps` steps apart.
     """
     completions_per_prompt: PositiveInt = 16
-    """Number of completions per evaluation prompt, which is the n in avg@n and maj@n."""
+    """Number of completions per evaluation prompt, which is the n in avg@n and maj@n. If unset, training uses 4."""
     max_completion_tokens: PositiveInt | None = None
     """Maximum length of an evaluation completion in tokens. None uses `rollout.max_completion_tokens`."""
     temperature: EvalTemperature = 1.0
@@ -147,20 +156,38 @@ class EvaluationSection(Section):
     """
 
     def num_scheduled(self, num_steps: int) -> int:
-        """Return how many of the first `num_steps` steps are followed by an evaluation because of `every_steps`."""
-        return int(round(num_steps / self.every_steps, 9)) if self.every_steps else 0
+        """Return how many of the first `num_steps` steps are followed by a scheduled evaluation."""
+        if self.every_steps:
+            return int(round(num_steps / self.every_steps, 9))
+        return len(doubling_steps(self.doubling_from, num_steps))
+
+
+def doubling_steps(first: float, last_step: int) -> list[int]:
+    """Return the steps up to `last_step` that follow from `evaluation.doubling_from=first`.
+
+    Example:
+        >>> doubling_steps(3.125, 100)
+        [4, 7, 13, 25, 50, 100]
+    """
+    steps = []
+    while 0 < first <= last_step:
+        steps.append(math.ceil(first))
+        first *= 2
+    return steps
 
 
 class CheckpointSection(Section):
     """Checkpoints for resuming a run and for keeping the best model."""
 
     every_steps: NonNegativeInt = 50
-    """Save a checkpoint every N steps. 0 saves only at the end and when the run is stopped by a signal."""
+    """Save a checkpoint every N steps. 0 saves only at the end and when the run is stopped by a signal. If unset, a
+    run of fewer than 100 steps saves halfway, but not before step 10.
+    """
     keep: PositiveInt = 2
     """Number of most recent checkpoints to keep. If it is unset and the disk has no space for two, one is kept."""
     keep_best: NonNegativeInt = 0
     """Number of best checkpoints to keep, ranked by `best_metric`, in addition to the most recent ones. Whenever an
-    evaluation result is among the best, a checkpoint is saved immediately.
+    evaluation result is among the best, a checkpoint is saved immediately. If unset, a run that selects keeps 1.
     """
     best_metric: Literal[
         "auto",
@@ -173,12 +200,13 @@ class CheckpointSection(Section):
     """Metric that ranks checkpoints for `keep_best`. `eval/health` is an estimate of accuracy that needs no labels.
     `eval/agreement_mean`, the majority's mean fraction of the votes, needs none either, but it is risky because it is
     highest after a collapse. The accuracy metrics need ground-truth answers and `report.audit=true`. `auto` uses
-    accuracy if there are answers and `eval/health` otherwise, and rules out models that show a sign of harm. Later
-    releases may improve `auto`.
+    accuracy if there are answers and `eval/health` otherwise, and rules out models that show a sign of harm. If
+    unset, a self-rewarded run takes `auto`, and any other run `eval/average_accuracy`.
     """
     export: Literal["last", "best"] = "last"
     """The model that the run writes to `model/`. `best` ranks the base model and the evaluated checkpoints by
-    `best_metric`. With `best`, the guard's `stop` action also exports the model, and the run ends with exit code 0.
+    `best_metric`. With `best`, the guard's `stop` action also exports the model, and the run ends with exit code 0. If
+    unset, a run with at least 10 held-out prompts takes `best`. Set `last` to neither stop nor select.
     """
 
 
@@ -191,7 +219,8 @@ class GuardSection(Section):
 
     detectors: tuple[Plugin, ...] = ()
     """Collapse detectors to run, with their options. Empty runs the built-in detectors with default options.
-    `diversity` is then active only with `checkpoint.best_metric=auto`.
+    `diversity` is then active only with `checkpoint.best_metric=auto`. If unset, Quorum chooses the detectors that suit
+    the source of the labels.
     """
     warn_at: Annotated[float, Field(gt=0, le=1)] = 0.5
     """The guard warns when the combined score of its collapse detectors, from 0 to 1, reaches this value."""
@@ -208,10 +237,12 @@ class GuardSection(Section):
     """
     on_alarm: tuple[GuardAction, ...] = ()
     """Actions to take when the guard raises an alarm. The choices are those of `on_warning`. If empty, the alarm is
-    only logged.
+    only logged. If unset, a self-rewarded run that selects its model takes `[stop]`.
     """
     patience_steps: PositiveInt = 20
-    """Interval, in steps, at which the guard repeats its actions while a warning or alarm stays active."""
+    """Interval, in steps, at which the guard repeats its actions while a warning or alarm stays active. If unset, it
+    is a fifth of a run of fewer than 100 steps, but at least 5.
+    """
     max_rollbacks: NonNegativeInt = 2
     """Maximum number of rollbacks in the whole run. Rolling back does not reset the count."""
     when_spent: Literal["stop", "log"] = "stop"
@@ -434,26 +465,30 @@ class RunConfig(Section):
     def run_path(self) -> Path:
         return Path(self.run.dir)
 
-    @model_validator(mode="before")
-    @classmethod
-    def _correct_for_coarse_weights(cls, given: Any) -> Any:
-        """Turn on truncated importance sampling if the samplers use quantized weights.
-
-        Quantization makes the samplers' policy differ from the learner's. The raw settings `given` are returned
-        unchanged if they set `learner.importance` or `learner.old_logprobs`.
-        """
-        match given:
-            case {"rollout": {"engine": {"options": {"quantization": str()}}}, **others}:
-                learner = others.get("learner") or {}
-                if isinstance(learner, dict) and not {"importance", "old_logprobs"} & learner.keys():
-                    return {**given, "learner": {**learner, "importance": {"mode": "truncate"}}}
-        return given
-
     @model_validator(mode="after")
     def _check_arithmetic(self) -> RunConfig:
-        if problems := self.problems():
+        if problems := self.unfixable_problems():
             raise ValueError("\n".join(problems))
         return self
+
+    def implied_settings(self) -> list[Fix]:
+        """Return the values of unset settings that each remove a conflict and add none."""
+        config = self
+        problems = set(self.problems())
+        fixes = []
+        for values, reason in possible_fixes(self.learner, self.run.num_steps) if problems else ():
+            fixed = changed(config, values)
+            remaining = set(fixed.problems())
+            if remaining < problems and given_settings(config).isdisjoint(values):
+                fixes.append((values, reason))
+                config = fixed
+                problems = remaining
+        return fixes
+
+    def unfixable_problems(self) -> list[str]:
+        """Return the `problems` that `implied_settings` leaves."""
+        implied = {name: value for values, _ in self.implied_settings() for name, value in values.items()}
+        return changed(self, implied).problems()
 
     def problems(self, *, is_final: bool = False) -> list[str]:
         """Return an error message for each conflict between settings.
@@ -470,8 +505,8 @@ class RunConfig(Section):
             *rollout.problems(is_final=is_final),
             *self._tool_problems(),
             *self._overlap_problems(),
-            *self._checkpoint_problems(),
-            *self._guard_problems(),
+            *self._checkpoint_problems(is_final),
+            *self._guard_problems(is_final),
             *self._mode_problems(),
             *self.voting.problems(
                 rollout.completions_per_prompt, vote_seconds=vote_seconds, stop_decided=rollout.stop_decided
@@ -503,7 +538,7 @@ class RunConfig(Section):
         setting, completion = self.longest_completion
         needed = self.data.max_prompt_tokens + completion
         given = self.data.model_fields_set | self.rollout.model_fields_set
-        is_decided = is_final or not self.run.auto or {"max_prompt_tokens", "max_completion_tokens"} <= given
+        is_decided = is_final or {"max_prompt_tokens", "max_completion_tokens"} <= given
         if is_decided and self.rollout.max_model_len is not None and self.rollout.max_model_len < needed:
             yield (
                 f"the context length is too short: prompt {self.data.max_prompt_tokens:,} + completion "
@@ -532,9 +567,14 @@ class RunConfig(Section):
         """Whether `learner.dither` applies to the merge of LoRA adapters, which holds if samplers use bfloat16."""
         return self.learner.dither and self.rollout.dtype == "bfloat16" and bool(self.learner.lora.rank)
 
+    @property
+    def exports_dither(self) -> bool:
+        """Whether the offsets of `learner.dither` would reach the samplers and the exported model."""
+        return self.dithers_masters and self.learner.stage < 2 and self.rollout.dtype != "bfloat16"
+
     def _dither_problems(self, is_final: bool) -> Iterator[str]:
-        is_decided = is_final or "precision" in self.learner.model_fields_set
-        if self.dithers_masters and is_decided and self.learner.stage < 2 and self.rollout.dtype != "bfloat16":
+        is_decided = is_final or {"precision", "dither"} <= self.learner.model_fields_set
+        if self.exports_dither and is_decided:
             yield (
                 f"learner.dither=true at learner.zero_stage={self.learner.stage} would leave random offsets in the "
                 f"{self.rollout.dtype} weights of the samplers and the exported model; set rollout.dtype=bfloat16, or "
@@ -604,21 +644,21 @@ class RunConfig(Section):
                 "asynchronous; set rollout.max_off_policy_steps=0 or cluster.colocate=false"
             )
 
-    def _checkpoint_problems(self) -> Iterator[str]:
+    def _checkpoint_problems(self, is_final: bool) -> Iterator[str]:
         section = self.checkpoint
-        is_automatic = section.best_metric == "auto" or (
-            self.run.auto and "best_metric" not in section.model_fields_set
-        )
-        may_select = section.export == "best" or (self.run.auto and "export" not in section.model_fields_set)
-        if is_automatic and may_select and self.evaluation.greedy == "never" and self.evaluation.temperature:
+        evaluation = self.evaluation
+        needs_greedy = section.best_metric == "auto" and section.export == "best"
+        if needs_greedy and evaluation.greedy == "never" and evaluation.temperature:
             yield (
                 "selecting the best model needs greedy answers, but evaluation.greedy is never; remove that setting, "
                 "or set checkpoint.export=last"
             )
         if not section.keep_best or self.run.mode != "train":  # the other modes run no evaluation
             return
-        filled = {"data", "every_steps"} - self.evaluation.model_fields_set if self.run.auto else set()
-        if not all(name in filled or getattr(self.evaluation, name) for name in ("data", "every_steps")):
+        is_open = {name: not is_final and name not in evaluation.model_fields_set for name in ("data", "every_steps")}
+        has_data = evaluation.data or is_open["data"]
+        has_schedule = evaluation.every_steps or evaluation.doubling_from or is_open["every_steps"]
+        if not (has_data and has_schedule):
             yield (
                 "checkpoint.keep_best needs evaluations during training; set evaluation.data and "
                 "evaluation.every_steps, or set checkpoint.keep_best=0"
@@ -629,7 +669,7 @@ class RunConfig(Section):
                 "set report.audit=true or checkpoint.best_metric=eval/health"
             )
 
-    def _guard_problems(self) -> Iterator[str]:
+    def _guard_problems(self, is_final: bool) -> Iterator[str]:
         guard, actions, kl = self.guard, self.guard.actions, self.learner.kl
         for name, own in (("on_warning", guard.on_warning), ("on_alarm", guard.on_alarm)):
             if "switch_vote" in own and "rollback" not in own:
@@ -638,10 +678,7 @@ class RunConfig(Section):
                     "rollback to the list"
                 )
         is_healthy_kept = self.checkpoint.keep_best and self.checkpoint.best_metric in ("auto", "eval/health")
-        is_periodic = self.evaluation.every_steps or "every_steps" not in self.evaluation.model_fields_set
-        is_chosen_later = (
-            self.run.auto and is_periodic and not {"keep_best", "best_metric"} & self.checkpoint.model_fields_set
-        )
+        is_chosen_later = not is_final and "keep_best" not in self.checkpoint.model_fields_set
         if "rollback" in actions and not (is_healthy_kept or is_chosen_later):
             yield (
                 "the guard's rollback action needs checkpoints ranked by estimated accuracy; set "

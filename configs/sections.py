@@ -57,7 +57,7 @@ class Section(BaseModel):
     def _name_plugins(cls, given: Any, validate: Callable[[Any], Self]) -> Self:
         """Fill in the default plug-in name if only options are given, as in `engine: {options: ...}`.
 
-        Such a name counts as unset, so that `run.auto` may still choose it.
+        Such a name counts as unset, so that Quorum may still choose it.
         """
         if not isinstance(given, dict):
             return validate(given)

@@ -16,7 +16,7 @@ config = {
     "data": demo["data"],
     "evaluation.data": demo["evaluation"]["data"],
     "rollout": {"prompts_per_step": 32, "completions_per_prompt": 16, "max_completion_tokens": 24},
-    "learner.learning_rate": 1e-4,  # A toy model needs a higher rate than `auto` chooses.
+    "learner.learning_rate": 1e-4,  # A toy model needs a higher rate than the default.
 }
 result = quorum.train(config, callbacks=[stop_when_answers_agree])
 figures = result.figures()

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import pyarrow as pa
 
-RULES = 9
+RULES = 10
 """The version of the rules by which prompts are rendered, answers are read and evaluations are graded.
 
 Raise it with every change that alters one of these results. It selects no code. A run stores it as `readers` in
@@ -36,7 +36,6 @@ _ADDED_TO_SOURCES: dict[str, Any] = {
     "continue_final_message": False,
 }
 ADDED_SETTINGS: dict[str, Any] = {
-    "run.auto": False,
     "run.copy_to": "",
     "run.baseline_dir": "",
     "run.safe_mode": "auto",
@@ -75,6 +74,7 @@ ADDED_SETTINGS: dict[str, Any] = {
     "learner.flash_attention_4": False,
     "learner.deepspeed": {},
     **{f"evaluation.data.*.{name}": value for name, value in _ADDED_TO_SOURCES.items()},
+    "evaluation.doubling_from": 0,
     "evaluation.max_prompts": 0,
     "evaluation.skip_prompts": 0,
     "evaluation.max_completion_tokens": None,
@@ -96,7 +96,20 @@ entry, but a new setting does. Never change an entry. A plug-in's options are st
 default of an option needs a step in `migrated_config`.
 """
 
-REMOVED_SETTINGS = frozenset({"rollout.speculate"})
+CHANGED_DEFAULTS = (
+    "rollout.max_completion_tokens",
+    "voting.equivalence",
+    "learner.learning_rate",
+    "learner.max_update_kl",
+    "learner.dither",
+    "learner.skip.zero_gradient",
+)
+"""The settings that affect results and had another default in an earlier release.
+
+A file that leaves them unset still describes the runs of an experiment that it has started.
+"""
+
+REMOVED_SETTINGS = frozenset({"rollout.speculate", "run.auto"})
 """The settings that are dropped from stored records."""
 
 _EXTRACTORS = ("answer_tags", "boxed", "chain", "choice", "final_answer", "json_field", "last_number", "reasoning_gym")
@@ -112,7 +125,6 @@ _REPLACED_VALUES = {
 
 
 _UNHASHED: dict[str, Any] = {
-    "run.auto": False,
     "run.baseline_dir": "",
     "voting.keep_stop_string": False,
     "voting.ineligible": "block",
@@ -132,6 +144,7 @@ _UNHASHED: dict[str, Any] = {
     "learner.flash_attention_4": False,
     "rollout.top_k": 0,
     "rollout.min_p": 0,
+    "evaluation.doubling_from": 0,
     "evaluation.max_prompts": 0,
     "evaluation.skip_prompts": 0,
     "evaluation.top_k": 0,
@@ -160,6 +173,11 @@ def is_hashed(name: str, value: Any) -> bool:
     A setting that was added after the first release stays out while it has its first default, so stored hashes hold.
     """
     return (_SOURCE.sub("SOURCE", name), value) not in _UNHASHED.items()
+
+
+def is_hashed_if_changed(name: str) -> bool:
+    """Return whether published settings lack the setting `name` exactly if it had its first default."""
+    return _SOURCE.sub("SOURCE", name) in _UNHASHED
 
 
 def migrated_config(settings: Record, info: Record) -> dict[str, Any]:

@@ -33,7 +33,7 @@ SETTINGS = (
     "learner.offload=none",
     "run.num_steps=25",
 )
-"""The same work for every model and number of GPUs. `auto` would otherwise fit the batch to the GPUs."""
+"""The same work for every model and number of GPUs. Quorum would otherwise fit the batch to the GPUs."""
 
 _LONG = {"max_position_embeddings": 262144}
 _QWEN3 = {"model_type": "qwen3", "head_dim": 128, "max_position_embeddings": 40960}

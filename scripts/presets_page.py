@@ -16,7 +16,7 @@ PAGE = ROOT / "docs/reference/presets.md"
 INTRODUCTION = """# Presets
 
 A preset is a built-in configuration. Train it with `quorum train NAME`, or put `extends: NAME` in your own file.
-**Start from `auto` for your own prompts.** Each name links to the preset's file, which gives its settings and any
+**Your own prompts need no preset.** Each name links to the preset's file, which gives its settings and any
 commands to run first. `python scripts/presets_page.py` generates this page.
 """
 SECTIONS = {

@@ -1,40 +1,62 @@
-"""Replay the stop and the label-free selection of the preset `auto` on published runs, and print a table.
+"""Replay the default stop and label-free selection on published runs, and print a table that compares schedules.
 
-    python scripts/replay_selection.py methods quiet
+    python scripts/replay_selection.py
 
-The published curves have no greedy answers, so the replay lacks `eval/diversity`.
+An evaluation of a schedule is replaced by the nearest stored one. The published curves have no greedy answers, so the
+replay lacks `eval/diversity`.
 """
 
 from __future__ import annotations
 
-import math
-import sys
 from collections import defaultdict
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
 import pyarrow.parquet as pq
 
-from quorum.configs.schema import GuardSection, Plugin
+from quorum.configs.schema import GuardSection, Plugin, doubling_steps
 from quorum.orchestration.guard.guard import HEALTH
 from quorum.orchestration.guard.replay import ACCURACY, accuracy_loss_step, replay_series
 from quorum.orchestration.guard.selection import Candidates
-from quorum.orchestration.setup.choosers.evaluation_schedule import DETECTORS, WANTED_EVALUATIONS
+from quorum.orchestration.setup.choosers.evaluation_schedule import MAX_EVALUATIONS, first_evaluation
+from quorum.orchestration.setup.choosers.selection import DETECTORS
 
 RESULTS = Path(__file__).resolve().parents[1] / "docs/results"
+PRETRAINED = ("methods",)
+TOY = ("blind", "blind-slow", "blind-fine", "blind-jump", "ablations", "quiet", "live-vote", "live-vote-nines")
+LOSS = 2
+"""A model counts as a loss if its sampled accuracy is more than this many points below the base model's."""
 Series = dict[str, dict[int, float]]
+Schedule = Callable[[int], Iterable[float]]
+"""Returns the steps at which a run of the given length evaluates, besides its first and last."""
 
 
 class Outcome(NamedTuple):
-    """The result of stopping and selecting in one run. The numbers are sampled accuracies."""
+    """The result of stopping and selecting in one run. A gain is in points of sampled accuracy over the base model."""
 
     has_collapsed: bool
     is_stopped: bool
-    base: float
-    best: float
-    selected: float
-    last: float
+    gain: float
+    last_gain: float
+
+
+def even(count: int) -> Schedule:
+    return lambda num_steps: [num_steps * index / (count - 1) for index in range(count)]
+
+
+def doubling(count: int) -> Schedule:
+    return lambda num_steps: doubling_steps(first_evaluation(num_steps, count), num_steps)
+
+
+SCHEDULES = {
+    "11 even": even(11),
+    "7 even": even(7),
+    "7 doubling (default)": doubling(MAX_EVALUATIONS),
+    "5 even": even(5),
+    "5 doubling": doubling(5),
+}
 
 
 def read_runs(experiment: str) -> list[Series]:
@@ -47,41 +69,58 @@ def read_runs(experiment: str) -> list[Series]:
     return list(runs.values())
 
 
-def replay(series: Series, *, is_sparse: bool) -> Outcome:
-    """Stop and select in one run. A sparse replay hides the training metrics and all but a few evaluations."""
+def replay(series: Series, schedule: Schedule) -> Outcome:
+    """Stop and select in one run, which sees only the evaluations of `schedule`."""
     accuracy = series[ACCURACY]
-    steps = sorted(accuracy)
-    if is_sparse:
-        steps = sorted({*steps[:: math.ceil((len(steps) - 1) / (WANTED_EVALUATIONS - 1))], steps[-1]})
-        evaluated = {name: values for name, values in series.items() if name.startswith("eval/")}
-        series = {name: {at: values[at] for at in steps if at in values} for name, values in evaluated.items()}
+    stored = sorted(accuracy)
+    last = stored[-1]
+    steps = sorted({0, last, *(_nearest(stored, step) for step in schedule(last))})
+    seen = dict(series)
+    for name in filter(lambda name: name.startswith("eval/"), series):
+        seen[name] = {step: value for step, value in series[name].items() if step in steps}
     guard = GuardSection(detectors=tuple(Plugin(name=name) for name in DETECTORS))
-    stop = replay_series(series, guard).alarm_step or steps[-1]
-    selection = Candidates({at: {HEALTH: series[HEALTH][at]} for at in steps if at <= stop}).select(steps)
+    stop = replay_series(seen, guard).alarm_step or last
+    selection = Candidates({step: {HEALTH: series[HEALTH][step]} for step in steps if step <= stop}).select(steps)
     assert selection is not None
     return Outcome(
         has_collapsed=accuracy_loss_step(sorted(accuracy.items())) is not None,
-        is_stopped=stop < steps[-1],
-        base=accuracy[0],
-        best=max(accuracy.values()),
-        selected=accuracy[selection.step],
-        last=accuracy[steps[-1]],
+        is_stopped=stop < last,
+        gain=100 * (accuracy[selection.step] - accuracy[0]),
+        last_gain=100 * (accuracy[last] - accuracy[0]),
     )
 
 
-def describe(outcomes: list[Outcome]) -> str:
-    """Format the table cells of one experiment."""
-    stops = [[one.is_stopped for one in outcomes if one.has_collapsed == kind] for kind in (True, False)]
-    gaps = [[one.best - one.selected for one in outcomes], [one.best - one.last for one in outcomes]]
-    cells = [f"{sum(own)} of {len(own)}" for own in stops]
-    cells += [f"{100 * fmean(own):.1f} ({100 * max(own):.1f})" for own in gaps]
-    return " | ".join([*cells, f"{100 * min(one.selected - one.base for one in outcomes):+.1f}"])
+def _nearest(steps: list[int], wanted: float) -> int:
+    return min(steps, key=lambda step: abs(step - wanted))
+
+
+def describe_gains(gains: list[float], num_pretrained: int) -> list[str]:
+    """Format the mean gains of all, the pretrained and the toy runs, the number of losses and the worst change."""
+    means = [fmean(part) for part in (gains, gains[:num_pretrained], gains[num_pretrained:])]
+    num_losses = sum(gain < -LOSS for gain in gains)
+    return [*(f"{mean:+.1f}" for mean in means), str(num_losses), f"{min(gains):+.1f}"]
+
+
+def describe_stops(outcomes: list[Outcome]) -> list[str]:
+    """Format how many collapsed runs and how many other runs were stopped."""
+    kinds = [[one.is_stopped for one in outcomes if one.has_collapsed == kind] for kind in (True, False)]
+    return [f"{sum(stops)} of {len(stops)}" for stops in kinds]
+
+
+def table() -> str:
+    """Return the table in Markdown."""
+    pretrained = [run for name in PRETRAINED for run in read_runs(name)]
+    runs = pretrained + [run for name in TOY for run in read_runs(name)]
+    header = ["Evaluations", "Mean gain", "Pretrained", "Toy", "Losses", "Worst", "Collapses stopped", "Others stopped"]
+    rows = [header, ["---"] * len(header)]
+    for name, schedule in SCHEDULES.items():
+        outcomes = [replay(run, schedule) for run in runs]
+        gains = [one.gain for one in outcomes]
+        rows.append([name, *describe_gains(gains, len(pretrained)), *describe_stops(outcomes)])
+    last_gains = [one.last_gain for one in outcomes]
+    rows.append(["None: the last model", *describe_gains(last_gains, len(pretrained)), "", ""])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
 if __name__ == "__main__":
-    print("| Runs | Collapses stopped | Healthy runs stopped | Selected model | Last model | Worst change |")
-    print("|---|---|---|---|---|---|")
-    for name in sys.argv[1:]:
-        for is_sparse in (False, True):
-            outcomes = [replay(series, is_sparse=is_sparse) for series in read_runs(name)]
-            print(f"| `{name}`{', sparse' * is_sparse} | {describe(outcomes)} |")
+    print(table())

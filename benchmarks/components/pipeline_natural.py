@@ -37,7 +37,7 @@ from .plain_script import ENVIRONMENT, LoopSettings, serve_plain_script, step_pr
 MODEL, NUM_PARAMETERS, HIDDEN_SIZE = "HuggingFaceTB/SmolLM2-135M-Instruct", 134_515_008, 576
 PROMPTS, COMPLETIONS, MAX_TOKENS = 8, 8, 192
 _TRAIN_ALL = ("learner.algorithm=reinforce",)  # Without a baseline, even a unanimous group has a gradient.
-_DEFAULTS = ("learner.skip.enabled=true", "voting.elect.tie=nobody", "voting.truncated=abstain")
+_DEFAULTS = ("learner.skip={}", "voting={}")
 WORKLOADS = {"natural": _TRAIN_ALL, "natural-defaults": _DEFAULTS, "gsm8k": _TRAIN_ALL, "gsm8k-defaults": _DEFAULTS}
 """The overrides of the `bench` preset for each workload."""
 CANDIDATES = (LoopSettings(2), LoopSettings(4), LoopSettings(8), LoopSettings(4, "eager"))

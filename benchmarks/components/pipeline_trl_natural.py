@@ -35,7 +35,7 @@ ROWS = {"natural": (4, 8, 16), "gsm8k": (2, 4)}
 MEMORY_SECONDS = 15.0
 """The interval between memory samples. It is long because they are taken during the timed work."""
 NUM_BATCHES = 8
-"""The number of batches of generated word problems. `auto` needs enough of them to fill a rollout."""
+"""The number of batches of generated word problems. A run with the defaults needs enough of them to fill a rollout."""
 
 
 def run(root: Path, repeats: int, seed: int, workload: str, data: Sequence[str] | None) -> Figures:
@@ -63,7 +63,7 @@ def run(root: Path, repeats: int, seed: int, workload: str, data: Sequence[str] 
 
 
 def quorum_config(root: Path, seed: int, workload: str, data: Sequence[str] | None) -> RunConfig:
-    """Return the configuration of Quorum's run. A workload that ends in "-defaults" gets the preset `auto`."""
+    """Return the configuration of Quorum's run. A workload that ends in "-defaults" gets the default settings."""
     if workload.startswith("gsm8k"):
         config = gsm8k_config(root, seed, workload, data)
     elif data:

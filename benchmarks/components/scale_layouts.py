@@ -47,7 +47,7 @@ WORK = (
     "rollout.completions_per_prompt",
     "rollout.max_completion_tokens",
 )
-"""The settings that the preset `auto` takes from `srt`, so that both do the same work."""
+"""The settings that a run with the defaults takes from `srt`, so that both do the same work."""
 
 
 class Settled(NamedTuple):
@@ -107,7 +107,7 @@ def compare_layouts(config: RunConfig, planner: Planner, seeds: range) -> dict[s
 
 
 def compare_auto(work: RunConfig, planner: Planner, seeds: range) -> dict[str, Median]:
-    """Simulate the preset `auto` on the batch of `work`, when it only fits the memory and with its chosen layout."""
+    """Simulate the defaults on the batch of `work`, when it only fits the memory and with its chosen layout."""
     shape, hardware = planner.shape, planner.hardware
     config = load_run_config("auto", ["model.path=unused", "data.train.0.path=unused.jsonl"])
     draft = Draft(changed(config, {name: attrgetter(name)(work) for name in WORK}), Machine.of(hardware))

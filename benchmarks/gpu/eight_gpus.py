@@ -1,4 +1,4 @@
-"""The stage of `make gpu-check` that trains in the layout that `auto` chooses for Qwen3-8B on eight GPUs."""
+"""The stage of `make gpu-check` that trains in the layout that Quorum chooses for Qwen3-8B on eight GPUs."""
 
 from __future__ import annotations
 

@@ -117,7 +117,7 @@ def run_of_srt(root: Path, device: str, is_tiny: bool, *, is_wide: bool = False)
 
 
 def run_on_eight_gpus(root: Path, device: str, is_tiny: bool) -> Figures:
-    """Train in the layout that `auto` chooses for eight GPUs, and count the restarts that may hide a failure."""
+    """Train in the layout that Quorum chooses for eight GPUs, and count the restarts that may hide a failure."""
     run = train_on_eight_gpus(root, is_tiny=is_tiny)
     return {"unplanned_restarts": read_info(run).incarnation, **step_figures(read_metrics(run).to_pylist())}
 

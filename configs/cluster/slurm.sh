@@ -3,7 +3,7 @@
 #
 #   sbatch --nodes=4 configs/cluster/slurm.sh my.yaml run.dir=/shared/runs/a
 #
-# The run gets all GPUs of its nodes, unless you add `--gpus N`. Let my.yaml extend `auto`, which fits the run to them.
+# The run gets all GPUs of its nodes, unless you add `--gpus N`.
 #
 # The run directory, the model and the current directory must be on storage that all nodes share. A job that is requeued
 # or submitted again with the same arguments resumes from the last checkpoint. To stop it with a checkpoint, run

@@ -1,5 +1,5 @@
 # Compares `quorum train chain-sum` with a control that rewards any answer, and with a hint instead of training.
-title: The preset auto on chained sums with granite-4.0-350m
+title: The defaults on chained sums with granite-4.0-350m
 base: chain-sum
 arms:
   vote: {seeds: 3}

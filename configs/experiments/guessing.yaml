@@ -1,7 +1,14 @@
-# Compares the preset of `make demo` with the base model and with two controls. One sampler and one learner rank keep
-# the runs short.
+# Trains the model of `make demo` for 16 steps, and compares it with the base model and with two controls. One sampler
+# and one learner rank keep the runs short.
 title: A toy model stops guessing
-base: {preset: guessing, overrides: ["rollout.num_samplers=1", "learner.num_ranks=1"]}
+base:
+  preset: demo
+  overrides:
+    - model.path=data/demo/guessing
+    - run.num_steps=16
+    - rollout.prompts_per_step=32
+    - rollout.num_samplers=1
+    - learner.num_ranks=1
 arms:
   vote: ["voting.rule=majority"]
   format-only: ["voting.rule=format_only"]

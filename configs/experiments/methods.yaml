@@ -12,7 +12,8 @@ arms:
   sustained:
     - "voting.labels=anchored"
     - "guard.on_alarm=[lower_lr, rollback]"
-    - "checkpoint={keep_best: 2, best_metric: eval/health}"
+    - "checkpoint.keep_best=2"
+    - "checkpoint.every_steps=50"
   kl: ["learner.kl={coefficient: 0.1, estimator: k1}"]
   ttrl: ["voting.rule=ttrl_compat", "voting.train={num_completions: 4, choose: first}", "learner.algorithm=grpo"]
   soft: ["voting.rule=soft"]

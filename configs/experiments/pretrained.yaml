@@ -26,7 +26,8 @@ arms:
   sustained:
     - "voting.labels=anchored"
     - "guard.on_alarm=[lower_lr, rollback]"
-    - "checkpoint={every_steps: 10, keep_best: 2, best_metric: eval/health}"
+    - "checkpoint.keep_best=2"
+    - "checkpoint.every_steps=10"
 seeds: 2
 evaluation:
   data: [{path: runs/tables/test.jsonl}]

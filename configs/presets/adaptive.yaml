@@ -2,7 +2,6 @@
 # prompt is skipped once 64 of its completions have agreed in a row. A random quarter of the prompts always gets all 32,
 # and loss weights keep the gradient unbiased but make it noisier. This preset has not been run at this scale. On GPUs,
 # its steps can be slower than those of srt (see docs/how-to/tune-throughput.md).
-#   quorum train adaptive data.train.0.path=prompts.parquet
 extends: srt
 run: {dir: runs/adaptive}
 rollout:

@@ -1,4 +1,5 @@
 # Workload with which `quorum bench pipeline` measures the pipeline's overhead. The command fills in the paths.
+extends: replication
 run:
   dir: runs/bench
   num_steps: 1000

@@ -1,6 +1,5 @@
 # Trains granite-4.0-350m to add and subtract three or four numbers of two digits, without labels. The model learns to
-# show its work. Reasoning Gym generates the prompts. Later releases of `auto` may choose the other settings differently.
-extends: auto
+# show its work. Reasoning Gym generates the prompts. All other settings are Quorum's defaults.
 run: {dir: runs/chain-sum, num_steps: 8}
 model: {path: ibm-granite/granite-4.0-350m}
 data:

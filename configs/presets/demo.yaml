@@ -1,5 +1,6 @@
 # Self-rewarded training of a model with 0.75 M parameters that starts out adding five numbers unreliably. The run uses
 # no labels, two samplers and two ZeRO-2 ranks. It takes four to eight minutes on two cores.
+extends: replication
 run:
   dir: runs/demo
   seed: 0

@@ -7,12 +7,6 @@ model:
 data:
   train:
     - path: prompts.jsonl
-  max_prompt_tokens: 1024
-rollout:
-  max_completion_tokens: 1024
-voting:
-  extractor: auto
-  equivalence: math_verify
 evaluation:
   data:
     - path: prompts.jsonl

@@ -1,4 +1,5 @@
 # Trains the pretrained Hub model SmolLM2-360M-Instruct (0.7 GB) on sums of two numbers, without labels.
+extends: replication
 run: {dir: runs/smollm, num_steps: 6}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data:

@@ -1,8 +1,8 @@
 # Self-rewarded training with the hyperparameters of arXiv:2505.21444: Qwen2.5-Math-7B, majority-vote reward, RLOO, and
 # the KL to the base model in the reward. There is no entropy bonus. The paper mentions none, although the official
 # scripts keep a default of 0.001 (see paper/ablation-entropy-0.001). The run uses all GPUs, up to 8, with a sampler and
-# a ZeRO-3 rank colocated on each. To train on your prompts:
-#   quorum train srt data.train.0.path=prompts.parquet
+# a ZeRO-3 rank colocated on each. As in the paper, the run exports its last weights, even after a collapse.
+extends: replication
 run:
   dir: runs/srt
   seed: 69

@@ -6,6 +6,7 @@
 # - self_consistency_threshold: voting.elect.min_agreement
 # - soft_reward: voting.rule.options.soft
 # - oversampling_keep_fraction: voting.batch.keep_fraction
+extends: replication
 run:
   dir: runs/srt-compat
   seed: 69

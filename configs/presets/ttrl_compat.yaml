@@ -5,6 +5,7 @@
 # old log-probabilities computed before the first.
 # TTRL trains on its test set, so set data.train to your benchmark. Qwen2.5-Math's chat template asks for a boxed
 # answer. For other models, ask for it in data.prompt_suffix.
+extends: replication
 run:
   dir: runs/ttrl-compat
   num_steps: 240

@@ -1,7 +1,7 @@
 """Looks at the base model's completions before training, to see whether the vote has anything to work with.
 
-With `run.auto`, a few dozen completions come first. They give the completion limit, an estimate of the run's time and
-early warnings. The base model's evaluation follows in every run, and is large enough to judge the majorities.
+A few dozen completions come first. They give the completion limit, an estimate of the run's time and early warnings.
+The base model's evaluation follows in every run, and is large enough to judge the majorities.
 """
 
 from __future__ import annotations
@@ -11,23 +11,24 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from quorum.configs.choices import describe_choices
+from quorum.configs.choices import Choice, describe_choices
 from quorum.configs.run_sections import RunSection
 from quorum.configs.schema import RunConfig
 from quorum.errors import NothingToLearn
+from quorum.registry import built_in_name
 from quorum.types import GroupKey, Outcome, Role, Tally
 from quorum.utils.progress import format_duration
 from quorum.utils.worker_log import LOG_ONLY
-from quorum.voting.rewards.reward_functions import load_functions
 
 from ..guard.probe_set import majority_texts
 from ..monitoring.display import LASTING
 from ..records.choice_files import logged_choices
 from ..records.group_table import list_group_files
 from ..records.log_client import WriteAheadLog
-from ..setup.choosers.token_limits import EVALUATION_LIMIT, has_pilot, limits_after_pilot
+from ..setup.choosers.token_limits import EVALUATION_LIMIT, limits_after_pilot
 from ..setup.evaluation_passes import MIN_COMPLETIONS, evaluated_prompts
 from ..setup.sampling import train_sampling
+from ..setup.self_reward import label_terms
 from .groups.group_state import Group
 from .groups.rollout_manager import RolloutManager
 from .pilot_times import PilotTimes
@@ -52,8 +53,13 @@ _FORMAT_ADVICE = (
 
 
 def is_pilot_due(config: RunConfig) -> bool:
-    """Return whether the run has a pilot, and has not begun to evaluate or train."""
-    return has_pilot(config) and all(file.role is Role.PILOT for file in list_group_files(config.run_path))
+    """Return whether the run selects its model or awaits its limit, and has not begun to evaluate or train."""
+    has_pilot = config.selects_model or _awaits_limit(config)
+    return has_pilot and all(file.role is Role.PILOT for file in list_group_files(config.run_path))
+
+
+def _awaits_limit(config: RunConfig) -> bool:
+    return any(choice.kind == "provisional" for choice in logged_choices(config.run_path, config))
 
 
 def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
@@ -64,10 +70,12 @@ def run_pilot(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> None:
     if not lengths:  # The samplers failed on every prompt.
         return
     plan = run.actors.plan
-    if any(choice.kind == "provisional" for choice in logged_choices(run.run_dir.path, run.config)):
+    if _awaits_limit(run.config):
         choices = limits_after_pilot(run.config.rollout.max_completion_tokens, lengths, plan.device)
         if run.config.evaluation.max_completion_tokens is not None:  # The user has set it in a resume.
             choices = [choice for choice in choices if choice.setting != EVALUATION_LIMIT]
+        if not run.config.evaluation.data and run.config.rollout.max_model_len is None:
+            choices.append(Choice("rollout.max_model_len", run.config.max_model_len, "a resume needs the same context"))
         run.settings.choose(*choices)
         _LOG.info(" ".join(describe_choices(choices)), extra=LOG_ONLY)
     config = run.config
@@ -125,7 +133,7 @@ def check_first_completions(config: RunConfig, tallies: Sequence[Tally], context
 def check_pilot(
     config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int], context: int | None = None
 ) -> None:
-    """Warn if training cannot be expected to work. With `run.auto`, raise NothingToLearn instead.
+    """Warn if training cannot be expected to work. In a run that selects its model, raise NothingToLearn instead.
 
     Args:
         tallies: the vote counts of the base model's answers to each held-out prompt.
@@ -141,7 +149,9 @@ def check_pilot(
 def _stop_or_warn(config: RunConfig, problem: str) -> None:
     # The default of the setting exceeds the steps of a very short run, which must not count as an override.
     override = max(config.run.num_steps, RunSection.model_fields["max_empty_steps"].default) + 1
-    if config.run.auto and config.run.max_empty_steps < override and not _has_reward_without_label(config):
+    is_watched = config.selects_model or not config.evaluation.data  # Without evaluations, only a pilot checks.
+    may_stop = is_watched and built_in_name("engine", config.rollout.engine.name) != "fake"
+    if may_stop and config.run.max_empty_steps < override and not _has_reward_without_label(config):
         raise NothingToLearn(
             f"The run stopped before training. {problem} To train anyway, set run.max_empty_steps={override}."
         )
@@ -150,7 +160,7 @@ def _stop_or_warn(config: RunConfig, problem: str) -> None:
 
 def _has_reward_without_label(config: RunConfig) -> bool:
     """Return whether a completion can earn a reward even if its group has no majority."""
-    needs_label = {"vote", *(one.name for one in load_functions(config.voting) if one.needs_label)}
+    needs_label = label_terms(config)
     return any(term.weight and term.key not in needs_label for term in config.voting.rewards)
 
 

@@ -23,6 +23,7 @@ from ..planning.layout import WIDTH, Layout
 from ..planning.shape import read_shape
 from ..records.choice_files import append_choices, logged_choices, read_learned_budgets, write_learned_budget
 from ..records.guard_record import GuardRecord
+from ..records.layout_record import read_layout
 from ..records.run_dir import RunDir
 from ..setup.preflight import Preflight
 
@@ -109,8 +110,10 @@ class RunSettings:
 
     @property
     def can_start_recomputing(self) -> bool:
-        """Whether a run with `run.auto` keeps all activations, although its model can recompute them."""
-        return self.config.run.auto and not self.config.learner.gradient_checkpointing and self._can_recompute
+        """Whether the run keeps all activations, although its model can recompute them and the user has not decided."""
+        layout = read_layout(self._run_dir.path)
+        is_open = layout is not None and "learner.gradient_checkpointing" in layout.automatic
+        return is_open and not self.config.learner.gradient_checkpointing and self._can_recompute
 
     @cached_property
     def _can_recompute(self) -> bool:
@@ -123,8 +126,8 @@ class RunSettings:
         """Choose settings that need less memory than those with which the learner raised `error`. Return the choices.
 
         If the learner had filled its spare memory with activations, it only stops doing so. The same holds for a run
-        with `run.auto` that recomputed nothing, because a long sequence cannot be halved. Otherwise, the micro-batches
-        are halved too.
+        that can start to recompute, because a long sequence cannot be halved. Otherwise, the micro-batches are halved
+        too.
         """
         device = self._checked.plan.device
         has_kept_layers = error.has_kept_layers or self.can_start_recomputing

@@ -83,7 +83,7 @@ ADVICE = {
     ),
     "learn/update_lost_share": (
         "The model lags behind its training until many updates have added up. Start a new run with "
-        "`extends: auto`, or with learner.dither=true and learner.precision=bfloat16"
+        "learner.dither=true and learner.precision=bfloat16"
     ),
     "learn/peak_memory_share": (
         "Longer completions may exhaust the GPU. Lower learner.max_tokens_per_micro_batch, set "
@@ -205,7 +205,7 @@ class RunAlarms(Alarms):
 
 
 def _update_advice(section: LearnerSection) -> dict[str, str]:
-    """Return advice on the update size for a run that already has settings of the preset `stable`."""
+    """Return advice on the update size for a run that has a KL ceiling or dithers."""
     advice = {}
     if (ceiling := section.max_update_kl) is not None:
         advice["learn/update_kl"] = (

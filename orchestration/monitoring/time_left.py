@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -126,13 +126,16 @@ class TrainingTask(Task):
         if steps_done > self.total:
             return 0.0
 
-        def count(every_steps: float) -> int:
-            scheduled = (self.total - 1) // every_steps - (steps_done - 1) // every_steps if every_steps else 0
-            return int(scheduled) + 1  # One more follows the last step.
+        def count(num_scheduled: Callable[[int], int]) -> int:
+            return num_scheduled(self.total - 1) - num_scheduled(steps_done - 1) + 1  # One more follows the last step.
 
         config = self._config
-        num_evaluations = 0 if config.run.mode == "rollout_only" else count(config.evaluation.every_steps)
-        num_saves = max(count(config.checkpoint.every_steps), num_evaluations if config.checkpoint.keep_best else 0)
+        interval = config.checkpoint.every_steps
+        num_evaluations = 0 if config.run.mode == "rollout_only" else count(config.evaluation.num_scheduled)
+        if num_evaluations and not steps_done:  # The base model is evaluated too.
+            num_evaluations += 1
+        num_saves = count(lambda steps: steps // interval if interval else 0)
+        num_saves = max(num_saves, num_evaluations if config.checkpoint.keep_best else 0)
         return (
             (self.total - steps_done) * (_mean_step_seconds(self._steps) if self._steps else self._expected_step)
             + num_evaluations * self._evaluation_seconds()

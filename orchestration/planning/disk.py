@@ -125,7 +125,9 @@ def _group_bytes(
     """
     rollout, evaluation = config.rollout, config.evaluation
     num_steps = max(0, config.run.num_steps - len(trained))
-    num_evaluations = math.ceil(num_steps / evaluation.every_steps) if evaluation.every_steps else 1
+    last_step = config.run.num_steps
+    num_evaluations = 1 + evaluation.num_scheduled(last_step - 1) - evaluation.num_scheduled(last_step - num_steps)
+    num_evaluations = max(1, num_evaluations)
     if not evaluated:  # The base model is evaluated too.
         num_evaluations += 1
 

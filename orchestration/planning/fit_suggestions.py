@@ -22,7 +22,7 @@ from .gpu_budget import (
     share_left,
 )
 from .layout import LAYOUT_SETTINGS, MAX_AUTO_GPUS, layouts, num_gpus, tensor_parallel_sizes
-from .memory import learner_memory, long_prompt_micro_batch, untraced_note
+from .memory import learner_memory, untraced_note
 from .shape import Device, ModelShape
 
 GB = 1e9
@@ -33,8 +33,9 @@ TCP_NETWORK = 25e9 / 8
 """The assumed bandwidth of a whole node without RDMA, in bytes per second (25 Gbit/s)."""
 HOST_HEADROOM = 0.95
 """The fraction of a machine's memory that a run may fill. Ray kills processes above it."""
-FULL_RATE, LORA_RATE, LORA_RANK = 2e-6, 5e-5, 16
-"""The learning rates and the LoRA rank that `run.auto` chooses and that messages recommend."""
+LORA_RATE = 5e-5
+LORA_RANK = 16
+"""The learning rate and the rank of LoRA that Quorum chooses and that messages recommend."""
 ENGINE_OPTIONS = "rollout.engine.options"
 _ENGINE_LIMITS = ("gpu_memory_utilization", "kv_cache_memory_bytes")
 
@@ -137,12 +138,6 @@ def _sampler_problems(config: RunConfig, shape: ModelShape, room: Hardware) -> I
 
 
 # ---- Suggested settings
-
-
-def with_long_prompts(config: RunConfig) -> RunConfig:
-    """Return a configuration that needs as much GPU memory as `config` does if all prompts have the maximum length."""
-    tokens = long_prompt_micro_batch(config, "cuda").num_tokens * config.learner.sequence_parallel_size
-    return changed(config, {"learner.max_tokens_per_micro_batch": tokens})
 
 
 def explain_memory_shortfall(config: RunConfig, shape: ModelShape, room: Hardware) -> str | None:

@@ -40,7 +40,7 @@ STEP_SIZE = (
     "checkpoint.every_steps",
     "guard.patience_steps",
 )
-"""The settings that `run.auto` chooses together. Advice that sets or depends on one of them must set all."""
+"""The settings that Quorum chooses together. Advice that sets or depends on one of them must set all."""
 
 Share = Annotated[float, Field(ge=0, le=1)]
 
@@ -130,7 +130,7 @@ def more_staleness(config: RunConfig) -> Iterator[Change]:
         needed = {"cluster.colocate": False, "sync.kv_cache": "keep"}
         needed |= {"sync.backend": "auto"} if config.sync.backend == "ipc" else {}
         costs = " Some continue on the KV cache of older weights. The run is not bitwise reproducible."
-    if config.run.auto and config.learner.updates_per_step > 1:
+    if config.learner.updates_per_step > 1:
         needed |= {name: attrgetter(name)(config) for name in STEP_SIZE}
     for staleness in (one for one in STALENESSES if one > current):
         wanted = {"rollout.max_off_policy_steps": staleness, **needed}

@@ -35,6 +35,11 @@ def plan_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
     often = f"{times:,.0f}" if times >= 10 else f"{times:.3g}"
     passes = "1 pass" if often == "1" else f"{often} passes"
     yield f"total            {counted(steps, 'step')}, or {passes} over the data"
+    if config.learner.max_update_kl is not None and config.run.mode != "rollout_only":
+        yield (
+            f"learning rate    {config.learner.learning_rate:g} is an upper limit. The rate starts at a quarter of it, "
+            f"and falls while updates exceed learner.max_update_kl={config.learner.max_update_kl:g}."
+        )
 
 
 def summary_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
@@ -50,10 +55,14 @@ def summary_lines(config: RunConfig, checked: Preflight) -> Iterator[str]:
         yield f"learning         {describe_run(config.run_path, config)}"
     if terms:
         yield f"reward           {' + '.join(f'{term.weight:g} x {term.key}' for term in terms)}"
-    updates = counted(config.run.num_steps * config.learner.updates_per_step, "update")
+    learner = config.learner
+    updates = counted(config.run.num_steps * learner.updates_per_step, "update")
+    rate = f"learning rate {learner.learning_rate:g}"
+    if learner.max_update_kl is not None:
+        rate = f"a learning rate of at most {learner.learning_rate:g}"
     yield (
         f"training         {counted(config.run.num_steps, 'step')} of {rollout.prompts_per_step} prompts x "
-        f"{rollout.completions_per_prompt} completions, {updates} at learning rate {config.learner.learning_rate:g}"
+        f"{rollout.completions_per_prompt} completions, {updates} at {rate}"
     )
 
 

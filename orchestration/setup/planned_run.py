@@ -25,7 +25,7 @@ def plan_run(run: ResolvedRun, planner: Planner) -> Estimate:
     """Estimate a run on the planner's hardware. Raise ConfigError if its settings conflict."""
     run.require_complete()
     config = with_safe_mode(run.config)
-    if config.run.auto and (conflicts := config.problems(is_final=True)):
+    if conflicts := config.problems(is_final=True):
         raise ConfigError(conflicts)
     if config.run.mode != "rollout_only":
         check_sequence_parallel(config)

@@ -54,7 +54,7 @@ from .checks.model_checks import (
     check_torchvision,
     check_weights,
 )
-from .checks.notes import answer_notes, setting_notes, size_notes, unwatched_notes
+from .checks.notes import answer_notes, setting_notes, size_notes
 from .checks.prompt_notes import check_formats, prompt_notes
 from .checks.reward_trial import reward_notes
 from .checks.routing_checks import check_routing
@@ -224,8 +224,7 @@ def _check_settings_and_machine(
 def _run_notes(config: RunConfig, train: PromptSet, evaluation: PromptSet | None, num_evaluated: int) -> list[str]:
     """Return the warnings about the prompts and the settings."""
     notes = prompt_notes(train, evaluation) + setting_notes(config, len(train.prompts)) + sql_notes(config)
-    notes += size_notes(config, len(train.prompts), num_evaluated)
-    return notes + (unwatched_notes(config) if train.prompts else [])
+    return notes + size_notes(config, len(train.prompts), num_evaluated)
 
 
 def _check_model(

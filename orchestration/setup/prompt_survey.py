@@ -25,6 +25,10 @@ class PromptSurvey:
     num_prompts: int = 0
     longest: int = 0
     thinks: bool = False
+    num_held_out: int = 0
+    """The number of evaluation prompts."""
+    num_shared: int = 0
+    """The number of evaluation prompts that are also training prompts."""
 
 
 def expects_thinking(config: RunConfig, prompts: PromptSet, tokenizer: Any) -> bool:
@@ -49,7 +53,10 @@ def survey_prompts(config: RunConfig, limits: Sequence[int], *, with_training: b
             limited = changed(config, {"data.max_prompt_tokens": limit})
             sets = [load_run_prompts(limited, one, tokenizer) for one in sources]
             thinks = expects_thinking(config, sets[0], tokenizer)
-            survey = PromptSurvey(len(sets[0].prompts), max(one.longest for one in sets), thinks)
+            num_held_out = len(sets[-1].prompts) if config.evaluation.data else 0
+            num_shared = sets[0].count_shared(sets[1]) if len(sets) > 1 else 0
+            longest = max(one.longest for one in sets)
+            survey = PromptSurvey(len(sets[0].prompts), longest, thinks, num_held_out, num_shared)
             if not any(one.num_dropped_too_long for one in sets):
                 break
     return survey

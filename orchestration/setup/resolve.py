@@ -19,72 +19,75 @@ from ..config_loader import load_run_config
 from ..records.layout_record import LayoutRecord
 from .choosers.disk import choose_kept_checkpoints
 from .choosers.draft import Draft
-from .choosers.evaluation_schedule import choose_evaluation
+from .choosers.evaluation_schedule import choose_evaluation_schedule, choose_evaluation_size
 from .choosers.hardware import choose_cpu_defaults, choose_gpu_dtypes, choose_gpu_layout
+from .choosers.holdout import with_holdout
 from .choosers.host import choose_kl_sample_limit, choose_sync_buckets, choose_voting_workers
 from .choosers.memory import (
-    choose_checkpointing,
     choose_cpu_cache,
     choose_for_unknown_gpus,
     choose_for_untraced_model,
     choose_larger_cpu_cache,
     choose_memory_settings,
 )
+from .choosers.selection import choose_selection
 from .choosers.speed import choose_fastest_layout
 from .choosers.token_limits import choose_thinking_limit, choose_token_limits, choose_upper_limit
 from .choosers.training import (
+    choose_dithering,
     choose_equivalence,
+    choose_implied_settings,
     choose_large_batch,
     choose_learning_rate,
     choose_small_batch,
     choose_strict_extraction,
 )
-from .choosers.updates import choose_updates
+from .choosers.updates import choose_intervals, choose_updates
 from .machine import Machine, detect_machine
 from .prompt_limit import prompt_limit_choices
 from .resume import job_choices, resumed_config
 from .resumed_layout import ResumedLayout, new_layout_record
 
-AUTO = {True}
-NOT_AUTO = {False}
-ALL = AUTO | NOT_AUTO
-CHOOSERS = (
-    (choose_gpu_layout, ALL),
-    (choose_cpu_defaults, ALL),
-    (choose_for_unknown_gpus, ALL),
-    (choose_gpu_dtypes, AUTO),
-    (choose_token_limits, AUTO),
-    (choose_for_untraced_model, ALL),
-    (choose_checkpointing, NOT_AUTO),
-    (choose_large_batch, AUTO),
-    (choose_cpu_cache, AUTO),
-    (choose_memory_settings, AUTO),
-    (choose_small_batch, AUTO),
-    (choose_updates, AUTO),
-    (choose_larger_cpu_cache, AUTO),
-    (choose_learning_rate, AUTO),
-    (choose_equivalence, AUTO),
-    (choose_strict_extraction, AUTO),
-    (choose_evaluation, AUTO),
-    (choose_thinking_limit, AUTO),
-    (choose_fastest_layout, AUTO),
-    (choose_upper_limit, AUTO),
-    (choose_voting_workers, AUTO),
-    (choose_sync_buckets, AUTO),
-    (choose_kl_sample_limit, AUTO),
-    (choose_kept_checkpoints, ALL),
+Chooser = Callable[[Draft], None]
+CHOOSERS: tuple[Chooser, ...] = (
+    choose_implied_settings,
+    choose_gpu_layout,
+    choose_cpu_defaults,
+    choose_for_unknown_gpus,
+    choose_gpu_dtypes,
+    choose_dithering,
+    choose_token_limits,
+    choose_for_untraced_model,
+    choose_large_batch,
+    choose_cpu_cache,
+    choose_memory_settings,
+    choose_small_batch,
+    choose_updates,
+    choose_intervals,
+    choose_larger_cpu_cache,
+    choose_learning_rate,
+    choose_equivalence,
+    choose_strict_extraction,
+    choose_evaluation_size,
+    choose_selection,
+    choose_evaluation_schedule,
+    choose_thinking_limit,
+    choose_fastest_layout,
+    choose_upper_limit,
+    choose_voting_workers,
+    choose_sync_buckets,
+    choose_kl_sample_limit,
+    choose_kept_checkpoints,
 )
-"""The choosers of a new run, each with the values of `run.auto` to which it applies. Each sees the earlier choices."""
-RESUME_CHOOSERS = ((choose_checkpointing, NOT_AUTO),)
-RESIZE_CHOOSERS = (
-    (choose_gpu_layout, ALL),
-    (choose_for_unknown_gpus, ALL),
-    (choose_for_untraced_model, ALL),
-    (choose_checkpointing, NOT_AUTO),
-    (choose_memory_settings, AUTO),
-    (choose_fastest_layout, AUTO),
-    (choose_voting_workers, AUTO),
-    (choose_sync_buckets, AUTO),
+"""The choosers of a new run. Each sees the earlier choices."""
+RESIZE_CHOOSERS: tuple[Chooser, ...] = (
+    choose_gpu_layout,
+    choose_for_unknown_gpus,
+    choose_for_untraced_model,
+    choose_memory_settings,
+    choose_fastest_layout,
+    choose_voting_workers,
+    choose_sync_buckets,
 )
 """The choosers of a resume on other GPUs."""
 
@@ -147,6 +150,8 @@ def resolve(
         if machine is None or not machine.described:  # A plan creates no directory and calls no function.
             refuse_run_dir_in_upload(given.run_path)
             given = with_answer_parameters(with_absolute_function_paths(given))
+        if with_learner:
+            given = with_holdout(given, assumes_data=bool(machine and machine.described))
     choices = prompt_limit_choices(given, path) if path else job_choices(given)
     config = with_choices(given, choices)
     try:
@@ -166,25 +171,19 @@ def resolve(
 def _resolve_resume(layout: ResumedLayout) -> ResolvedRun:
     """Resolve a resumed run. Its automatic layout is chosen again only if its GPUs have changed."""
     given, machine = layout.config, layout.machine
-    if layout.has_other_gpus():
-        draft = Draft(layout.reopened(), machine)
-        failure = _choose(draft, RESIZE_CHOOSERS)
-        choices = layout.changes(draft)
-    else:
-        draft = Draft(given, machine)
-        failure = _choose(draft, RESUME_CHOOSERS)
-        choices = latest_choices(draft.choices)
+    if not layout.has_other_gpus():
+        return ResolvedRun(given, machine, resumed=layout.path, layout=layout.record)
+    draft = Draft(layout.reopened(), machine)
+    failure = _choose(draft, RESIZE_CHOOSERS)
+    choices = layout.changes(draft)
     return ResolvedRun(with_choices(given, choices), machine, choices, layout.path, failure, layout=layout.record)
 
 
-def _choose(
-    draft: Draft, choosers: Iterable[tuple[Callable[[Draft], None], set[bool]]]
-) -> QuorumError | ImportError | None:
+def _choose(draft: Draft, choosers: Iterable[Chooser]) -> QuorumError | ImportError | None:
     """Apply the choosers to `draft` in order. Return the error that stopped them, if any."""
     try:
-        for choose, scope in choosers:
-            if draft.config.run.auto in scope:
-                choose(draft)
+        for choose in choosers:
+            choose(draft)
     except (QuorumError, ImportError) as error:
         return error
     return None

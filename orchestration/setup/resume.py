@@ -19,6 +19,7 @@ from quorum.configs.secrets import find_secrets
 from quorum.configs.sections import changed, given_settings
 from quorum.errors import ConfigError
 from quorum.learner.checkpoint import read_manifest
+from quorum.migration import CHANGED_DEFAULTS
 from quorum.utils.ray_job import is_ray_job
 from quorum.utils.terminal import counted, shell_quote
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
@@ -65,16 +66,16 @@ def resumed_config(
 
 
 def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Choice] = ()) -> RunConfig:
-    """Fill the unset, hardware-dependent settings of `config` with the values from an existing run.
+    """Fill the unset settings of `config` that depend on the hardware or the release with an existing run's values.
 
     `run` is the configuration of that run. Inside a Ray job, an unset `cluster.address` becomes the job's cluster.
     The paths of reward functions become absolute, and a parameter named like the answer column gets the pseudo-label.
-    With `run.auto`, the settings of the run's `choices` are filled too.
+    The settings of the run's `choices` are filled too.
 
     Raises:
         ConfigError: The numbers of samplers and ranks contradict other settings.
     """
-    names = [*HARDWARE_SETTINGS, *(choice.setting for choice in choices if config.run.auto)]
+    names = [*HARDWARE_SETTINGS, *CHANGED_DEFAULTS, *(choice.setting for choice in choices)]
     if run.learner.gradient_checkpointing:
         names.append("learner.gradient_checkpointing")
     config = with_answer_parameters(with_absolute_function_paths(with_choices(config, job_choices(config))))
@@ -85,7 +86,10 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Ch
             config = changed(config, {name: stored})
         elif name.endswith(".options"):  # Quorum has added to the user's options.
             config = changed(config, {name: stored | attrgetter(name)(config)})
-    if problems := config.problems():
+    for index, (source, stored_source) in enumerate(zip(config.data.train, run.data.train, strict=False)):
+        if "part" not in source.model_fields_set:
+            config = changed(config, {f"data.train.{index}.part": stored_source.part})
+    if problems := config.unfixable_problems():
         raise ConfigError(problems)
     return config
 

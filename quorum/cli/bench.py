@@ -17,7 +17,7 @@ from ..errors import ConfigError
 from ..utils.outputs import has_keys, has_text, require_empty, require_replaceable
 from ..utils.progress import Heartbeat
 from ..utils.terminal import print_escaped, print_status
-from .common import Data, Gpus
+from .common import DEFAULTS_PRESET, Data, Gpus, split_arguments
 from .submit import Env, RuntimeEnvOption, parse_job_options, show
 
 if TYPE_CHECKING:
@@ -271,22 +271,23 @@ def _resolve_run(
     from ..inputs.job_paths import path_in_job
     from ..inputs.options import with_options
 
-    if options["config"] is None:
+    config, overrides = split_arguments(options["config"], options["overrides"])
+    if config is None and options["model"] is None:
         raise ConfigError(
-            "`quorum bench run` needs a preset name or a YAML file, as in `quorum bench run my.yaml --samplers 1,2`."
+            "`quorum bench run` needs a preset name, a YAML file or --model and --data, as in "
+            "`quorum bench run my.yaml --samplers 1,2`."
         )
-    overrides = [*options["overrides"], *([] if seed is None else [f"run.seed={seed}"])]
-    complete = dict(options)
+    config = config or DEFAULTS_PRESET
+    overrides += [] if seed is None else [f"run.seed={seed}"]
+    complete = {**options, "config": config}
     model, data, gpus = map(complete.pop, INPUTS)
     locate: Callable[[str], str] = str
     if job.address is not None:
         locate = partial(path_in_job, *parse_job_options(job.working_dir or ".", job.runtime_env, job.env))
     # A directory named after the time would make the overrides differ from those of every baseline.
-    overrides = with_options(
-        options["config"], overrides, model=model, data=data, gpus=gpus, locate=locate, run_name="bench"
-    )
+    overrides = with_options(config, overrides, model=model, data=data, gpus=gpus, locate=locate, run_name="bench")
     complete |= {"overrides": overrides, "steps": options["steps"] or repeats}
-    return complete, load_run_config(options["config"], overrides).run.seed
+    return complete, load_run_config(config, overrides).run.seed
 
 
 def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: JobOptions, chart: str) -> BenchResult:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
@@ -40,3 +42,15 @@ Data = Annotated[
         "is set, 10% of each file's prompts are held out, but at most 200. Repeat the option for several files.",
     ),
 ]
+
+DEFAULTS_PRESET = "auto"
+"""The preset that adds nothing to the defaults."""
+
+
+def split_arguments(config: str | None, overrides: Sequence[str] | None) -> tuple[str | None, list[str]]:
+    """Return (CONFIG, overrides). CONFIG is optional, so the first positional argument may already be an override."""
+    words = list(overrides or ())
+    # `Path.is_file` would raise an error for an override that is longer than a file name can be.
+    if config is not None and "=" in config and not os.path.isfile(config):
+        return None, [config, *words]
+    return config, words

@@ -65,7 +65,8 @@ def _check_held_out_answers(run: CheckedRun) -> tuple[str, list[str]]:
     """Return a sentence on the ground truth that the run's verdict will rest on, and notes about those answers."""
     config, held_out = run.config, run.checked.evaluation
     if held_out is None:
-        return "None, because no prompts are held out. Set evaluation.data to measure whether training helps.", []
+        fix = "To measure whether training helps, set evaluation.data, or give at least 100 prompts and leave it unset."
+        return f"None, because no prompts are held out. {fix}", []
     try:
         references = load_references(config.evaluation.data, config.voting)
     except DataError as error:

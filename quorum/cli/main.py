@@ -87,7 +87,7 @@ LONG_COMMANDS = (
 _EPILOG = """\b
 Examples:
   quorum train guessing                                # the demo, on CPUs
-  quorum train auto --model NAME --data prompts.csv    # your own prompts
+  quorum train --model NAME --data prompts.csv         # your own prompts
   quorum train --resume runs/my-run                    # after Ctrl-C
   quorum submit my.yaml run.dir=/shared/runs/a --address http://HEAD:8265
 

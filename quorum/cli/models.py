@@ -11,7 +11,7 @@ from ..errors import ConfigError
 from ..utils.result_line import print_result_line
 from ..utils.run_names import unique_name
 from ..utils.terminal import print_escaped
-from .common import Overrides, Prompts
+from .common import DEFAULTS_PRESET, Overrides, Prompts
 
 MANY_UNANSWERED = 0.1
 """`quorum eval` warns that its scores are unreliable if at least this fraction of completions has no answer."""
@@ -47,7 +47,7 @@ def evaluate(
         str,
         typer.Option(
             help="Preset or YAML file that supplies the prompt suffix, length limits, voting and sampler "
-            "settings, such as runs/my-run/config.yaml."
+            "settings. By default, RUN/model gets the prompt format, stop strings and limit of its run."
         ),
     ] = "eval",
     out: Annotated[
@@ -88,8 +88,7 @@ def evaluate(
         if (unanswered := row.get("eval/abstain_share", 0.0)) >= MANY_UNANSWERED:
             print_escaped(
                 f"{unanswered:.0%} of the completions have no extractable answer and count as wrong. If they were "
-                "truncated, raise evaluation.max_completion_tokens. To use a training run's prompt suffix and length "
-                "limits, pass its config.yaml to --preset."
+                "truncated, raise evaluation.max_completion_tokens."
             )
         if value in result.checks:
             print_escaped("\n".join(result.checks[value].lines()))
@@ -158,12 +157,8 @@ def probe(
         typer.Argument(help="Setting overrides as section.field=value, for example learner.learning_rate=1e-6."),
     ] = None,
     preset: Annotated[
-        str | None,
-        typer.Option(
-            help="Preset or YAML file that you plan to use for the full run. Without a GPU, stable replaces the "
-            "default.  [default: srt]"
-        ),
-    ] = None,
+        str, typer.Option(help="Preset or YAML file that you plan to use for the full run.")
+    ] = DEFAULTS_PRESET,
     steps: Annotated[
         int,
         typer.Option("--steps", min=1, help="Number of training steps. The trial stops early if the policy collapses."),
@@ -179,10 +174,9 @@ def probe(
     the majority is confidently wrong. With at least 20 such prompts, the verdict also depends on that comparison. The
     last line of output is RESULT followed by a JSON summary.
     """
-    from ..offline.probe import default_preset, run_trial
+    from ..offline.probe import run_trial
 
     where = out or Path("runs") / unique_name("probe")
-    preset = preset or default_preset(overrides or ())
     found = run_trial(
         model, data, num_steps=steps, num_prompts=prompts, out=where, preset=preset, overrides=overrides or ()
     )

@@ -12,7 +12,7 @@ import typer
 
 from ..errors import ConfigError
 from ..utils.terminal import print_escaped, print_status
-from .common import Data, Model
+from .common import DEFAULTS_PRESET, Data, Model, split_arguments
 
 if TYPE_CHECKING:
     from quorum.configs.choices import Choice
@@ -52,7 +52,7 @@ Network = Annotated[
 
 
 def plan(
-    config: Annotated[str | None, typer.Argument(help="Preset name or YAML file. Not needed with --check.")] = None,
+    config: Annotated[str | None, typer.Argument(help="Preset name or YAML file. Optional with --model.")] = None,
     overrides: Annotated[list[str] | None, typer.Argument(help="Settings as section.field=value.")] = None,
     model: Model = None,
     data: Data = None,
@@ -102,15 +102,17 @@ def plan(
 
         print_escaped(study(fit_of_file(fit) if fit else MEASURED))
         return
-    if config is None:
-        raise ConfigError("There is nothing to plan. Name a preset or a YAML file, or pass --check or --scale-study.")
+    config, overrides = split_arguments(config, overrides)
+    if config is None and model is None and not overrides:
+        raise ConfigError("There is nothing to plan. Name a preset or a YAML file, or pass --model and --data.")
+    config = config or DEFAULTS_PRESET
     from quorum.orchestration.config_loader import load_run_config
     from quorum.orchestration.planning.fit_suggestions import Hardware
     from quorum.orchestration.planning.shape import find_device
 
     from ..inputs.options import with_options
 
-    overrides = with_options(config, overrides or [], model=model, data=data, gpus=gpus)
+    overrides = with_options(config, overrides, model=model, data=data, gpus=gpus)
     loaded = load_run_config(config, overrides)
     if loaded.cluster.device == "cpu":
         _refuse_gpu_options(given)
@@ -163,7 +165,7 @@ def _estimate(
     planner = Planner(read_shape(config.model), hardware, _load_rates(rates) if rates else None, mean_tokens)
     measured_width = planner.given.tensor_parallel_size if planner.given else None
     choices: list[Choice] = []
-    if measured_width and config.run.auto and given_settings(config).isdisjoint([WIDTH, *COUNT_SETTINGS]):
+    if measured_width and given_settings(config).isdisjoint([WIDTH, *COUNT_SETTINGS]):
         choices.append(Choice(WIDTH, measured_width, "the rates were measured at that size"))
     overrides = [choice.override for choice in choices]
     run = resolve(config, overrides, Machine.of(hardware), keep_placement=bool(rates), with_pilot=True)

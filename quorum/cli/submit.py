@@ -15,7 +15,7 @@ import typer
 
 from ..errors import ConfigError, ResourceError
 from ..utils.terminal import format_table, print_escaped, shell_quote
-from .common import Address, Data, Gpus, Model
+from .common import DEFAULTS_PRESET, Address, Data, Gpus, Model, split_arguments
 
 if TYPE_CHECKING:
     from quorum.orchestration.jobs.client import Job, Jobs, Submission
@@ -52,7 +52,9 @@ _PROGRESS_LINE = re.compile(r"^\[[\d:]+\] (step \d+/\d+: .*|.* \(\d+ s\)(?:; .*)
 
 
 def submit(
-    config: Annotated[str, typer.Argument(help="Preset name, or YAML file in the working directory.")],
+    config: Annotated[
+        str | None, typer.Argument(help="Preset name, or YAML file in the working directory. Optional with --model.")
+    ] = None,
     overrides: Annotated[
         list[str] | None,
         typer.Argument(help="Overrides as section.field=value. run.dir must be an absolute path that all nodes share."),
@@ -98,10 +100,14 @@ def submit(
     from ..inputs.options import with_options
 
     upload, environment = parse_job_options(working_dir, runtime_env, env)
+    config, overrides = split_arguments(config, overrides)
+    if config is None and model is None:
+        raise ConfigError("There is nothing to submit. Name a preset or a YAML file, or pass --model and --data.")
+    config = config or DEFAULTS_PRESET
     wanted = submission_from_config(
         config,
         with_options(
-            config, overrides or [], model=model, data=data, gpus=gpus, locate=partial(path_in_job, upload, environment)
+            config, overrides, model=model, data=data, gpus=gpus, locate=partial(path_in_job, upload, environment)
         ),
         name=name,
         retries=retries,

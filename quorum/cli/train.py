@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from typing import TYPE_CHECKING, Annotated
@@ -13,7 +12,7 @@ from ..utils.ray_job import is_ray_job, refuse_run_dir_in_upload
 from ..utils.result_line import print_result_line
 from ..utils.signals import exit_on_signal
 from ..utils.terminal import print_escaped, print_status
-from .common import Data, Gpus, Model
+from .common import Data, Gpus, Model, split_arguments
 
 if TYPE_CHECKING:
     from ..api import RunResult
@@ -23,8 +22,8 @@ def train(
     config: Annotated[
         str | None,
         typer.Argument(
-            help="Preset name (such as auto, guessing or srt) or YAML file. Optional with --resume, or when "
-            "overrides set every required setting."
+            help="YAML file or preset name, such as guessing or srt. Optional with --model and --data, with --resume, "
+            "or when overrides set every required setting."
         ),
     ] = None,
     overrides: Annotated[
@@ -61,11 +60,7 @@ def train(
     followed by JSON. Ctrl-C and SIGTERM save a checkpoint before exiting. With --model or --data, run.dir defaults to
     runs/NAME-TIME.
     """
-    words = list(overrides or [])
-    if config is not None and "=" in config and not os.path.isfile(config):
-        # CONFIG is optional, so the first positional argument may already be an override.
-        # `Path.is_file` would raise an error for an override that is longer than a file name can be.
-        words, config = [config, *words], None
+    config, words = split_arguments(config, overrides)
     typed = words
     if model is not None or data or gpus:
         with exit_on_signal():

@@ -108,8 +108,6 @@ def controls_experiment(source: str, overrides: Sequence[str], config: RunConfig
     resets = [f"{name}={json.dumps(value)}" for name, value in reset_settings(config).items()]
     # A format-only control has nothing left to learn once every completion has an answer, which is not an error.
     resets.append(f"run.max_empty_steps={config.run.num_steps + 1}")
-    if config.run.auto:  # The run would choose these settings when it starts.
-        resets += ["guard.on_alarm=[]", "checkpoint.export=last"]
     experiment = ExperimentConfig.model_validate(
         {
             "title": f"{source} and its format-only and random controls",
@@ -126,8 +124,8 @@ def controls_experiment(source: str, overrides: Sequence[str], config: RunConfig
         }
     )
     # The overrides are added after validation, because an experiment file may not override evaluation settings. Uploads
-    # are turned off, because all runs would write to one URL.
-    base = BaseSection(preset=source, overrides=(*overrides, "run.copy_to="))
+    # are turned off, because all runs would write to one URL. The arms are compared by their last weights.
+    base = BaseSection(preset=source, overrides=(*overrides, "run.copy_to=", "checkpoint.export=last"))
     return experiment.model_copy(update={"base": base})
 
 

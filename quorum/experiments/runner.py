@@ -38,6 +38,7 @@ from quorum.orchestration.records.progress_file import read_progress
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
+from quorum.orchestration.setup.choosers.holdout import with_holdout
 from quorum.orchestration.setup.labels import check_label_table
 from quorum.orchestration.setup.resume import with_defaults_of_run
 
@@ -131,7 +132,7 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
         path, parent_dir = arm_dir(root, arm, seed), experiment.parent_dir(arm, seed, root)
         parent = next((run for run in runs if run.path == parent_dir), None)
         try:
-            config = experiment.config_of(arm, seed, path, known)
+            config = with_holdout(experiment.config_of(arm, seed, path, known))
             runs.append(ArmRun(arm, seed, config, tuple(experiment.overrides_of(arm, seed, path)), parent))
         except ConfigError as error:
             if seed == experiment.first_seed:

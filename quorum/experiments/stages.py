@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from quorum.configs.experiment import NO_EVALUATION
+from quorum.configs.sections import given_settings
 from quorum.orchestration.records.run_config import stored_config
 
 from ..errors import ConfigError
@@ -41,7 +42,8 @@ def without_published_evaluations(runs: Sequence[ArmRun], published: Collection[
 def _can_skip_evaluation(run: ArmRun) -> bool:
     """Return whether `run` exports the same model without evaluations, and has not already started with them."""
     config = run.config
-    if config.run.auto or config.selects_model or config.checkpoint.keep_best or config.guard.actions:
+    is_decided = {"checkpoint.export", "rollout.max_completion_tokens"} <= given_settings(config)
+    if not is_decided or config.selects_model or config.checkpoint.keep_best or config.guard.actions:
         return False
     return not ((run.path / "run.json").is_file() and stored_config(run.path).evaluation.data)
 

@@ -30,7 +30,7 @@ def with_options(
 ) -> list[str]:
     """Return `overrides` with the settings that the options stand for.
 
-    A new run also gets a directory and held-out prompts, unless the user has set them.
+    A new run also gets a directory, unless the user has set one.
 
     Args:
         locate: Returns the name under which the run finds a path, which can differ inside a Ray job.
@@ -51,7 +51,7 @@ def with_options(
         shared = own_source_options(config, "data.train")
         options: list[object] = [shared | json.loads(source_like(config, file)) if config else {} for file in files]
         words.insert(0, as_override(("data.train", options)))
-        words = _with_holdout(config, words, len(files))
+        words = _with_held_out_options(config, words, len(files))
     return words
 
 
@@ -62,10 +62,16 @@ def check_data_files(files: Sequence[str]) -> None:
             check_source_exists(DataSource(path=file))
 
 
-def _with_holdout(config: str | None, overrides: Sequence[str], count: int) -> list[str]:
-    """Add overrides that hold out a part of the first `count` training sources, unless there is evaluation data."""
+def _with_held_out_options(config: str | None, overrides: Sequence[str], count: int) -> list[str]:
+    """Complete each entry of `evaluation.data` that has no path with the held-out part of a training source.
+
+    A built-in preset without evaluation data gets `count` such entries.
+    """
     words = list(overrides)
-    if given_value(config, (), "evaluation.data") is None:  # An option such as evaluation.data.1.size needs its entry.
+    if given_value(config, words, "evaluation.data") is None and not _names_held_out_entry(words):
+        return words
+    is_open = own_value(config, "evaluation.data") is None and not given_value(config, (), "evaluation.data")
+    if is_open:  # An option such as evaluation.data.1.size needs its entry.
         words.insert(0, as_override(("evaluation.data", [{}] * count)))
     options, sources = (given_value(config, words, name) for name in ("evaluation.data", "data.train"))
     # Loading the configuration reports an invalid value.
@@ -77,6 +83,10 @@ def _with_holdout(config: str | None, overrides: Sequence[str], count: int) -> l
         trained = source | {"part": "train", "seed": parts[-1].get("seed", 0)}  # Both parts need the same seed.
         words.append(as_override((f"data.train.{index}", trained)))
     return [*words, as_override(("evaluation.data", [*parts, *options[count:]]))]
+
+
+def _names_held_out_entry(overrides: Sequence[str]) -> bool:
+    return any(word.startswith("evaluation.data.") for word in overrides)
 
 
 def _are_sources(value: object) -> bool:

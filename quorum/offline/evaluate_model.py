@@ -18,7 +18,7 @@ from quorum.configs.choices import describe_choices
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import find_secrets
-from quorum.configs.sections import changed
+from quorum.configs.sections import changed, given_settings
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
@@ -30,19 +30,22 @@ from quorum.orchestration.driver.settings import effective_config
 from quorum.orchestration.monitoring.audit.audit import AuditProcess
 from quorum.orchestration.monitoring.display import Display
 from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS
+from quorum.orchestration.records.group_table import closed_files, row_groups
 from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checked_run import check_run
 
 from ..errors import DataError, StageError
-from ..types import Prompt, Role
+from ..types import Outcome, Prompt, Role
 from ..utils.hub import temporary_offline_mode
 from ..utils.progress import track
 from ..utils.run_names import unique_name
 from ..utils.signals import StopSignals
 from .majority_check import MajorityCheck, check_majority
+from .model_settings import overrides_of_run
 
 _LOG = logging.getLogger(__name__)
+DEFAULT_PRESET = "eval"
 
 
 def config_for(
@@ -61,8 +64,10 @@ def config_for(
     # The values are quoted below, so that a name like 2026 is not parsed as a number.
     places = {"run.dir": str(out), "model.path": str(model)}
     words = [f"{name}={json.dumps(place, ensure_ascii=False)}" for name, place in places.items()]
-    words += [f"evaluation.data={source}", f"data.train={source}", ONE_VIEW]
-    config = load_config(preset, [*words, *overrides], registries=registries())
+    words += [f"evaluation.data={source}", f"data.train={source}"]
+    if preset == DEFAULT_PRESET:
+        words += overrides_of_run(model, data)
+    config = load_config(preset, [*words, ONE_VIEW, *overrides], registries=registries())
     return with_reachable_cluster(config, overrides, preset)
 
 
@@ -78,7 +83,7 @@ class ModelSession:
     log: WriteAheadLog
     display: Display
     config: RunConfig
-    """The configuration for requests. It is the caller's, with the automatic choices if `run.auto` is set."""
+    """The configuration for requests. It is the caller's, with the automatic choices."""
 
 
 @contextmanager
@@ -92,14 +97,13 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         StageError: generation or voting failed.
     """
     with StopSignals() as signals, temporary_offline_mode(), ExitStack() as cleanup:
-        given = _without_training_secrets(config)
-        run = check_run(given, purpose="evaluate")
+        run = check_run(_without_training_secrets(config), purpose="evaluate")
         config, checked = run.config, run.checked
         run_dir = RunDir.create(config)
         cleanup.enter_context(run_dir.recording_end())
         cleanup.enter_context(signals.translate_errors())
         display = cleanup.enter_context(Display(config, run_dir.path, live=live))
-        for line in describe_choices(run.choices if config.run.auto else ()):
+        for line in describe_choices(run.choices):
             _LOG.info(line)
         for note in checked.notes:
             _LOG.warning(note)
@@ -109,9 +113,7 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         log = WriteAheadLog.start(run_dir.path, 0, config.deadlines.save_seconds)
         rollout = RolloutManager(config, actors, log, signals.check)
         assert checked.evaluation is not None
-        yield ModelSession(
-            run_dir.path, checked.evaluation.prompts, rollout, log, display, config if config.run.auto else given
-        )
+        yield ModelSession(run_dir.path, checked.evaluation.prompts, rollout, log, display, config)
 
 
 def _without_training_secrets(config: RunConfig) -> RunConfig:
@@ -158,7 +160,7 @@ def evaluate(
     temperatures: Sequence[float] = (),
     num_completions: int | None = None,
     out: str | Path | None = None,
-    preset: str = "eval",
+    preset: str = DEFAULT_PRESET,
     overrides: Sequence[str] = (),
     live: bool | None = None,
 ) -> EvaluationResult:
@@ -174,7 +176,7 @@ def evaluate(
         num_completions: the n in avg@n and maj@n, by default `evaluation.completions_per_prompt`.
         out: the directory to create for completions and scores, by default `runs/eval-DATE`.
         preset: the preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings.
-            Pass a run's `config.yaml` to evaluate its model with its training settings.
+            By default, a run's `model/` gets the prompt format, stop strings and limit of that run.
         overrides: settings to override, each as `section.field=value`.
         live: whether to show the live display. With None, it is shown if the output is a terminal.
 
@@ -212,6 +214,9 @@ def measure(
         )
     if (limit := config.evaluation.max_completion_tokens) is not None:  # No context is needed for training.
         config = changed(config, {"rollout.max_completion_tokens": limit})
+    given = given_settings(config)
+    if "data.on_long_prompt" not in given:  # A score must cover all prompts.
+        config = changed(config, {"data.on_long_prompt": "error"})
     # The audit treats all completions as greedy if the stored temperature is 0.
     greedy = "never" if config.evaluation.greedy == "never" else "always"
     config = changed(config, {"evaluation.temperature": max(temperatures), "evaluation.greedy": greedy})
@@ -232,6 +237,8 @@ def measure(
             session.display.phase("evaluate", f"temperature {temperature:g}")
             evaluator = Evaluator(at, session.rollout, session.log, prompts, branch=0)
             values = evaluator.run(index, version=0, with_greedy=True)
+            if "rollout.max_completion_tokens" not in given:
+                _refuse_truncated(session, index)
             tool_use = {name: value for name, value in values.items() if name in TOOL_METRICS}
             session.display.phase("score", "comparing the answers with the ground truth")
             seconds = config.deadlines.vote_seconds + len(prompts) * (num_completions + 1) / SLOWEST_SCORING
@@ -239,6 +246,20 @@ def measure(
             if has_vote and temperature:
                 result.checks[temperature] = check_majority(session.path, index, prompts)
     return result
+
+
+def _refuse_truncated(session: ModelSession, step: int) -> None:
+    """Raise StageError if the limit that Quorum chose has cut off most completions, which would count as wrong."""
+    tables = row_groups(closed_files(session.path, Role.EVAL)[step].path, ["outcomes"])
+    outcomes = [outcome for table in tables for group in table["outcomes"].to_pylist() for outcome in group]
+    num_cut_off = outcomes.count(Outcome.TRUNCATED)
+    if num_cut_off > len(outcomes) / 2:
+        limit = session.config.evaluation_completion_tokens
+        raise StageError(
+            f"The limit of {limit:,} tokens cuts off {num_cut_off:,} of {len(outcomes):,} completions, so a score "
+            "would measure their length. Set evaluation.max_completion_tokens to the limit that you want. If the model "
+            "goes on after its answer, set rollout.stop."
+        )
 
 
 def _wait_for_scores(audit: AuditProcess, step: int, timeout: float, data: str) -> dict[str, Any]:

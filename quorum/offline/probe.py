@@ -9,13 +9,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from quorum.configs.load import given_value
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.ground_truth.references import load_references
 from quorum.data.sources.rows import source_format
-from quorum.orchestration.cluster.diagnostics import detect_device
 from quorum.orchestration.guard.guard import health_of_run, rows_of_run
 from quorum.orchestration.guard.replay import replay_run
 from quorum.orchestration.records.choice_files import logged_choices
@@ -37,7 +35,6 @@ from ..analysis.report.run_view import RunView
 from ..api import train
 from ..errors import ConfigError, DataError, ResourceError, StageError, StoppedByGuard
 from ..types import Role
-from ..utils.ray_job import is_ray_job
 from ..utils.terminal import counted
 from .evaluate_model import config_for, measure
 from .majority_check import FEW_PROMPTS, MajorityCheck
@@ -292,15 +289,6 @@ MAX_GENERATED = 100_000
 Each prompt is generated from a random seed. The seeds of the evaluation prompts start at this number, so no seed is
 used for both training and evaluation.
 """
-
-
-def default_preset(overrides: Sequence[str]) -> str:
-    """Return `srt`, or `stable` if `srt` would need a GPU that this machine does not have."""
-    device, address = (given_value("srt", overrides, f"cluster.{name}") for name in ("device", "address"))
-    if device != "cuda" or address not in (None, "local") or is_ray_job() or detect_device() == "cuda":
-        return "srt"
-    _LOG.warning("This machine has no GPU, so the trial uses the preset stable instead of srt.")
-    return "stable"
 
 
 def run_trial(

@@ -171,8 +171,8 @@ def test_a_failed_pilot_stops_before_training(run, tmp_path, policy, advice):
 
 
 @pytest.mark.all
-@pytest.mark.parametrize("overrides", [["run.max_empty_steps=6"], ["run.auto=false"]])
-def test_an_override_or_another_preset_only_gets_a_warning(run, overrides):
+@pytest.mark.parametrize("overrides", [["run.max_empty_steps=6"], ["checkpoint.export=last"]])
+def test_an_override_or_a_run_that_does_not_select_only_gets_a_warning(run, overrides):
     result = run(lambda number, index, _: "." * 99 * index + r"\boxed{1}", *overrides)
     assert result.num_steps == 4 and "so they cannot vote" in (result.path / "run.log").read_text()
 

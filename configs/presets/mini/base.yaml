@@ -1,5 +1,6 @@
 # Settings shared by all toy tasks (miniatures). First create a task's base model and prompts:
 #   python -m quorum.data.prepare.miniatures TASK runs/miniatures/TASK
+extends: replication
 run:
   dir: runs/mini
   seed: 0

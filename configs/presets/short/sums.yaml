@@ -1,5 +1,6 @@
 # SmolLM2-135M-Instruct learns sums of two-digit numbers without labels. Its accuracy rises and then falls. Prompts and
 # answers are only a few tokens, so a run takes nine minutes on one core.
+extends: replication
 run: {dir: runs/short-sums, num_steps: 30}
 model: {path: HuggingFaceTB/SmolLM2-135M-Instruct}
 data:

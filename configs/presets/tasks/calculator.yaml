@@ -1,4 +1,5 @@
 # SmolLM2-135M-Instruct learns to call a calculator when it multiplies three-digit numbers.
+extends: replication
 run: {dir: runs/calculator, num_steps: 5}
 model: {path: HuggingFaceTB/SmolLM2-135M-Instruct}
 data: {train: [{path: runs/tasks/calculator/train.jsonl}], chat_template: never, max_prompt_tokens: 160}

@@ -1,4 +1,5 @@
 # SmolLM2-360M-Instruct writes SQL queries for one table. Queries agree if they return the same rows on two databases.
+extends: replication
 run: {dir: runs/queries, num_steps: 4}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data: {train: [{path: runs/tasks/queries/train.jsonl}], max_prompt_tokens: 128}

@@ -1,4 +1,5 @@
 # SmolLM2-360M-Instruct extracts a person's name, age and city from a sentence as JSON.
+extends: replication
 run: {dir: runs/records, num_steps: 6}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data: {train: [{path: runs/tasks/records/train.jsonl}], max_prompt_tokens: 128}

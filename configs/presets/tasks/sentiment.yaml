@@ -1,4 +1,5 @@
 # SmolLM2-360M-Instruct classifies product reviews as positive or negative.
+extends: replication
 run: {dir: runs/sentiment, num_steps: 8}
 model: {path: HuggingFaceTB/SmolLM2-360M-Instruct}
 data: {train: [{path: runs/tasks/sentiment/train.jsonl}], max_prompt_tokens: 128}

@@ -85,8 +85,8 @@ def _warmup_notes(config: RunConfig) -> list[str]:
 
 
 def size_notes(config: RunConfig, num_trained: int, num_evaluated: int) -> list[str]:
-    """Warn if a run with `run.auto` has too few prompts to train on, or to select a model with."""
-    if not config.run.auto or config.run.mode != "train" or not num_trained:
+    """Warn if a run has too few prompts to train on, or to select a model with."""
+    if config.run.mode != "train" or not num_trained:
         return []
     notes = []
     if num_trained < FEW_PROMPTS:
@@ -100,19 +100,6 @@ def size_notes(config: RunConfig, num_trained: int, num_evaluated: int) -> list[
             "Add prompts, or set evaluation.data.0.path=FILE with at least 100 prompts."
         )
     return notes
-
-
-def unwatched_notes(config: RunConfig) -> list[str]:
-    """Warn if a run on its own vote could export a collapsed model without ever having evaluated a good one."""
-    is_watched = config.selects_model or (config.evaluation.data and config.evaluation.every_steps)
-    if is_watched or config.run.mode != "train" or not config.voting.uses_own_vote:
-        return []
-    settings = "evaluation.data, evaluation.every_steps, checkpoint.keep_best=1 and checkpoint.export=best"
-    fix = f"set {settings}" if config.run.auto else "use the preset auto"
-    return [
-        "This run does not evaluate between its first and last step, so the guard can miss a collapse, and model/ will "
-        f"hold the last weights. To get the best model instead, {fix}."
-    ]
 
 
 def _text_notes(config: RunConfig) -> list[str]:

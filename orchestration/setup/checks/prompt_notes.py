@@ -43,7 +43,7 @@ def prompt_notes(train: PromptSet, evaluation: PromptSet | None) -> list[str]:
     if evaluation is not None and (num_shared := train.count_shared(evaluation)):
         notes.append(
             f"{num_shared:,} of {len(evaluation.prompts):,} evaluation prompts are also training prompts, so their "
-            "accuracy is not a held-out result."
+            "accuracy is not a held-out result. By default, the run then selects no model by its accuracy."
         )
     return list(dict.fromkeys(notes))
 

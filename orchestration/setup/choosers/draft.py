@@ -102,9 +102,7 @@ class Draft:
     def survey(self) -> PromptSurvey:
         config = self.given
         limits = [config.data.max_prompt_tokens]
-        if not config.run.auto:  # Only the learner's memory depends on the prompts then.
-            config = changed(config, {"evaluation.data": ()})
-        elif self.are_unset(PROMPT):
+        if self.are_unset(PROMPT):
             most = min(MAX_PROMPT_TOKENS, self.prompt_room)
             # The usual limit comes first, so that the run can reuse the cached prompts.
             limits = sorted({min(limits[0], most), most})

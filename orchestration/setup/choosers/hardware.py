@@ -14,14 +14,8 @@ from .draft import Draft
 _TYPES = ("rollout.dtype", "learner.precision")
 _CORES = ("cluster.cpus_per_sampler", "cluster.cpus_per_rank")
 SMALL_BATCH = {"rollout.prompts_per_step": 8, "rollout.completions_per_prompt": 8}
-_CPU_DEFAULTS = {
-    **SMALL_BATCH,
-    "rollout.max_completion_tokens": 256,
-    "learner.learning_rate": 5e-6,
-}
-"""Defaults on CPUs, chosen so that a step takes about a minute and still makes progress with a small model."""
-HARDWARE_SETTINGS = (*_TYPES, *_CORES, *_CPU_DEFAULTS, *LAYOUT_SETTINGS, *COUNT_SETTINGS)
-"""The settings whose defaults depend on the hardware in every preset."""
+HARDWARE_SETTINGS = (*_TYPES, *_CORES, *SMALL_BATCH, *LAYOUT_SETTINGS, *COUNT_SETTINGS)
+"""The settings that follow from the hardware alone."""
 
 
 def choose_gpu_layout(draft: Draft) -> None:
@@ -48,8 +42,7 @@ def choose_cpu_defaults(draft: Draft) -> None:
         counts = num_samplers * rollout.tensor_parallel_size, config.learner.num_ranks
         cores = {name: max(1, machine.cores // count) for name, count in zip(_CORES, counts, strict=True)}
         draft.propose(cores, "the samplers and the learner never need the cores at the same time")
-    if config.run.auto or is_local or config.cluster.device == "cpu":
-        draft.propose(SMALL_BATCH if config.run.auto else _CPU_DEFAULTS, "a run on CPUs needs small steps")
+    draft.propose(SMALL_BATCH, "a run on CPUs needs small steps")
 
 
 def choose_gpu_dtypes(draft: Draft) -> None:

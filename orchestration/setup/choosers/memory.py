@@ -12,7 +12,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 
 from ...planning.capacity import MemoryLimit, gpu_limit
-from ...planning.fit_suggestions import GB, LORA_RANK, required_host_bytes, with_long_prompts
+from ...planning.fit_suggestions import GB, LORA_RANK, required_host_bytes
 from ...planning.gpu_budget import sampler_memory
 from ...planning.kv_cache import KvCache
 from ...planning.layout import COUNT_SETTINGS, WIDTH, layouts, num_gpus, usual_layout
@@ -46,18 +46,6 @@ def choose_for_untraced_model(draft: Draft) -> None:
     shape = draft.limit.shape
     if shape.can_recompute and untraced_note(draft.config, shape, on_gpu=draft.machine.device == "cuda"):
         draft.fix(Choice(CHECKPOINTING.setting, "full", "the model's layers cannot be traced"))
-
-
-def choose_checkpointing(draft: Draft) -> None:
-    """Choose gradient checkpointing if the run fits only with it, or if its activations may not fit even then."""
-    if not draft.are_unset(CHECKPOINTING.setting) or draft.limit is None:
-        return
-    for config, choices in product((draft.config, with_long_prompts(draft.config)), ([], [CHECKPOINTING])):
-        if draft.limit.fits(with_choices(config, choices)):
-            draft.add(choices)
-            return
-    if draft.limit.shape.can_recompute and draft.limit.without_activations().fits(draft.config):
-        draft.add([CHECKPOINTING])
 
 
 def choose_memory_settings(draft: Draft) -> None:

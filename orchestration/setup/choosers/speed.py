@@ -1,4 +1,4 @@
-"""Chooses the fastest layout of a run with `run.auto`. Its choices change the training only by rounding."""
+"""Chooses the fastest layout of a run. These choices change the training only by rounding."""
 
 from __future__ import annotations
 

@@ -30,6 +30,8 @@ LONG_THINKING_TOKENS = (32768, 24576, 16384, 12288, 8192)
 ROUNDING_TOKENS = 64
 GROWTH = 3
 """The factor by which completions can grow during training."""
+SPARE = 4
+"""The factor by which `quorum eval` and `quorum label` exceed the usual limit, so that few answers are cut off."""
 _ASSUMED_PILOTS = (64, 16, 2)
 """The numbers of pilots, of prompts and of completions per prompt whose pooled lengths give a plan's limit."""
 EVALUATION_LIMIT = "evaluation.max_completion_tokens"
@@ -79,7 +81,7 @@ def choose_thinking_limit(draft: Draft) -> None:
     To make room, this may change the micro-batches, checkpointing, the ZeRO stage and the tensor parallel size. They
     change the training only by rounding. The batch, LoRA and offload stay as they were chosen for the usual limit.
     """
-    if draft.machine.device != "cuda" or not _pilot_may_choose(draft) or not draft.survey.thinks:
+    if draft.machine.device != "cuda" or not _may_raise_limit(draft) or not draft.survey.thinks:
         return
     config, unit = draft.config, ANSWER_TOKENS["cuda"]
     room = (draft.context - config.data.max_prompt_tokens) // unit * unit
@@ -102,10 +104,11 @@ def _room_for(draft: Draft, longer: RunConfig) -> list[Choice] | None:
 
 def choose_upper_limit(draft: Draft) -> None:
     """Raise the completion limit as far as the other choices allow, so that the pilot only ever has to lower it."""
-    if draft.usual_limit is not None or not _pilot_may_choose(draft):
+    if draft.usual_limit is not None or not _may_raise_limit(draft):
         return
     config = draft.config
-    for factor in range(GROWTH, 1, -1):
+    growth = GROWTH if draft.with_learner else SPARE
+    for factor in range(growth, 1, -1):
         tokens = factor * config.rollout.max_completion_tokens
         if _fits(draft, changed(config, {COMPLETION: tokens})):
             _raise_limit(draft, tokens)
@@ -114,25 +117,25 @@ def choose_upper_limit(draft: Draft) -> None:
 
 def _raise_limit(draft: Draft, tokens: int) -> None:
     usual = draft.config.rollout.max_completion_tokens
-    draft.propose({COMPLETION: tokens}, "this upper limit fits, and the pilot may lower it", "provisional")
+    if draft.with_learner:
+        draft.propose({COMPLETION: tokens}, "this upper limit fits, and the pilot may lower it", "provisional")
+    else:
+        draft.propose({COMPLETION: tokens}, "this upper limit fits")
     if draft.config.rollout.max_completion_tokens != usual:
         draft.usual_limit = usual
 
 
-def _pilot_may_choose(draft: Draft) -> bool:
-    """Return whether the run has a pilot that can choose its completion limit."""
+def _may_raise_limit(draft: Draft) -> bool:
+    """Return whether a high limit costs only time, because the run has no learner or a pilot that can lower it."""
     config = draft.config
-    if not draft.with_pilot or not draft.are_unset(COMPLETION, EVALUATION_LIMIT) or not has_pilot(config):
+    has_pilot = draft.with_pilot and config.run.mode == "train"
+    if not draft.are_unset(COMPLETION, EVALUATION_LIMIT) or (draft.with_learner and not has_pilot):
         return False
     if config.rollout.tools:  # Tool output counts against the limit, but the pilot measures only generated tokens.
         return False
     if config.voting.truncated == "vote":  # The answer comes first, and the completions may never end.
         return False
     return not _workers_use_limit(config)
-
-
-def has_pilot(config: RunConfig) -> bool:
-    return config.run.auto and config.run.mode == "train" and bool(config.evaluation.data)
 
 
 def _workers_use_limit(config: RunConfig) -> bool:

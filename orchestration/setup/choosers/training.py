@@ -1,15 +1,15 @@
-"""Chooses the batch, the learning rate and the equivalence of a run with `run.auto`."""
+"""Chooses the batch, the optimizer's settings and the equivalence."""
 
 from __future__ import annotations
 
-from quorum.configs.choices import Choice, with_choices
+from quorum.configs.choices import Choice, choices_of, with_choices
 from quorum.registry import built_in_name
 from quorum.utils.terminal import counted
 from quorum.voting.balance import MIN_GROUPS, is_balanced
 from quorum.voting.extract import strict_options
 from quorum.voting.resolve import check as check_voting
 
-from ...planning.fit_suggestions import FULL_RATE, LORA_RATE
+from ...planning.fit_suggestions import LORA_RATE
 from ...planning.layout import MAX_AUTO_GPUS, num_gpus
 from ..checks.adaptive_checks import adaptive_problems
 from .draft import Draft
@@ -20,6 +20,12 @@ PROMPTS = "rollout.prompts_per_step"
 PROMPTS_PER_GPU = 2
 _VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer", "last_number", "json_field", "chain")
 """The extractors whose answers can be numbers or formulas."""
+
+
+def choose_implied_settings(draft: Draft) -> None:
+    for values, reason in draft.config.implied_settings():
+        for choice in choices_of(values, reason):
+            draft.fix(choice)
 
 
 def choose_large_batch(draft: Draft) -> None:
@@ -45,8 +51,11 @@ def choose_small_batch(draft: Draft) -> None:
 def choose_learning_rate(draft: Draft) -> None:
     if draft.config.learner.lora.rank:
         draft.propose({"learner.learning_rate": LORA_RATE}, "LoRA needs a higher rate than full training")
-    else:
-        draft.propose({"learner.learning_rate": FULL_RATE}, "small updates keep full training stable")
+
+
+def choose_dithering(draft: Draft) -> None:
+    if draft.config.exports_dither:
+        draft.propose({"learner.dither": False}, "the samplers would keep its offsets at this ZeRO stage")
 
 
 def choose_equivalence(draft: Draft) -> None:

@@ -1,4 +1,4 @@
-"""Chooses how many updates share one rollout in a run with `run.auto`.
+"""Chooses how many updates share one rollout, and the intervals that follow from the run's length.
 
 Every rollout waits for its longest completion and for a weight sync. Several updates per rollout divide these costs.
 """
@@ -11,6 +11,7 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
+from quorum.utils.terminal import counted
 
 from ...planning.estimate import Planner
 from ...planning.memory import keeps_average
@@ -20,6 +21,9 @@ from .draft import Draft
 UPDATES = "learner.updates_per_step"
 UPDATE_COUNTS = (4, 2)
 """The numbers of updates per rollout that are tried. Each divides the default number of steps."""
+MIN_CHECKPOINT_STEPS = 10
+MIN_PATIENCE_STEPS = 5
+"""The shortest automatic intervals. A resume keeps them, even if it makes the run much longer."""
 _STEP_SETTINGS = (
     "run.num_steps",
     "rollout.prompts_per_step",
@@ -47,12 +51,26 @@ def choose_updates(draft: Draft) -> None:
     for count in UPDATE_COUNTS:
         values = draft.unset(_merged_steps(config, count))
         merged = changed(config, values)
-        if _watches_between(merged, merged.run.num_steps, config.run.num_steps):
+        if _watches_between(draft.given, merged.run.num_steps, config.run.num_steps):
             continue
         repeats_prompts = 0 < draft.survey.num_prompts < merged.rollout.prompts_per_step
         if not repeats_prompts and (draft.limit is None or draft.limit.fits(merged)):
             draft.propose(values, f"{count} updates can share one rollout and one weight sync")
             return
+
+
+def choose_intervals(draft: Draft) -> None:
+    """Shorten the checkpoint interval to half of a short run, and the guard's patience to a fifth of it."""
+    config = draft.config
+    if not draft.with_learner or config.run.mode == "rollout_only":
+        return
+    half = max(MIN_CHECKPOINT_STEPS, math.ceil(config.run.num_steps / 2))
+    fifth = max(MIN_PATIENCE_STEPS, config.run.num_steps // 5)
+    intervals = {
+        "checkpoint.every_steps": min(half, config.checkpoint.every_steps),
+        "guard.patience_steps": min(fifth, config.guard.patience_steps),
+    }
+    draft.propose(intervals, f"the run has {counted(config.run.num_steps, 'step')}")
 
 
 def _can_merge_steps(config: RunConfig) -> bool:
@@ -67,22 +85,21 @@ def _merged_steps(config: RunConfig, count: int) -> dict[str, Any]:
         UPDATES: count,
         "rollout.prompts_per_step": count * config.rollout.prompts_per_step,
         "run.num_steps": config.run.num_steps // count,
-        "checkpoint.every_steps": math.ceil(config.checkpoint.every_steps / count),
-        "guard.patience_steps": config.guard.patience_steps // count,
     }
 
 
 def _watches_between(config: RunConfig, fewer_steps: int, more_steps: int) -> bool:
-    """Return whether only the longer of two runs reaches the first checkpoint or a profiled step of `config`."""
-    profiled = [index + 1 for index in config.report.profile_steps]
-    watched = [config.checkpoint.every_steps, *profiled]
+    """Return whether only the longer of two runs reaches a first checkpoint or a profiled step that `config` sets."""
+    watched = [index + 1 for index in config.report.profile_steps]
+    if "every_steps" in config.checkpoint.model_fields_set:
+        watched.append(config.checkpoint.every_steps)
     return any(fewer_steps < step <= more_steps for step in watched)
 
 
 def updates_advice(draft: Draft, num_prompts: int) -> str | None:
-    """Name the faster equivalent of a resolved run with `run.auto` whose settings prevent four updates per rollout."""
+    """Name the faster equivalent of a resolved run whose settings prevent four updates per rollout."""
     config = draft.config
-    if not config.run.auto or not _can_merge_steps(config):
+    if not _can_merge_steps(config):
         return None
     change = next(more_updates(config, num_prompts), None)
     if change is None:

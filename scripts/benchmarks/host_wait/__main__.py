@@ -44,7 +44,7 @@ class Mark(NamedTuple):
 
 
 def settings_of(job: Job, root: Path) -> list[str]:
-    """Return the job's settings. Only the voting workers and the buckets are left to `auto`, as on the job's GPUs."""
+    """Return the job's settings. Only the voting workers and the buckets are left to Quorum, as on the job's GPUs."""
     prompts = workload.write_prompts(root / "prompts.jsonl")
     shared = [
         f"data.train.0.path={prompts}",

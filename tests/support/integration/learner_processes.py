@@ -72,8 +72,9 @@ def make_model(directory: Path, *, hidden_size: int = 64, num_hidden_layers: int
 
 
 def make_config(model: Path, *, num_ranks: int = 2, zero_stage: int = 2, **learner: Any) -> RunConfig:
-    """Return a float32 configuration whose learning rate visibly changes the tiny model."""
+    """Return a float32 configuration whose constant learning rate visibly changes the tiny model."""
     defaults = {"precision": "float32", "learning_rate": 1e-3, "max_tokens_per_micro_batch": 200}
+    defaults |= {"max_update_kl": None, "dither": False, "skip": {"zero_gradient": False, "min_sample": 64}}
     section = {**defaults, "num_ranks": num_ranks, "zero_stage": zero_stage, **learner}
     deadlines = {"start_seconds": SECONDS, "learn_seconds": SECONDS, "sync_seconds": 30, "stop_seconds": 20}
     return RunConfig.model_validate(

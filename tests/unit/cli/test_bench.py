@@ -92,7 +92,7 @@ def test_every_fixed_workload_mode_takes_its_listed_options(typed: str) -> None:
         (["pipeline", "--against", "trl", "--workload", "no"], "one of: spread, short, real"),
         (["rollout", "--model", "gpt-7"], "one of: tiny"),
         (["nothing"], "one of: run, elastic"),
-        (["run"], "needs a preset name or a YAML file"),
+        (["run"], "needs a preset name, a YAML file or --model"),
         (["run", "demo", "learner.lr=1"], "learner.learning_rate"),
         (["vote", "--model", "tiny"], "does not take --model"),
         (["run", "demo", "--chart", "/proc/x/y.html"], "--chart /proc/x/y.html cannot be written"),

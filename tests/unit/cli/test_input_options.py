@@ -11,6 +11,7 @@ from quorum.cli.main import run
 from quorum.data.sources.rows import read_rows
 from quorum.inputs.options import with_options
 from quorum.orchestration.records.run_dir import RunDir
+from quorum.orchestration.setup.choosers.holdout import with_holdout
 from tests.support.resolving import config_of_run
 
 MODEL = str(Path(load_config("demo").model.path).absolute())
@@ -22,7 +23,7 @@ def submitted(tmp_path, monkeypatch):
     (tmp_path / "project/sub").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "project")
     for name in ("sub/p.csv", "../p.csv", "ignored.csv"):
-        Path(name).write_text("prompt\n" + "".join(f"{i}+1=\n" for i in range(50)))
+        Path(name).write_text("prompt\n" + "".join(f"{i}+1=\n" for i in range(100)))
     Path(".gitignore").write_text("ignored.csv")
     monkeypatch.setattr("quorum.orchestration.jobs.client.Jobs", Mock())
     monkeypatch.setattr("quorum.cli.submit._submit", submit := Mock())
@@ -36,7 +37,7 @@ def exit_code(*words):
 
 
 def split(overrides):
-    config = load_config("stable", overrides)
+    config = with_holdout(load_config("stable", overrides))
     return [[row.key for row in read_rows(one, None)] for one in (*config.data.train, *config.evaluation.data)]
 
 
@@ -53,7 +54,7 @@ def test_job_finds_the_data_and_holds_out_the_same_prompts(data, upload, tmp_pat
     assert not exit_code(*SUBMIT, "--data", data.format(tmp_path), "--working-dir", upload)
     monkeypatch.chdir(shutil.copytree(upload, tmp_path / "job"))
     shutil.rmtree(tmp_path / "project")
-    assert split(submitted.call_args.args[1].words[1:]) == expected and len(expected[1]) == 5
+    assert split(submitted.call_args.args[1].words[1:]) == expected and len(expected[1]) == 10
 
 
 @pytest.mark.parametrize(
@@ -78,6 +79,16 @@ def test_same_submission_can_resume_its_run(preset, tmp_path, submitted):
     RunDir.create(config)
     resumed, _ = config_of_run(None, words, tmp_path / "a")
     assert (resumed.data, resumed.evaluation) == (config.data, config.evaluation)
+
+
+def test_model_and_data_need_no_preset(submitted, monkeypatch):
+    monkeypatch.setattr("quorum.cli.bench._measure_run", measure := Mock())
+    inputs = ["--model", MODEL, "--data", "sub/p.csv"]
+    assert not exit_code("submit", "run.dir=/shared/a", *inputs)
+    assert split(submitted.call_args.args[1].words[1:]) == split_of_train()
+    assert not exit_code("bench", "run", "run.seed=3", *inputs)
+    assert "run.seed=3" in measure.call_args.args[0]["overrides"]
+    assert not exit_code("plan", *inputs)
 
 
 def test_benchmark_has_the_same_split_and_repeatable_options(monkeypatch):

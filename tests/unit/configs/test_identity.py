@@ -84,6 +84,9 @@ def test_the_identity_hash_is_the_same_in_every_process():
 
 
 def test_hashes_equal_those_of_release_c6674db1():
-    """If a new setting makes this fail, add its default to `_ADDED_DEFAULTS` in configs/identity.py."""
-    assert config_identity_hash(config()) == "430848f568053854084173f97280d116"
-    assert result_hash(config()) == "d1d265ba28e08c6679bb61fe8312c547"
+    """If a new setting makes this fail, add its default to `_UNHASHED` in quorum/migration.py."""
+    stored = load_config(
+        "replication", ["run.dir=runs/x", "model.path=/models/base", "data.train.0.path=/data/a.jsonl"]
+    )
+    assert config_identity_hash(stored) == "430848f568053854084173f97280d116"
+    assert result_hash(stored) == "d1d265ba28e08c6679bb61fe8312c547"

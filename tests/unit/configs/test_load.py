@@ -152,7 +152,6 @@ def test_unusable_configuration_source_is_named_in_the_error(tmp_path):
         ("run.dir.x=1", "run.dir is a value and has no field 'x'"),
         ("run..dir=1", "expected section.field=value"),
         ("run.dir={a", "quote the value"),
-        ("rollout.max_model_len=1500", "prompt 1,024 + completion 1,024 tokens = 2,048 exceed rollout.max_model_len"),
         ("data.train=prompts.jsonl", "data.train: expected a list, as in [{path: prompts.jsonl}], got 'prompts.jsonl'"),
         ("guard.on_alarm=rollback", "guard.on_alarm: expected a list, as in [rollback], got 'rollback'"),
         ("model=qwen", "model: expected a section with fields (path, revision"),

@@ -70,12 +70,16 @@ AHEAD = ("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate")
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["rollout.max_off_policy_steps=1"], "correction is enabled; set learner.importance.mode=truncate"),
+        (
+            ["rollout.max_off_policy_steps=1", "learner.importance.mode=off"],
+            "correction is enabled; set learner.importance.mode=truncate",
+        ),
         ([QUANTIZED, "learner.importance.mode=off"], "correction is enabled; set learner.importance.mode=truncate"),
         (["rollout.carried_groups=1"], "with max_off_policy_steps 0 and prompts_per_step 64, at most 0 groups"),
         ([*AHEAD, "rollout.carried_groups=64"], "at most 63 groups can be deferred"),
         ([*AHEAD, "rollout.carried_groups=4", "voting.labels=cross_view"], "needs a prompt and its paraphrase"),
         ([*AHEAD, "cluster.colocate=true"], "GPUs, so training cannot be asynchronous"),
+        (["rollout.max_model_len=40"], "prompt 24 + completion 24 tokens = 48 exceed rollout.max_model_len"),
         (["rollout.min_samplers=3"], "rollout.min_samplers 3 is above the 2 samplers that the run starts"),
         (
             ["rollout.autoscale.min_samplers=3", "rollout.autoscale.max_samplers=8"],
@@ -102,9 +106,10 @@ def test_conflicting_settings_are_named_in_the_error(words, said):
 
 
 def test_quantized_samplers_enable_importance_correction_by_default():
-    assert load_config("demo", [QUANTIZED]).learner.importance.mode == "truncate"
-    assert load_config("demo", [QUANTIZED, "learner.old_logprobs=rollout"]).learner.importance.mode == "off"
-    assert load_config("demo").learner.importance.mode == "off"
+    [(values, _)] = load_config("demo", [QUANTIZED]).implied_settings()
+    assert values == {"learner.importance.mode": "truncate"}
+    assert load_config("demo", [QUANTIZED, "learner.old_logprobs=rollout"]).implied_settings() == []
+    assert load_config("demo").implied_settings() == []
 
 
 def test_fleet_size_is_the_sum_over_its_kinds():
@@ -126,7 +131,10 @@ def config(**sections):
 @pytest.mark.parametrize(
     ("sections", "said"),
     [
-        *(({"guard": {field: ["rollback"]}}, "checkpoint.best_metric") for field in ("on_alarm", "on_warning")),
+        *(
+            ({"guard": {field: ["rollback"]}, "checkpoint": {"keep_best": 0}}, "checkpoint.best_metric")
+            for field in ("on_alarm", "on_warning")
+        ),
         (
             {"guard": {"on_alarm": ["rollback"]}, "checkpoint": {"keep_best": 2, "best_metric": "eval/agreement_mean"}},
             "checkpoint.best_metric",
@@ -139,7 +147,7 @@ def config(**sections):
         ({"guard": {"learning_rate_factor": 1.0}}, "learning_rate_factor"),
         ({"guard": {"kl_factor": 1.0}}, "kl_factor"),
         ({"guard": {"alarm_at": 0.0}}, "alarm_at"),
-        ({"checkpoint": {"keep_best": 2}}, "evaluation.every_steps"),
+        ({"checkpoint": {"keep_best": 2}, "evaluation": {"data": []}}, "evaluation.every_steps"),
         ({"checkpoint": {"keep_best": 2}, "evaluation": {**EVALUATED, "every_steps": 0}}, "evaluation.every_steps"),
         ({"checkpoint": BY_ACCURACY, "evaluation": EVALUATED, "report": {"audit": False}}, "average_accuracy"),
         # outside the engine's range

@@ -157,7 +157,7 @@ def test_job_of_a_published_stage_has_no_evaluation(load, ray, jobs):
     assert "evaluation.data=[]" in ray.sent[0]["entrypoint"]
 
 
-@pytest.mark.parametrize("override", ["checkpoint.export=best", "guard.on_alarm=[stop]", "run.auto=true"])
+@pytest.mark.parametrize("override", ["checkpoint.export=best", "guard.on_alarm=[stop]", "checkpoint={}"])
 def test_stage_keeps_evaluations_that_can_change_its_model(load, override):
     assert not without_published_evaluations(load(easy=[override])[1], {("easy", 0)})[0].is_model_only
 

@@ -17,9 +17,9 @@ from quorum.data.sources.source_names import with_distinct_names
 from quorum.errors import ConfigError, DataError
 from quorum.inputs.arguments import resolve_arguments
 from quorum.inputs.options import with_options
-from quorum.offline import probe
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.checks.prompt_notes import check_formats
+from quorum.orchestration.setup.choosers.holdout import with_holdout
 from quorum.orchestration.setup.inputs import load_run_prompts
 from quorum.orchestration.setup.labels import make_label_provider
 from tests.support.resolving import config_of_run
@@ -38,15 +38,15 @@ def configure(*overrides, config="stable"):
 
 def split(lines, *overrides):
     Path("p.csv").write_text("\n".join(lines))
-    config = configure(*overrides)
+    config = with_holdout(configure(*overrides))
     return [[int(row.key) for row in read_rows(one, None)] for one in (*config.data.train, *config.evaluation.data)]
 
 
 def test_copies_of_a_question_stay_on_one_side():
-    lines = ["task", *(text.format(i) for text in ("Add {} + 1", "add  {}+1") for i in range(50))]
+    lines = ["task", *(text.format(i) for text in ("Add {} + 1", "add  {}+1") for i in range(100))]
     train, held_out = split(lines, "data.train.0.columns.prompt=task")
-    assert len(train) == 90 and len(held_out) == len({row % 50 for row in held_out}) == 5
-    assert {row % 50 for row in train}.isdisjoint(row % 50 for row in held_out)
+    assert len(train) == 180 and len(held_out) == len({row % 100 for row in held_out}) == 10
+    assert {row % 100 for row in train}.isdisjoint(row % 100 for row in held_out)
 
 
 @pytest.mark.ci
@@ -99,6 +99,7 @@ def start_run(model, *overrides):
 
 
 def test_held_out_part_follows_a_moved_file(model):
+    Path("p.jsonl").write_text("\n".join(json.dumps({"prompt": f"{n}+0"}) for n in range(100)))
     start_run(model)
     words = with_options(None, [], model=None, data=["new/p.jsonl"], is_resumed=True)
     for preset in (None, "stable"):
@@ -108,14 +109,14 @@ def test_held_out_part_follows_a_moved_file(model):
 
 def test_repeated_question_is_held_out_once_and_never_trained_on(model, monkeypatch):
     monkeypatch.setattr(table, "MIN_CACHED_BYTES", 0)
-    rows = [{"question": f"{n}+0", "choices": [n + 50, n + 60], "answer": 0} for n in range(20)] * 3
+    rows = [{"question": f"{n}+0", "choices": [n + 50, n + 60], "answer": 0} for n in range(100)] * 3
     Path("p.jsonl").write_text("\n".join(map(json.dumps, rows)))
     start_run(model, "voting.labels=ground_truth", "data.chat_template=never")
     config, _ = config_of_run(None, [], "a")
     tokenizer, renamed = load_tokenizer(config.model), with_distinct_names(config.evaluation.data * 2)[:1]
     train, held_out = (load_run_prompts(config, one, tokenizer).prompts for one in (config.data.train, renamed))
     assert {len(one.text.splitlines()) for one in (*train, *held_out)} == {3}
-    assert (len(train), len(held_out)) == (54, 2)
+    assert (len(train), len(held_out)) == (270, 10)
     assert make_label_provider(config, train).reveal(train[0].prompt_id).answer == "A"
 
 
@@ -131,8 +132,14 @@ def test_templates_request_for_json_calls_is_not_an_answer_format(model):
 
 def test_single_question_cannot_be_split():
     with pytest.raises(DataError, match=r"evaluation.data=\[\]"):
-        split(["prompt", "a", "A"])
-    assert split(["prompt", "a", "A"], "evaluation.data=[]") == [[0, 1]]
+        split(["prompt", "a", "A"], "evaluation.data.0.size=1")
+    assert split(["prompt", "a", "A"]) == [[0, 1]]
+
+
+def test_replication_holds_out_a_part_of_the_data_option():
+    config = configure(config="srt")
+    assert [one.part for one in (*config.data.train, *config.evaluation.data)] == ["train", "held_out"]
+    assert configure("evaluation.data=[]", config="srt").data.train[0].part == "all"
 
 
 def test_settings_that_the_users_file_inherits_from_another_file_are_kept():
@@ -154,18 +161,18 @@ def test_users_directory_and_evaluation_data_are_kept():
 @pytest.mark.parametrize(
     ("column", "expected"),
     [
-        ("Expected Answer", ["answer column 'Expected Answer'", "3 of 3 held-out prompts have"]),
+        ("Expected Answer", ["answer column 'Expected Answer'", "10 of 10 held-out prompts have"]),
         ("Comment", ["no answer column", "`quorum review`"]),
     ],
 )
 def test_dry_run_is_yaml_that_ends_with_the_columns(model, capsys, column, expected):
-    Path("p.csv").write_text(f"Question;{column}\n" + "".join(f"{i}+1=;{i + 1}\n" for i in range(30)), "utf-8-sig")
+    Path("p.csv").write_text(f"Question;{column}\n" + "".join(f"{i}+1=;{i + 1}\n" for i in range(100)), "utf-8-sig")
     limits = ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]
     with pytest.raises(SystemExit) as end:
         run(["train", "stable", "--model", model, "--data", "p.csv", *limits, "--dry-run"])
     output = capsys.readouterr().out
     assert not end.value.code and yaml.safe_load(output)["model"]["path"] == model
-    for text in ("27 training prompts from p.csv (prompt column 'Question'", *limits, *expected):
+    for text in ("90 training prompts from p.csv (prompt column 'Question'", *limits, *expected):
         assert text in output.partition("# summary")[2]
 
 
@@ -178,16 +185,8 @@ def test_preset_writes_its_prompts_and_keeps_existing_files(preset, count):
     assert len(list(read_rows(config.data.train[0], None))) == count and edited.read_text() == "mine"
 
 
-def test_probe_keeps_its_preset_wherever_that_can_run(monkeypatch):
-    monkeypatch.setattr(probe, "detect_device", lambda: "cpu")
-    assert probe.default_preset([]) == "stable"
-    assert probe.default_preset(["cluster.device=cpu"]) == probe.default_preset(["cluster.address=auto"]) == "srt"
-    monkeypatch.setattr(probe, "detect_device", lambda: "cuda")
-    assert probe.default_preset([]) == "srt"
-
-
 def test_dry_run_in_a_terminal_is_short_and_ends_with_warnings(model, capsys, monkeypatch):
-    Path("p.csv").write_text("question,my_answer\n" + "".join(f"{i}+1=,{i + 1}\n" for i in range(30)))
+    Path("p.csv").write_text("question,my_answer\n" + "".join(f"{i}+1=,{i + 1}\n" for i in range(100)))
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     limits = ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]
     with pytest.raises(SystemExit):

@@ -64,8 +64,12 @@ def make_world(seed: int = 0, num_groups: int = 4, k: int = 4, gap: float = 0.5)
     return World(completions, has_kl, policy, rollout, reference, column(0.5), np.abs(column(1.0)), limit=10)
 
 
+CONSTANT_RATE = {"max_update_kl": None, "skip": {"zero_gradient": False, "min_sample": 64}}
+"""The reference makes every update at the scheduled rate, and measures every completion."""
+
+
 def section_of(**settings) -> LearnerSection:
-    made = LearnerSection.model_validate(settings)
+    made = LearnerSection.model_validate(CONSTANT_RATE | settings)
     assert made.problems(top_p=1.0) == []
     return made
 
@@ -188,7 +192,7 @@ SETTINGS = st.fixed_dictionaries(
 @hypothesis.settings(deadline=None)
 @given(SETTINGS, st.integers(0, 1000), st.sampled_from([1, 30, 10_000]))
 def test_any_combination_of_settings_equals_the_reference(settings, seed, max_tokens):
-    section = LearnerSection.model_validate(settings)
+    section = LearnerSection.model_validate(CONSTANT_RATE | settings)
     hypothesis.assume(not section.problems(top_p=1.0))
     check(make_world(seed, num_groups=3, k=3), section, max_tokens)
 

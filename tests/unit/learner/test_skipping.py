@@ -127,17 +127,19 @@ def test_sampled_metrics_are_unbiased_and_reproducible(kl):
         assert abs(means.mean() - wanted.mean(name)) < 3.5 * error < 0.1 * wanted.mean(name)
 
 
-def test_the_default_metrics_are_exact_for_64_skipped_completions():
-    world, default = make_world([UNANIMOUS] * 32), {"min_sample": LearnerSection().skip.min_sample}
+def test_metrics_are_exact_up_to_the_minimum_sample():
+    world, default = make_world([UNANIMOUS] * 32), {"min_sample": 64}
     found, wanted = (train(world, skip, kl={"measure": True})[1] for skip in (default, OFF))
     assert found.sums == pytest.approx(wanted.sums, rel=1e-6)
 
 
-@pytest.mark.parametrize(("num_groups", "size"), [(8, 64), (32, 64), (128, 128)])
-def test_the_default_sample_is_an_eighth_of_the_skipped_completions_but_at_least_64(num_groups, size):
+@pytest.mark.parametrize(
+    ("num_groups", "skip", "size"), [(8, {}, 8), (32, {"min_sample": 64}, 64), (128, {"min_sample": 64}, 128)]
+)
+def test_sample_is_an_eighth_of_the_skipped_completions_but_at_least_the_minimum(num_groups, skip, size):
     completions = [[token] for token in range(8)]
     groups = [make_scored(make_group(completions, group_id=i), [1.0] * 8) for i in range(num_groups)]
-    [plan] = plan_step(learner_processes.make_batch(groups), make_config(Path("m"), num_ranks=1))
+    [plan] = plan_step(learner_processes.make_batch(groups), make_config(Path("m"), num_ranks=1, skip=skip))
     assert len(plan.updates[0].rows) == size
 
 

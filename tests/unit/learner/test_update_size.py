@@ -11,6 +11,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from quorum.configs.load import load_config  # noqa: E402
+from quorum.configs.sections import changed  # noqa: E402
 from quorum.learner.batching import plan_step  # noqa: E402
 from quorum.learner.micro_batches import computed_tokens  # noqa: E402
 from quorum.learner.update_size import MIN_RATE_FACTOR, next_rate_factor  # noqa: E402
@@ -79,5 +80,6 @@ def test_sums_stable_differs_from_sums_in_words_only_in_the_recipe():
         load_config(f"short/{name}").model_dump(exclude={"run": {"dir"}}) for name in ("sums-stable", "sums-in-words")
     )
     recipe = load_config("stable", ["model.path=m", "data.train.0.path=prompts.jsonl"]).learner
+    recipe = changed(recipe, {"skip.min_sample": 64})
     old["rollout"]["dispatch"]["split_groups"] = "spread"
     assert stable == {**old, "learner": recipe.model_dump()}

@@ -283,10 +283,13 @@ def test_evaluation_has_its_own_completion_length(tmp_path: Path, tokens: int, c
     assert "evaluation.max_completion_tokens" not in result_fields(configured(tmp_path))
 
 
+LIMITS = ("data.max_prompt_tokens=1024", "rollout.max_completion_tokens=1024")
+
+
 def test_evaluation_length_must_fit_in_the_context(tmp_path: Path) -> None:
     limit = "evaluation.max_completion_tokens=4096"
     with pytest.raises(ConfigError, match=r"5,120 exceed .* or evaluation\.max_completion_tokens"):
-        configured(tmp_path, limit, "rollout.max_model_len=4096")
+        configured(tmp_path, limit, "rollout.max_model_len=4096", *LIMITS)
     with pytest.raises(ConfigError, match=r"Set evaluation\.max_completion_tokens to at most 3,072"):
         check_fit(configured(tmp_path, limit), SimpleNamespace(num_attention_heads=None, max_positions=4096))
 

@@ -15,7 +15,16 @@ from tests.support.run_builder import make_tally
 
 
 def auto(*overrides):
-    return load_config("auto", ["model.path=m", "data.train.0.path=p.csv", *overrides])
+    selection = ["evaluation.data.0.path=t.csv", "checkpoint.export=best"]
+    return load_config("auto", ["model.path=m", "data.train.0.path=p.csv", *selection, *overrides])
+
+
+@pytest.mark.parametrize("override", ["rollout.engine=fake", "run.mode=rollout_only", "checkpoint.export=last"])
+def test_fake_engine_and_runs_that_do_not_select_are_never_stopped(override):
+    tallies = [make_tally(0, ["1", "2", "3", "4"])] * 100
+    with pytest.raises(NothingToLearn):
+        check_pilot(auto(), tallies, [1] * 400)
+    check_pilot(auto(override), tallies, [1] * 400)
 
 
 @pytest.mark.parametrize(

@@ -28,13 +28,13 @@ def test_the_failure_alarm_quotes_an_error_and_precedes_its_symptoms():
     assert "One example is 'no database'" in failure and "no database" not in truncation
 
 
-def test_only_a_run_without_the_stable_settings_is_advised_to_use_them():
+def test_only_a_run_without_the_default_safeguards_is_advised_to_use_them():
     def advice(**learner):
         return " ".join(RunAlarms(run_config(learner=learner)).check(dict.fromkeys(UPDATE_LIMITS, 0.9)))
 
-    assert "max_update_kl=0.01" in advice() and "extends: auto" in advice()
-    stable = advice(max_update_kl=0.01, dither=True)
-    assert "stable" not in stable and "dither=true" not in stable and "lowers its rate" in stable
+    without = advice(max_update_kl=None, dither=False)
+    assert "max_update_kl=0.01" in without and "learner.dither=true" in without
+    assert "dither=true" not in advice() and "lowers its rate" in advice()
     assert "max_update_kl=1 allows" in advice(max_update_kl=1)
 
 

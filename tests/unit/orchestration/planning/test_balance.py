@@ -157,18 +157,16 @@ def test_resumed_run_keeps_its_dtypes() -> None:
     assert with_defaults_of_run(run, config) == run
 
 
-def sizes_of(config: RunConfig) -> tuple[int, int, int, float]:
-    rollout = config.rollout
-    sizes = rollout.prompts_per_step, rollout.completions_per_prompt, rollout.max_completion_tokens
-    return *sizes, config.learner.learning_rate
+def sizes_of(config: RunConfig) -> tuple[int, int]:
+    return config.rollout.prompts_per_step, config.rollout.completions_per_prompt
 
 
 def test_cpu_steps_are_small_by_default() -> None:
-    small, large = (8, 8, 256, 5e-6), (16, 16, 1024, 1e-6)
+    small, large = (8, 8), (16, 16)
     on_cpus = {"cluster": {"device": "cpu"}}
     for given, expected in (
         (on_cpus, small),
-        (on_cpus | {"rollout": {"completions_per_prompt": 32}, "learner": {"learning_rate": 1e-4}}, (8, 32, 256, 1e-4)),
+        (on_cpus | {"rollout": {"completions_per_prompt": 32}}, (8, 32)),
         # Training on 12 of 8 completions is impossible.
         (on_cpus | {"voting": {"train": {"num_completions": 12}}}, large),
         ({"cluster": {"device": "cuda"}}, large),

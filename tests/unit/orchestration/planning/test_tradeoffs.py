@@ -17,7 +17,8 @@ from tests.support.timed_run import METRICS, timed_run
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    return timed_run(tmp_path_factory.mktemp("timed") / "run", cluster={"device": "cuda"})
+    rollout = {"prompts_per_step": 8, "num_samplers": 4, "dispatch": {"split_groups": "never"}}
+    return timed_run(tmp_path_factory.mktemp("timed") / "run", cluster={"device": "cuda"}, rollout=rollout)
 
 
 def predicted(run, metrics=None, settings=None):

@@ -18,7 +18,9 @@ MODEL = str(Path(__file__).parents[4] / "data/demo/base")
 def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, column in (("good.csv", "answer"), ("odd.csv", "correct answer"), ("a[v2].csv", "correct answer")):
-        Path(name).write_text(f"prompt,{column}\n1 + 1,2\n1 + 2,3\n1 + 3,4\n")
+        Path(name).write_text(
+            f"prompt,{column}\n" + "".join(f"{len(name)} + {n},{len(name) + n}\n" for n in range(100))
+        )
 
 
 def notes(data, *overrides):
@@ -39,9 +41,9 @@ def test_the_advised_answer_column_removes_the_warning(data, overrides):
     assert "accuracy cannot be measured" not in notes(data, *overrides, *shlex.split(advice))
 
 
-def test_three_rows_are_too_few_for_training_and_for_selection():
-    said = notes(["good.csv"])
-    assert "trains on only 2 prompts" in said and "selected on only 1 held-out prompt," in said
+def test_few_prompts_for_training_or_for_selection_get_a_warning():
+    assert "trains on only 3 prompts" in notes(["good.csv"], "data.train.0.size=3")
+    assert "selected on only 10 held-out prompts," in notes(["good.csv"])
 
 
 def test_a_mistyped_file_is_reported_before_the_model_is_read():

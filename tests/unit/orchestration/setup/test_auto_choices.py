@@ -1,4 +1,4 @@
-"""Tests of the settings that `run.auto` chooses from the model, the data and the hardware."""
+"""Tests of the settings that Quorum chooses from the model, the data and the hardware."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def words_for(folder: Path, context: int = 256, template: str = "", terms: int =
 def test_token_limits_fit_the_model_and_the_data(tmp_path, files, overrides, limits):
     run = check_run("auto", [*words_for(tmp_path, **files), *overrides], None)
     assert (run.config.data.max_prompt_tokens, run.config.rollout.max_completion_tokens) == limits
-    assert (len(run.checked.train.prompts), len(run.checked.evaluation.prompts)) == (18, 2)
+    assert len(run.checked.train.prompts) == 20
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_only_unset_settings_are_chosen(tmp_path, overrides, rate, equivalence):
     config = check_run("auto", [*words_for(tmp_path, rows=5), *overrides], None).config
     assert (config.learner.learning_rate, config.voting.equivalence.name) == (rate, equivalence)
     assert config.voting.extractor.options.get("strict", False) == (config.voting.extractor.name == "auto")
-    assert (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) == (4, 8)
+    assert (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) == (5, 8)
 
 
 def test_options_of_plugins_cancel_no_choice(tmp_path):
@@ -185,36 +185,36 @@ def test_small_gpu_gets_lora_as_a_choice_in_the_plan_and_as_advice(tmp_path, mon
     room = Hardware(gpus=1, gpu_bytes=24564 << 20)
     assert resolve("auto", words, Machine.of(room), with_pilot=True).choices == check_run("auto", words).choices
     with pytest.raises(ResourceError, match=r"rank=16 learner.learning_rate=5e-05.*offload") as refused:
-        check_run("stable", words, None)
-    check_run("stable", words + str(refused.value).partition("LoRA (")[2].partition(")")[0].split(), None)
+        check_run("replication", words, None)
+    check_run("replication", words + str(refused.value).partition("LoRA (")[2].partition(")")[0].split(), None)
 
 
 @pytest.mark.all
 def test_t4_advice_is_for_the_supported_types_and_counts_the_processes(tmp_path, monkeypatch):
     words = [*published(tmp_path, "Qwen/Qwen3-0.6B"), use_gpu(monkeypatch, 15360, 13, 7.5)]
     with pytest.raises(ResourceError, match="dtype=float16") as refused:
-        check_run("stable", words, None)
+        check_run("replication", words, None)
     assert "offload=" not in str(refused.value)
     words += [word for word in str(refused.value).split() if "=" in word]
-    check_run("stable", words, None)
+    check_run("replication", words, None)
     use_gpu(monkeypatch, 15360, 10, 7.5)
     with pytest.raises(ResourceError, match=r"need 11\.\d GB of host memory"):
-        check_run("stable", words, None)
+        check_run("replication", words, None)
 
 
 @pytest.mark.all
 def test_run_that_fits_only_with_long_prompts_is_not_refused(tmp_path, monkeypatch):
     words = [*published(tmp_path, SMALL), use_gpu(monkeypatch, 81559, 200)]
-    assert check_run("stable", words, None).config.learner.gradient_checkpointing
-    notes = check_run("stable", [*words, "learner.gradient_checkpointing=false"], None).checked.notes
+    assert check_run("replication", words, None).config.learner.gradient_checkpointing
+    notes = check_run("replication", [*words, "learner.gradient_checkpointing=false"], None).checked.notes
     assert any("activations exceed the memory" in note for note in notes)
 
 
 @pytest.mark.all
-def test_other_presets_keep_their_values_and_get_warnings(tmp_path):
-    run = check_run("stable", [*words_for(tmp_path, 32768, THINKING), "learner.lora.rank=4"], None)
+def test_replications_keep_their_values_and_get_warnings(tmp_path):
+    run = check_run("replication", [*words_for(tmp_path, 32768, THINKING), "learner.lora.rank=4"], None)
     notes = " ".join(run.checked.notes)
-    assert "max_completion_tokens=256 may cut off" in notes and "learning_rate=2e-06 suits full training" in notes
+    assert "max_completion_tokens=1024 may cut off" in notes and "learning_rate=1e-06 suits full training" in notes
 
 
 def test_missing_packages_with_one_fix_are_one_problem(tmp_path, monkeypatch):
@@ -224,13 +224,12 @@ def test_missing_packages_with_one_fix_are_one_problem(tmp_path, monkeypatch):
         check_run("auto", words_for(tmp_path), None)
 
 
-@pytest.mark.parametrize(("num_steps", "schedule"), [(20, (100, 20)), (1000, (0, 100))])
+@pytest.mark.parametrize(("num_steps", "schedule"), [(20, (100, 20)), (1000, (0, 31.25))])
 def test_a_short_run_evaluates_fewer_prompts_less_often(tmp_path, num_steps, schedule):
     words = [*words_for(tmp_path, rows=150), f"evaluation.data.0.path={tmp_path}/p.jsonl", f"run.num_steps={num_steps}"]
     run = check_run("auto", words, None)
-    assert (run.config.evaluation.max_prompts, run.config.evaluation.every_steps) == schedule
-    assert run.config.selects_model and "can miss a collapse" not in str(run.checked.notes)
-    assert "can miss a collapse" in str(check_run("auto", [*words, "evaluation.data=[]"], None).checked.notes)
+    assert (run.config.evaluation.max_prompts, run.config.evaluation.doubling_from) == schedule
+    assert run.config.selects_model
 
 
 @pytest.mark.all

@@ -1,4 +1,4 @@
-"""Tests of the layout that `run.auto` chooses on several GPUs, and of the published comparisons."""
+"""Tests of the layout that Quorum chooses on several GPUs, and of the published comparisons."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Compares every preset's choices on a grid of hardware with recorded ones.
 
-After an intended change to `auto`, run this file with RECORD_CHOICES=1 and review the difference.
+After an intended change to the defaults, run this file with RECORD_CHOICES=1 and review the difference.
 """
 
 import os
@@ -46,12 +46,12 @@ def chosen(preset, words):
 
 def cases(folder):
     """Yield the name, the preset and the overrides of each case."""
-    for preset in sorted(set(preset_names()) - {"auto"}):
-        model = SMALL if preset == "stable" else load_config(preset).model.path
+    for preset in sorted(set(preset_names()) - {"auto", "stable"}):
+        model = SMALL if preset == "replication" else load_config(preset).model.path
         yield preset, preset, inputs_for(folder, model if model in MODELS else SMALL)
     for model in ("Qwen/Qwen3-0.6B", SMALL, "Qwen/Qwen2.5-Math-7B", "Qwen/Qwen2.5-32B"):
         for variant, words in AUTO_VARIANTS.items():
-            yield f"auto:{model}:{variant}", "auto", [*inputs_for(folder, model), *words]
+            yield f"plain:{model}:{variant}", None, [*inputs_for(folder, model), *words]
 
 
 @pytest.mark.all

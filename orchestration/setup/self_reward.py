@@ -1,0 +1,57 @@
+"""Decides whether a run learns from the votes of its own model, which the label-free signs of a collapse assume.
+
+These signs trust only answers that the base model also gave. They mistake any other signal's progress for a collapse.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from quorum.configs.reward_sections import SELF_CERTAINTY, VOTE
+from quorum.configs.schema import RunConfig
+from quorum.voting.rewards.reward_functions import load_functions
+from quorum.voting.sources import GroundTruthOptions, TableOptions, TeacherOptions, make_source
+
+MOST = 0.5
+
+
+def is_self_rewarded(config: RunConfig) -> bool:
+    """Return whether the policy or the base model supplies the labels, and the reward depends on that model."""
+    return _has_own_labels(config) and _has_own_reward(config)
+
+
+def label_terms(config: RunConfig) -> set[str]:
+    """Return the names of the reward terms that need a label."""
+    return {VOTE, *(function.name for function in load_functions(config.voting) if function.needs_label)}
+
+
+def _has_own_labels(config: RunConfig) -> bool:
+    _, options = make_source(config.voting.labels)
+    if isinstance(options, GroundTruthOptions):
+        return options.share.greatest <= MOST or bool(options.data_sources)
+    if isinstance(options, TeacherOptions):
+        return options.model is None or _is_base_model(options.model, config)
+    if isinstance(options, TableOptions):
+        return _is_base_model(_labeling_model(options.path), config)
+    return True
+
+
+def _has_own_reward(config: RunConfig) -> bool:
+    weighted = {term.key for term in config.voting.rewards if term.weight}
+    return not weighted or not weighted.isdisjoint({SELF_CERTAINTY, *label_terms(config)})
+
+
+def _is_base_model(model: str, config: RunConfig) -> bool:
+    return bool(model) and Path(model).resolve() == Path(config.model.path).resolve()
+
+
+def _labeling_model(table: str) -> str:
+    """Return the model with which `quorum label` made a table, or "" for any other table."""
+    try:
+        metadata = pq.read_schema(table).metadata or {}
+    except (OSError, pa.ArrowInvalid):  # The checks report an unreadable table.
+        return ""
+    return str(metadata.get(b"quorum.labels.model", b"").decode())

@@ -1,0 +1,193 @@
+"""Tests of what a configuration without a preset resolves to: its held-out prompts, its stop and its selection."""
+
+import json
+
+import pytest
+
+from quorum.configs.load import load_config
+from quorum.configs.schema import doubling_steps
+from quorum.errors import ConfigError
+from quorum.offline.label_model import write_labels
+from quorum.orchestration.setup.choosers.selection import DETECTORS, NEUTRAL_DETECTORS
+from quorum.orchestration.setup.machine import Machine
+from quorum.orchestration.setup.resolve import resolve
+from tests.support.integration.run_helpers import ROOT
+
+MODEL = ROOT / "data/demo/base"
+REWARDS = """
+def is_short(completions, **_):
+    return [float(len(one) < 9) for one in completions]
+
+def matches(completions, answer, **_):
+    return [float(one == label) for one, label in zip(completions, answer)]
+"""
+
+
+def write_prompts(path, numbers):
+    path.write_text("\n".join(json.dumps({"prompt": f"1+{one}", "answer": str(one + 1)}) for one in numbers))
+    return path
+
+
+@pytest.fixture
+def resolved(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rewards.py").write_text(REWARDS)
+
+    def resolved(*overrides, rows=300, source=None, has_bfloat16=False):
+        data = write_prompts(tmp_path / f"{rows}.jsonl", range(rows))
+        words = ["run.dir=runs/a", f"model.path={MODEL}", f"data.train=[{{path: {data}}}]", *overrides]
+        run = resolve(source, words, Machine("cpu", has_bfloat16=has_bfloat16), with_pilot=True)
+        run.require_complete()
+        assert run.config.problems(is_final=True) == []
+        return run.config
+
+    return resolved
+
+
+def protection(config):
+    metric = config.checkpoint.best_metric if config.selects_model else None
+    return metric, config.guard.on_alarm, tuple(detector.name for detector in config.guard.detectors)
+
+
+SELF_REWARD = ("auto", ("stop",), DETECTORS)
+OTHER_SIGNAL = ("eval/average_accuracy", (), NEUTRAL_DETECTORS)
+NONE = (None, (), ())
+
+
+def test_plain_configuration_holds_out_stops_selects_and_limits_its_updates(resolved):
+    config = resolved()
+    assert [one.part for one in (*config.data.train, *config.evaluation.data)] == ["train", "held_out"]
+    assert protection(config) == SELF_REWARD
+    assert (config.learner.dither, config.learner.max_update_kl) == (True, 0.01)
+
+
+@pytest.mark.parametrize("preset", ["auto", "stable"])
+def test_recommended_presets_add_nothing(resolved, preset):
+    assert resolved(source=preset).model_dump() == resolved().model_dump()
+
+
+@pytest.mark.parametrize(
+    ("rows", "overrides"),
+    [
+        (1, []),
+        (94, []),
+        (300, ["evaluation.data=[]"]),
+        (300, ["data.train.0.part=all"]),
+        (300, ["run.mode=rollout_only"]),
+    ],
+)
+def test_run_that_cannot_select_trains_on_all_prompts(resolved, rows, overrides):
+    config = resolved(*overrides, rows=rows)
+    assert (config.data.train[0].part, config.evaluation.data) == ("all", ())
+    assert protection(config) == NONE
+
+
+def test_replication_neither_holds_out_nor_selects(resolved):
+    config = resolved("rollout.max_completion_tokens=24", "data.max_prompt_tokens=24", source="replication")
+    assert (config.evaluation.data, protection(config)) == ((), NONE)
+    assert (config.learner.dither, config.learner.max_update_kl, config.run.num_steps) == (False, None, 100)
+
+
+def test_data_set_with_one_prompt_is_trained_on_beside_a_divided_one(resolved, tmp_path):
+    config = resolved(f"data.train.1.path={write_prompts(tmp_path / 'one.jsonl', [999])}")
+    assert [one.part for one in config.data.train] == ["train", "all"]
+    assert len(config.evaluation.data) == 1
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        (["voting.labels=remembered"], SELF_REWARD),
+        (["voting.labels=anchored"], SELF_REWARD),
+        (["voting.labels=teacher", f"voting.labels.options.model={MODEL}/."], SELF_REWARD),
+        (["voting.labels=ground_truth", "voting.labels.options.share=0.1"], SELF_REWARD),
+        (["voting.rewards=[vote, 'rewards.py:is_short']"], SELF_REWARD),
+        (["voting.rewards=['rewards.py:matches']"], SELF_REWARD),
+        (["voting.labels=ground_truth"], OTHER_SIGNAL),
+        (["voting.labels=ground_truth", "voting.labels.options.share=0.9"], OTHER_SIGNAL),
+        (["voting.labels=teacher", "voting.labels.options.model=org/stronger"], OTHER_SIGNAL),
+        (["voting.rewards=['rewards.py:is_short']"], OTHER_SIGNAL),
+        (["voting.rewards=[{function: vote, weight: 0}, 'rewards.py:is_short']"], OTHER_SIGNAL),
+        (["voting.labels=ground_truth", "report.audit=false"], (None, (), NEUTRAL_DETECTORS)),
+        (["voting.rule=random"], NONE),
+        (["voting.rule=format_only"], NONE),
+        (["checkpoint.export=last"], NONE),
+        (["evaluation.greedy=never"], ("eval/health", ("stop",), DETECTORS)),
+    ],
+)
+def test_signs_of_collapse_judge_only_self_reward(resolved, overrides, expected):
+    assert protection(resolved(*overrides)) == expected
+
+
+@pytest.mark.parametrize(
+    ("origin", "expected"), [({"model": str(MODEL)}, SELF_REWARD), ({"model": "x/y"}, OTHER_SIGNAL), ({}, OTHER_SIGNAL)]
+)
+def test_label_table_is_self_reward_only_if_the_base_model_made_it(resolved, tmp_path, origin, expected):
+    table = write_labels(tmp_path / "labels.parquet", [{"prompt_id": "a", "label": "1"}], origin)
+    assert protection(resolved("voting.labels=table", f"voting.labels.options.path={table}")) == expected
+
+
+@pytest.mark.parametrize(("labels", "metric"), [("vote", "eval/health"), ("ground_truth", None)])
+def test_answers_of_trained_prompts_never_select(resolved, tmp_path, labels, metric):
+    overlapping = write_prompts(tmp_path / "test.jsonl", range(299, 340))
+    assert protection(resolved(f"evaluation.data.0.path={overlapping}", f"voting.labels={labels}"))[0] == metric
+
+
+def test_long_run_evaluates_seven_times_at_doubling_intervals(resolved):
+    evaluation = resolved("run.num_steps=96").evaluation
+    steps = [step for step in range(1, 97) if evaluation.num_scheduled(step) > evaluation.num_scheduled(step - 1)]
+    assert steps == [3, 6, 12, 24, 48, 96]
+
+
+@pytest.mark.parametrize("num_steps", [1, 2, 7, 25, 33, 1000])
+def test_no_run_evaluates_more_than_seven_times(resolved, num_steps):
+    first = resolved(f"run.num_steps={num_steps}").evaluation.doubling_from
+    assert 2 <= len({0, *doubling_steps(first, num_steps), num_steps}) <= 7
+
+
+def test_users_interval_replaces_the_doubling_schedule(resolved):
+    evaluation = resolved("evaluation.every_steps=10", "evaluation.doubling_from=1").evaluation
+    assert evaluation.num_scheduled(100) == 10
+    assert resolved("evaluation.every_steps=0").evaluation.num_scheduled(100) == 0
+
+
+@pytest.mark.parametrize(("num_steps", "intervals"), [(4, (10, 5)), (25, (13, 5)), (50, (25, 10)), (5000, (50, 20))])
+def test_checkpoint_interval_and_patience_follow_the_length_of_the_run(resolved, num_steps, intervals):
+    config = resolved(f"run.num_steps={num_steps}")
+    assert (config.checkpoint.every_steps, config.guard.patience_steps) == intervals
+
+
+ASYNCHRONOUS = "rollout.max_off_policy_steps=1"
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        ([ASYNCHRONOUS], {"importance": {"mode": "truncate"}, "old_logprobs": "auto"}),
+        ([ASYNCHRONOUS, "learner.importance.mode=mask"], {"importance": {"mode": "mask"}}),
+        ([ASYNCHRONOUS, "learner.old_logprobs=rollout"], {"importance": {"mode": "off"}}),
+        (
+            [ASYNCHRONOUS, "learner.importance.mode=truncate", "learner.updates_per_step=4"],
+            {"old_logprobs": "recompute"},
+        ),
+        (["rollout.top_p=0.9", "learner.updates_per_step=2"], {"old_logprobs": "recompute"}),
+        (["learner.algorithm=grpo", "learner.kl.coefficient=0.01"], {"kl": {"place": "loss"}}),
+        (["learner.offload=all"], {"zero_stage": 3}),
+        (["learner.epochs_per_step=2"], {"updates_per_step": 2}),
+        (["learner.schedule=cosine"], {"decay_updates": 100, "updates_per_step": 4}),
+    ],
+)
+def test_conflict_with_one_fix_is_resolved(resolved, overrides, expected):
+    learner = resolved(*overrides).learner.model_dump()
+    for name, value in expected.items():
+        assert (value.items() <= learner[name].items()) if isinstance(value, dict) else learner[name] == value
+
+
+def test_conflict_is_refused_if_the_user_has_ruled_out_its_fix():
+    with pytest.raises(ConfigError, match="no off-policy correction"):
+        load_config("guessing", [ASYNCHRONOUS, "learner.importance.mode=off", "learner.old_logprobs=auto"])
+
+
+def test_dithering_yields_to_a_layout_that_would_export_its_offsets(resolved):
+    layout = ["learner.zero_stage=1", "rollout.dtype=float32"]
+    assert not resolved(*layout, has_bfloat16=True).learner.dither
