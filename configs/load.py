@@ -699,18 +699,7 @@ def _concerns_setting(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
 
 
 def _apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> list[str]:
-    """Apply overrides to a configuration tree in place, and return any error messages.
-
-    `run.auto` stores the extractor `auto` with the option `strict`, which other extractors lack. That option is dropped
-    if the overrides name another extractor, wherever they set its options.
-    """
-    match tree:
-        case {"voting": {"extractor": {"name": "auto", "options": {"strict": True} as options}}}:
-            renamed = {"voting": {"extractor": {"name": "auto"}}}
-            for override in overrides:
-                apply_override(renamed, override)
-            if dict(flattened(renamed)).get("voting.extractor.name") != "auto":
-                del options["strict"]
+    """Apply overrides to a configuration tree in place, and return any error messages."""
     return [problem for override in overrides for problem in apply_override(tree, override)]
 
 

@@ -259,8 +259,10 @@ class VotingSection(Section):
     """Whether a completion that was truncated at the token limit abstains or votes."""
     ineligible: Literal["block"] = "block"
     """Answers that cannot win, such as an empty list or a reply without a tool call, can block a label."""
-    equivalence: Plugin = Plugin(name="exact")
-    """The check that decides whether two answers are equivalent."""
+    equivalence: Plugin = Plugin(name="value")
+    """The check that decides whether two answers are equivalent. If unset, it is `exact` for an extractor that reads no
+    numbers, and with `voting.labels=remembered` or `rollout.stop_decided`, which compare text.
+    """
     labels: Plugin = Plugin(name="vote")
     """Source of the labels, such as the policy's majority vote, a teacher model, a label table or the ground truth."""
     rule: Plugin = Plugin(name="majority")
@@ -425,6 +427,7 @@ class VotingSection(Section):
         and `voting.equivalence` are checked elsewhere.
         """
         m, reading = self.train.num_completions, self.extractor.options
+        reads_calls = built_in_name("extractor", self.extractor.name) == "tool_call"
         unfit = {
             f"voting.train.num_completions={m} trains on all {k} completions, and those are never stopped; set it to "
             f"fewer than rollout.completions_per_prompt": m is None or m >= k,
@@ -462,9 +465,9 @@ class VotingSection(Section):
                 "on timing; remove these settings"
             ): bool(self.rewards or self.verifier),
             (
-                "voting.extractor.options.parser=transformers reads each prompt's tool definitions, which early "
+                "voting.extractor=tool_call reads each prompt's tool definitions, which early "
                 "stopping does not have; list the definitions in voting.extractor.options.tools"
-            ): reading.get("parser") == "transformers" and reading.get("tools", "tools") in self.columns,
+            ): reads_calls and reading.get("tools", "tools") in self.columns,
         }
         return [
             f"rollout.stop_decided: {why}, or set rollout.stop_decided=false" for why, is_so in unfit.items() if is_so

@@ -98,6 +98,9 @@ default of an option needs a step in `migrated_config`.
 
 REMOVED_SETTINGS = frozenset({"rollout.speculate"})
 """The settings that are dropped from stored records."""
+_REMOVED_OPTIONS = {"auto": "strict", "text": "skip_reasoning", "tool_call": "parser"}
+"""The option that is dropped from the stored settings of each extractor."""
+_EXTRACTOR_OPTION = re.compile(r"(voting\.extractor(?:\.options\.of\.\d+)*)\.options\.(\w+)")
 
 _EXTRACTORS = ("answer_tags", "boxed", "chain", "choice", "final_answer", "json_field", "last_number", "reasoning_gym")
 _EQUIVALENCES = ("exact", "math_verify", "numeric", "reasoning_gym")
@@ -173,15 +176,38 @@ def migrated_config(settings: Record, info: Record) -> dict[str, Any]:
     return config
 
 
-def migrated_settings(settings: Record, prefix: str = "") -> dict[str, Any]:
+def migrated_settings(settings: Record) -> dict[str, Any]:
     """Drop removed settings and replace removed values. The keys may be nested or dotted. No setting is added.
 
     Example:
         >>> migrated_settings({"rollout.speculate": True, "voting": {"extractor": "boxed_1"}})
         {'voting': {'extractor': 'boxed'}}
     """
-    kept = [key for key in settings if f"{prefix}{key}" not in REMOVED_SETTINGS]
-    return {key: _migrated_value(f"{prefix}{key}", settings[key]) for key in kept}
+    return _migrated_section(settings, "", dict(_leaves("", settings)))
+
+
+def _migrated_section(settings: Record, prefix: str, stored: Record) -> dict[str, Any]:
+    """Migrate the settings under `prefix`. `stored` holds all settings of the record by dotted name."""
+    kept = [key for key in settings if not _is_removed(f"{prefix}{key}", stored)]
+    return {key: _migrated_value(f"{prefix}{key}", settings[key], stored) for key in kept}
+
+
+def _is_removed(name: str, stored: Record) -> bool:
+    """Return whether a setting or a built-in extractor's option has been removed. Plug-ins keep their options."""
+    if (found := _EXTRACTOR_OPTION.fullmatch(name)) is None:
+        return name in REMOVED_SETTINGS
+    place, option = found.groups()
+    extractor = stored.get(f"{place}.name", stored.get(place))
+    return option in _REMOVED_OPTIONS.values() if extractor is None else _REMOVED_OPTIONS.get(extractor) == option
+
+
+def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the plain values in nested settings, by dotted name."""
+    if not isinstance(value, Mapping | list):
+        yield name, value
+        return
+    for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
+        yield from _leaves(f"{name}.{key}".lstrip("."), inner)
 
 
 def has_other_rules(settings: Record, info: Record) -> bool:
@@ -189,21 +215,16 @@ def has_other_rules(settings: Record, info: Record) -> bool:
 
     `settings` is the run's config.yaml before the migration, and `info` is its run.json.
     """
-    return info.get("readers") != RULES or _has_replaced_value("", settings)
+    texts = [(name, value) for name, value in _leaves("", settings) if isinstance(value, str)]
+    has_replaced_value = any(_migrated_value(name, value, {}) != value for name, value in texts)
+    return info.get("readers") != RULES or has_replaced_value
 
 
-def _has_replaced_value(name: str, value: Any) -> bool:
-    if not isinstance(value, Mapping | list):
-        return isinstance(value, str) and _migrated_value(name, value) != value
-    items = value.items() if isinstance(value, Mapping) else enumerate(value)
-    return any(_has_replaced_value(f"{name}.{key}".lstrip("."), inner) for key, inner in items)
-
-
-def _migrated_value(name: str, value: Any) -> Any:
+def _migrated_value(name: str, value: Any, stored: Record) -> Any:
     if isinstance(value, Mapping):
-        return migrated_settings(value, f"{name}.")
+        return _migrated_section(value, f"{name}.", stored)
     if isinstance(value, list):
-        return [_migrated_value(f"{name}.{index}", item) for index, item in enumerate(value)]
+        return [_migrated_value(f"{name}.{index}", item, stored) for index, item in enumerate(value)]
     for pattern, replacements in _REPLACED_VALUES.items():
         if isinstance(value, str) and value in replacements and re.fullmatch(pattern, name):
             return replacements[value]

@@ -23,8 +23,7 @@ _WHITESPACE = list(_PARSER.parse(r"\s"))
 
 def kept_tokens(extractor: BoundExtractor) -> tuple[str, ...]:
     """Return the special tokens that this extractor needs, although decoding normally removes them."""
-    options = extractor.options
-    return CALL_TOKENS if isinstance(options, ToolCallOptions) and options.parser == "transformers" else ()
+    return CALL_TOKENS if isinstance(extractor.options, ToolCallOptions) else ()
 
 
 def reads_closing_marks(extractor: BoundExtractor) -> bool:

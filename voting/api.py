@@ -37,6 +37,7 @@ from quorum.utils.progress import Task
 from .answers.split_numbers import SplitNumberWarning
 from .balance import check_batch_size
 from .decide import decide_step
+from .default_equivalence import names_equivalence, with_default_equivalence
 from .inputs import Group, as_groups, check_tokens, with_columns, with_prompts
 from .phases import Phases
 from .resolve import NO_CONTEXT, StepContext
@@ -184,7 +185,8 @@ class Voting:
         Raises:
             ConfigError: A plug-in is unknown, an option is invalid or settings conflict.
         """
-        self.section = default_section() if section is None else section
+        import_plugins(plugins)
+        self.section = _completed(default_section() if section is None else section)
         self._phases = Phases(self.section, plugins, callables)
         self.pool = self._phases.pool
         if is_kept:
@@ -267,7 +269,7 @@ class Voting:
             ValueError: `section` changes how answers are extracted or compared.
             VotingError: Worker processes could not be started, or voting stopped making progress.
         """
-        section = self.section if section is None else section
+        section = self.section if section is None else _completed(section)
         changed = [name for name in READING if getattr(section, name) != getattr(self.section, name)]
         if changed:
             raise ValueError(
@@ -413,7 +415,7 @@ def vote(
     Args:
         groups: For each prompt, a list of completion texts or a `RolloutGroup`. All groups form one batch.
         section: The voting settings, as in a run configuration. None uses the training defaults: the `auto` extractor,
-            the `exact` equivalence and the `majority` rule.
+            the `value` equivalence and the `majority` rule. An extractor that reads no numbers defaults to `exact`.
         rule: The name of a vote rule. None keeps the rule in `section`.
         extractor: The name of an extractor, or a `Plugin` with options. None keeps the one in `section`.
         equivalence: The name of an equivalence, or a `Plugin` with options. None keeps the one in `section`.
@@ -461,6 +463,10 @@ def vote(
         made = voting.vote(inputs, juries)
         voting.leave()
     return made
+
+
+def _completed(section: VotingSection) -> VotingSection:
+    return section if names_equivalence(section) else with_default_equivalence(section)
 
 
 def default_section() -> VotingSection:

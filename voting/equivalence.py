@@ -11,6 +11,7 @@ process.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,16 +27,16 @@ from quorum.errors import DataError
 from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Outcome
 
-from .answers.ambiguity import find_false_matches, find_products
+from .answers.ambiguity import as_negative, find_false_matches, find_products
 from .answers.amounts import Amount, read_amount
 from .answers.comparison import has_unit
 from .answers.mathematics import is_comparable
 from .answers.numeric import numbers_equal, numeric_value
 from .answers.reasoning_gym_scorers import check_task
 from .answers.spelling import to_halfwidth
-from .answers.sql_execution import RESULT, Database, database_file, find_database
+from .answers.sql_execution import RESULT, Database, database_file, find_database, split_order
 from .answers.units import UNKNOWN, split_unit
-from .answers.wording import layout_free_key, normalize, standardize_wording
+from .answers.wording import layout_free_key, normalize, standardize_wording, without_initial_capital
 from .extractors.sql import extract_sql, trim_query
 from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 
@@ -289,10 +290,21 @@ class MathVerify(Equivalence):
 
 
 class Value(MathVerify):
-    """Compares numbers, amounts and formulas as `math_verify` does, and all other answers as `exact` does.
+    """Compares numbers, amounts and formulas by value, and other answers as text, ignoring an initial capital.
 
     math-verify alone reads "AB" as a product and "1, 2" as a set, so it would equate them with "BA" and "2, 1".
     """
+
+    def key(self, answer: str) -> str | None:
+        key = super().key(answer)
+        return key and as_negative(key)
+
+    def relate(self, keys: Sequence[str]) -> Steps[Relation]:
+        found = yield from super().relate(keys)
+        index_of = {key: i for i, key in enumerate(keys)}
+        lowered = ((i, index_of.get(without_initial_capital(key), i)) for i, key in enumerate(keys))
+        alike = {(min(i, j), max(i, j)) for i, j in lowered if i != j and not _is_value(keys[i])}
+        return replace(found, pairs=found.pairs | alike)
 
     def _needs_rewriting(self, key: str) -> bool:
         return not _is_value(key)
@@ -322,7 +334,7 @@ class SqlOptions(Options):
     directory: str = "."
     """The directory at which relative database paths start."""
     ordered: bool = False
-    """Whether two queries must return their rows in the same order to be equal."""
+    """Whether the order of the rows always counts. Otherwise it counts only between queries that have `ORDER BY`."""
     ignore_column_order: bool = False
     """Whether two queries are equal if they return the same columns in a different order."""
     max_steps: Annotated[int, Field(ge=1000)] = 20_000_000
@@ -404,9 +416,20 @@ class Sql(Equivalence):
                 outcomes[query] = Outcome(outcome)
                 if summary is not None:
                     results[query] = summary
-        answered = [i for i, key in enumerate(keys) if key in results]
-        pairs = frozenset((i, j) for i, j in combinations(answered, 2) if results[keys[i]] == results[keys[j]])
+        pairs = _equal_results({i: results[key] for i, key in enumerate(keys) if key in results})
         return Relation(tuple(outcomes.values()), pairs, results=results)
+
+
+def _equal_results(summaries: Mapping[int, str]) -> frozenset[tuple[int, int]]:
+    """Return the index pairs of the queries that vote together, given the summary of each query's result.
+
+    If queries sort the same rows in different ways, a query without an order joins none of them. It would otherwise
+    decide the vote between the orders.
+    """
+    parts = {i: split_order(summary) for i, summary in summaries.items()}
+    num_orders = Counter(rows for rows, order in set(parts.values()) if order)
+    compared = {i: (rows, order if num_orders[rows] > 1 else "") for i, (rows, order) in parts.items()}
+    return frozenset((i, j) for i, j in combinations(compared, 2) if compared[i] == compared[j])
 
 
 def pairwise(function: Callable[[str, str], bool]) -> Entry[Any]:

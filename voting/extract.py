@@ -19,7 +19,7 @@ from pydantic import AfterValidator, Field, PrivateAttr
 
 from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import check_plugin, choose, unknown_name
-from quorum.registry import Entry, Options, Registry, built_in_name, declare_built_ins
+from quorum.registry import Entry, Options, Registry, declare_built_ins
 
 from .answers.comparison import is_no_answer
 from .extractors.auto import AutoOptions, extract_auto, read_unmarked_record
@@ -41,7 +41,7 @@ from .extractors.repetition import MIN_LOOP_CHARACTERS, without_loop
 from .extractors.reply import around_reasoning
 from .extractors.sql import extract_sql
 from .extractors.stated import ChoiceOptions, extract_choice, extract_final_answer
-from .extractors.text import TextOptions, extract_text, text_advice
+from .extractors.text import extract_text
 from .extractors.tool_call import (
     ToolCallOptions,
     extract_tool_call,
@@ -241,7 +241,7 @@ EXTRACTORS: Registry = {
     "last_number": ExtractorEntry(extract_last_number, is_linear=True),
     "choice": ExtractorEntry(extract_choice, ChoiceOptions, is_linear=True),
     "reasoning_gym": ExtractorEntry(extract_reasoning_gym, ReasoningGymOptions, is_linear=True),
-    "text": ExtractorEntry(extract_text, TextOptions, is_linear=True, advice=text_advice, is_verbatim=True),
+    "text": ExtractorEntry(extract_text, is_linear=True, is_verbatim=True),
     "sql": ExtractorEntry(extract_sql, is_linear=True, is_verbatim=True),
     "regex": ExtractorEntry(extract_regex, RegexOptions, is_verbatim=True),
     "json_field": ExtractorEntry(extract_json_field, JsonFieldOptions),
@@ -283,12 +283,6 @@ def extractor_of(section: VotingSection, name: str | None = None) -> BoundExtrac
     plugin = Plugin(name=name) if name and name != section.extractor.name else section.extractor
     stop = () if section.keep_stop_string else section.hidden_stop
     return make_extractor(plugin, stop)
-
-
-def strict_options(plugin: Plugin) -> dict[str, Any] | None:
-    """Return an extractor's options with `strict` turned on, or None if it lacks this option or already sets it."""
-    is_open = built_in_name("extractor", plugin.name) == "auto" and "strict" not in plugin.options
-    return plugin.options | {"strict": True} if is_open else None
 
 
 def make_extractor(plugin: Plugin, stop: tuple[str, ...] = ()) -> BoundExtractor:

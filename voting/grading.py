@@ -10,12 +10,12 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from .answers.ambiguity import find_false_matches
+from .answers.ambiguity import as_negative, find_false_matches
 from .answers.amounts import read_amount
 from .answers.ground_truth import matches_ground_truth
 from .answers.numeric import MAX_CHARACTERS
 from .answers.spelling import to_halfwidth
-from .answers.wording import normalize
+from .answers.wording import normalize, without_initial_capital
 from .extract import BoundExtractor
 
 _STATEMENTS = ("The answer is {}.", "\\boxed{{{}}}", "<answer>{}</answer>")
@@ -27,7 +27,6 @@ _CHOICE = re.compile(r"(?i)(?:(?:option|choice) )?\(?([A-Z])[.):]*")
 _CHOICE_WITH_TEXT = re.compile(r"\(?([A-Z])[.):] (?!.*(?<!\w)[A-Z][.)](?: |\Z))(?!or |and )\S.*")
 _PADDING = re.compile(r"\A([-+]?)0+(?=[0-9]+(?:\.[0-9]+)?\Z)")
 _MEASURE = re.compile(r"(-?[1-9][0-9]*(?:\.[0-9]+)?) ?(?:\^ ?(?:\\circ|\{\\circ\})|°|\\?%)")
-_PROSE = re.compile(r"(?>[^\W\d_]{1,2} )*+[^\W\d_]{3}")
 _WORDING = re.compile(
     r"(?<![\w\\])[a-zA-Z] ?=|\A[^=]*=(?!.*=)|(?<![\w\\])[^\W\d_]{2,}+(?:/\w+)?(?![({\w])|(?<=[0-9] )[^\W\d_]\Z"
     r"""|[\u0900-\u0eff\u3040-\u9fff]|°[CF]|\\?[$€£¥₹¢]|(?<![0-9])\*\*|\*\*\Z|[\s,.()"`]"""
@@ -110,7 +109,7 @@ def _is_fragment(found: str, text: str) -> bool:
 
 
 def _unstyled(text: str) -> str:
-    return normalize(_STYLE.sub(r"\1", to_halfwidth(text)))
+    return as_negative(normalize(_STYLE.sub(r"\1", to_halfwidth(text))))
 
 
 @lru_cache(maxsize=4096)
@@ -125,9 +124,7 @@ def _standard_form(text: str) -> str:
         return choice[1].upper()
     if text.lower() in _TRUTH_VALUES:
         return _TRUTH_VALUES[text.lower()]
-    if _PROSE.match(text):  # A capital may only mark the start of a sentence.
-        return text[0].lower() + text[1:]
-    return _PADDING.sub(r"\1", text)
+    return _PADDING.sub(r"\1", without_initial_capital(text))
 
 
 def _is_same(truth: str, answer: str) -> bool:

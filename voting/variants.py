@@ -11,6 +11,7 @@ from quorum.configs.schema import Plugin, VotingSection
 from quorum.configs.validation import describe, unknown_name
 from quorum.errors import ConfigError, nearest
 
+from .default_equivalence import names_equivalence, with_default_equivalence
 from .resolve import check
 from .rules import VOTE_RULES
 
@@ -83,6 +84,8 @@ def with_options(
         made = VotingSection.model_validate(tree).hiding_stop(base.hidden_stop).with_tools(base.has_tools)
     except ValidationError as error:
         raise ConfigError(describe(error, prefix=("voting",))) from error
+    if not names_equivalence(base) and "equivalence" not in (options or {}):
+        made = with_default_equivalence(made)
     if problems := check(made):
         raise ConfigError(problems)
     return made

@@ -36,6 +36,7 @@ class AnswerKind(Enum):
 
 MAX_ALTERNATIVES = 4096
 """Ground truth that allows more combinations of argument values than this is not used."""
+_SHORT_EXTRACTORS = ("auto", "boxed", "boxed_raw", "chain", "choice", "final_answer", "last_number")
 _BY_EXTRACTOR = {"json": AnswerKind.RECORD, "tool_call": AnswerKind.TOOL_CALL, "label": AnswerKind.LABEL}
 
 
@@ -51,6 +52,11 @@ def answer_kind(section: VotingSection, extractor: str | None = None) -> AnswerK
         return AnswerKind.QUERY
     is_free_text = name == "text" and built_in_name("rule", section.rule.name) == "consensus"
     return AnswerKind.TEXT if is_free_text else AnswerKind.SHORT
+
+
+def reads_only_short_answers(section: VotingSection, extractor: str | None = None) -> bool:
+    """Return whether an extractor is meant for short answers. Others, such as `regex`, may return a whole record."""
+    return built_in_name("extractor", extractor or section.extractor.name) in _SHORT_EXTRACTORS
 
 
 def whole_answers(value: Any, kind: AnswerKind, *, has_fixed_fields: bool) -> tuple[str, ...]:

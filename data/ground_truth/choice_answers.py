@@ -121,7 +121,8 @@ def _preferred_readings(row: ChoiceRow) -> tuple[str, ...]:
 def choice_answers(rows: Mapping[str, ChoiceRow], class_names: Sequence[str] = ()) -> dict[str, tuple[str, ...]]:
     """Return the accepted answers of one data set's multiple-choice questions, under the keys of `rows`.
 
-    A row whose ground truth matches no choice is omitted, with a warning. A row with the index -1 gets no answers.
+    A row with the index -1 gets no answers. Neither does a row whose ground truth matches no choice. If most rows match
+    none, the choices may be unrelated to the answers, and such rows are omitted instead.
     `class_names` holds the names of the answer column's classes, if it is a `datasets.ClassLabel`.
     """
     if not rows:
@@ -143,12 +144,14 @@ def choice_answers(rows: Mapping[str, ChoiceRow], class_names: Sequence[str] = (
     is_trusted = 2 * len(selected[best]) > len(rows) - len(answers)  # A few small numbers fit an index by chance.
     for name in (_TEXT, _LABEL, *([best] if is_trusted else [])):  # A later reading replaces an earlier one.
         answers |= {key: _accepted(rows[key], found, name) for key, found in selected.get(name, {}).items()}
-    if unmatched := [row.where for key, row in rows.items() if key not in answers]:
+    unmatched = {key: row.where for key, row in rows.items() if key not in answers}
+    if unmatched:
+        effect = "the prompt is not scored" if is_trusted else "it is compared as it is"
         _LOG.warning(
-            f"{unmatched[0]}: the ground truth matches none of the choices, so it is compared as it is. "
+            f"{next(iter(unmatched.values()))}: the ground truth matches none of the choices, so {effect}. "
             f"Write the letter of the correct choice. Rows affected: {len(unmatched)}."
         )
-    return answers
+    return answers | dict.fromkeys(unmatched if is_trusted else (), ())
 
 
 def _accepted(row: ChoiceRow, indices: Sequence[int], reading: str) -> tuple[str, ...]:

@@ -36,7 +36,7 @@ from ..sources.conversation import parsed
 from ..sources.identity import ANSWER_COLUMN, resolved, row_ids, source_identities
 from ..sources.rows import SAMPLE_ROWS, read_rows, source_format
 from .answer_forms import accepted_answers, is_no_answer, is_unread_solution
-from .answer_kinds import AnswerKind, allowed_calls, answer_kind, whole_answers
+from .answer_kinds import AnswerKind, allowed_calls, answer_kind, reads_only_short_answers, whole_answers
 from .choice_answers import ChoiceRow, choice_answers, has_choices, read_choices
 from .class_names import class_answers, class_names
 from .fallback_answers import with_fallback_answers
@@ -47,6 +47,7 @@ REVEAL = "reveal"
 """Hash salt for randomly choosing the prompts that train on their ground truth instead of a pseudo-label."""
 
 _LOG = logging.getLogger(__name__)
+_PLACEHOLDER = 'is a placeholder such as N/A. If it is a real answer, write it as a list: ["N/A"]'
 _ROUNDED = re.compile(r"-?[0-9][.,][0-9]{5}E\+[1-9][0-9]")
 """Matches a long number that a spreadsheet has rounded to six digits, such as "1.23457E+11"."""
 _DATE = re.compile(r"[0-9]{1,2}-(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)")
@@ -171,7 +172,9 @@ def next_different_answer(answers: Sequence[str], place: int) -> str | None:
     return next((answer for answer in others if answer != answers[place]), None)
 
 
-def load_references(sources: Sequence[DataSource], voting: VotingSection | None = None) -> References:
+def load_references(
+    sources: Sequence[DataSource], voting: VotingSection | None = None, *, keeps_unreadable: bool = False
+) -> References:
     """Read the ground-truth answers of all sources. A paraphrase gets the answer of its original prompt.
 
     If a source names a separate `references` file, answers are joined from it by the ID column. If `columns.answer` is
@@ -181,6 +184,8 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
     A worked solution is reduced to its final answer. If the `voting` settings expect records, classes, queries or free
     text instead, each answer is kept whole.
 
+    Ground truth that no answer can be compared with is left out with a warning, unless `keeps_unreadable` is set.
+
     Raises:
         DataError: A source cannot be read, the configured answer column is missing or empty in every row, or a separate
             `references` file is used without an ID column.
@@ -188,18 +193,20 @@ def load_references(sources: Sequence[DataSource], voting: VotingSection | None 
     answers: dict[str, tuple[str, ...]] = {}
     identities = source_identities(sources)
     for given, identity in zip(sources, identities, strict=True):
-        answers |= _read_answers(resolved(given), identity, voting)
+        answers |= _read_answers(resolved(given), identity, voting, keeps_unreadable)
     if answers and len(sources) == 1:
         return References(answers)
     others = with_fallback_answers(sources, voting.columns if voting else ())
     for given, other, identity in zip(sources, others, identities, strict=True):
         if other != given:
             with suppress(DataError):  # The user did not ask for these columns, so they must not stop a run.
-                answers |= _read_answers(resolved(other), identity, voting)
+                answers |= _read_answers(resolved(other), identity, voting, keeps_unreadable)
     return References(answers)
 
 
-def _read_answers(given: DataSource, identity: str, voting: VotingSection | None) -> dict[str, tuple[str, ...]]:
+def _read_answers(
+    given: DataSource, identity: str, voting: VotingSection | None, keeps_unreadable: bool
+) -> dict[str, tuple[str, ...]]:
     """Return the accepted answers of one source by prompt ID. `identity` is the source's name in those IDs."""
     source = _answer_source(given)
     configured = source.columns.answer
@@ -213,21 +220,31 @@ def _read_answers(given: DataSource, identity: str, voting: VotingSection | None
     if voting is not None and kind is AnswerKind.LABEL:
         named = _among_classes(named, voting.extractor.options.get("classes", ()))
     found: dict[str, tuple[str, ...]] = {}
-    located: list[tuple[str, str]] = []
+    located: dict[str, str] = {}
+    ids_at: dict[str, list[str]] = {}
     skipped: list[str] = []
     for row in chain([first], rows):
         if (value := first_answer(row.values, names)) is not None:
             if accepted := named[key] if (key := row_key(row, source)) in named else read(value):
-                found |= dict.fromkeys(row_ids(row, source, identity), accepted)
-                located.append((row.where, accepted[0]))
+                ids_at[row.where] = row_ids(row, source, identity)
+                found |= dict.fromkeys(ids_at[row.where], accepted)
+                located[row.where] = accepted[0]
         elif any(isinstance(cell := lookup(row.values, name), str) and cell.strip() for name in names):
             skipped.append(row.where)
-    if len(located) > 1 and all(answer.lower() == "none" for _, answer in located):
-        skipped, located, found = [*skipped, *(where for where, _ in located)], [], {}
+    if len(located) > 1 and all(answer.lower() == "none" for answer in located.values()):
+        skipped += located
+        located.clear()
+        found.clear()
     if configured and not found:
         require(first, configured, "answer")
-    _warn_of_doubtful_answers(located if kind is AnswerKind.SHORT else [], skipped)
-    _warn_of_records(located if kind is AnswerKind.SHORT else [], configured or first_column(first.columns, names))
+    problems = {_PLACEHOLDER: skipped}
+    if kind is AnswerKind.SHORT and not keeps_unreadable:
+        column = configured or first_column(first.columns, names)
+        are_short = voting is None or reads_only_short_answers(voting, given.extractor)
+        problems |= _unreadable_rows(located, column, are_short=are_short)
+    _warn_of_left_out(problems)
+    left_out = {one for where in chain.from_iterable(problems.values()) for one in ids_at.get(where, ())}
+    found = {prompt_id: accepted for prompt_id, accepted in found.items() if prompt_id not in left_out}
     return found if voting is None else _spelled_out(found, kind, voting, source.path)
 
 
@@ -289,61 +306,61 @@ def _spelled_out(
     return {key: tuple(names.get(one, one) for one in given) for key, given in answers.items()}
 
 
-def _warn_of_doubtful_answers(answers: Sequence[tuple[str, str]], skipped: Sequence[str]) -> None:
-    """Warn about ground-truth answers that look wrong, such as a fraction that a spreadsheet turned into a date.
-
-    Each kind of problem is logged once. A warning names a row but never quotes its answer, because the training process
-    sees these warnings and must not see the ground truth.
+def _unreadable_rows(answers: Mapping[str, str], column: str | None, *, are_short: bool) -> dict[str, list[str]]:
+    """Find ground truth that no answer can be compared with, such as a fraction that a spreadsheet turned into a date.
 
     Args:
-        answers: The location and the answer of each row of one data set, such as ("train.csv line 3", "43").
-        skipped: The locations of the rows whose answer is a placeholder, such as "N/A".
+        answers: The answer of each row of one data set, by the row's location, such as "train.csv line 3".
+        column: The name of the ground-truth column.
+        are_short: Whether the extractor reads only short answers, which no record or worked solution can match.
+
+    Returns:
+        The locations of the rows, by a description of their problem. A description never quotes an answer, because the
+        training process sees it and must not see the ground truth.
     """
 
-    def rows(is_doubtful: Callable[[str], object]) -> list[str]:
-        return [where for where, answer in answers if is_doubtful(answer)]
+    def rows(is_unreadable: Callable[[str], object]) -> list[str]:
+        return [where for where, answer in answers.items() if is_unreadable(answer)]
 
-    is_numeric = all(answer.lower() == "none" or not any(map(str.isalpha, answer)) for _, answer in answers)
-    doubts = {
-        "is a placeholder such as N/A, so the prompt is not scored. If it is a real answer, write it as a list: "
-        '["N/A"]': skipped,
-        "is a word for a missing value but counts as a real answer. Leave the cell empty if the answer is unknown": (
+    is_numeric = all(answer.lower() == "none" or not any(map(str.isalpha, answer)) for answer in answers.values())
+    problems = {
+        "is a word for a missing value. Leave the cell empty if the answer is unknown": (
             rows(lambda answer: answer.lower() == "none") if is_numeric else []
         ),
         "looks like a number that a spreadsheet has rounded or turned into a date. Format the column as text, enter "
         "the value again and export the file": rows(lambda one: _ROUNDED.fullmatch(one) or _DATE.fullmatch(one)),
-        "looks like accounting notation, which is not read as a number. Write a negative number as -7 and zero as 0": (
-            rows(_ACCOUNTING.fullmatch)
-        ),
-        "is read as a decimal, although other rows use European notation. Remove dots that separate thousands": (
-            rows(_DOT_GROUP.fullmatch) if _is_european([answer for _, answer in answers], is_numeric) else []
-        ),
-        "is a worked solution without a clear final answer. End it with a line such as `#### 72`": (
-            rows(is_unread_solution)
+        "looks like accounting notation. Write a negative number as -7 and zero as 0": rows(_ACCOUNTING.fullmatch),
+        "may be a decimal, but other rows use European notation. Remove dots that separate thousands": (
+            rows(_DOT_GROUP.fullmatch) if _is_european(list(answers.values()), is_numeric) else []
         ),
     }
-    for problem, places in doubts.items():
-        if places:
-            _LOG.warning("%s: the ground truth %s. Rows affected: %d.", places[0], problem, len(places))
+    if not are_short:
+        return problems
+    solution = "is a worked solution without a clear final answer. End it with a line such as `#### 72`"
+    return problems | {solution: rows(is_unread_solution)} | _record_rows(answers, column)
 
 
-def _warn_of_records(answers: Sequence[tuple[str, str]], column: str | None) -> None:
-    """Warn about answers that are whole records although the run compares short answers.
+def _record_rows(answers: Mapping[str, str], column: str | None) -> dict[str, list[str]]:
+    """Find the answers that are whole records, in the form that `_unreadable_rows` returns.
 
-    The warning names only the fields that all of these records share, because other keys can be part of an answer.
+    The description names only the fields that all of these records share, because other keys can be part of an answer.
     """
-    records = {where: parsed(answer) for where, answer in answers if answer.startswith('{"')}
+    records = {where: parsed(answer) for where, answer in answers.items() if answer.startswith('{"')}
     fields = {where: list(record) for where, record in records.items() if isinstance(record, dict)}
-    if not fields:
-        return
-    where, first = next(iter(fields.items()))
-    shared = [name for name in first if all(name in names for names in fields.values())]
+    shared = [name for name in next(iter(fields.values()), []) if all(name in names for names in fields.values())]
     listed = f" with the fields {join_names(shared, MAX_LISTED_COLUMNS)}" if shared else ""
-    _LOG.warning(
-        f"{where}: the ground truth is a record{listed}, which no short answer can match. Name the field that holds "
-        f"the answer in this source's columns.answer, as in {column or 'COLUMN'}.FIELD. If the whole record is the "
-        f"answer, set voting.extractor=json. Rows affected: {len(fields)}."
+    problem = (
+        f"is a record{listed}, which no short answer can match. Name the field that holds the answer in this source's "
+        f"columns.answer, as in {column or 'COLUMN'}.FIELD. If the whole record is the answer, set "
+        "voting.extractor=json"
     )
+    return {problem: list(fields)}
+
+
+def _warn_of_left_out(problems: Mapping[str, Sequence[str]]) -> None:
+    for problem, places in problems.items():
+        if places:
+            _LOG.warning("%s: the ground truth %s. Rows left out of all scores: %d.", places[0], problem, len(places))
 
 
 def _is_european(answers: Sequence[str], is_numeric: bool) -> bool:

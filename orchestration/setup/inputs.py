@@ -27,6 +27,7 @@ from ..records.run_config import stored_config
 from .checks.model_checks import check_fit, check_round_trip, check_same_rope
 from .checks.tool_checks import check_tools, prompt_tools
 from .checks.weight_checks import check_no_adapter
+from .label_table import match_rows
 from .labels import check_pairs, needs_pairs
 from .stored_groups import GroupSource, find_groups
 
@@ -142,7 +143,7 @@ def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt
     """Load how strongly the base model's answers agreed on each prompt, by prompt ID.
 
     The values come from the file `voting.prompts.table` and determine each prompt's weight in the loss. The result is
-    empty if that setting is unset.
+    empty if that setting is unset. Without `prompts`, the run's training prompts are loaded.
 
     Raises:
         DataError: the file cannot be read, or it contains none of the given `prompts`.
@@ -151,13 +152,18 @@ def load_base_agreements(config: RunConfig, prompts: PromptSet | Sequence[Prompt
     if path is None:
         return {}
     agreements = load_agreements(path)
-    known = prompts if isinstance(prompts, PromptSet) or prompts is None else PromptSet(prompts)
-    if known is not None and not any(prompt_id in agreements for prompt_id, _ in known.identities()):
+    if prompts is None:
+        prompts, _ = load_training_prompts(config, load_tokenizer(config.model))
+    known = prompts if isinstance(prompts, PromptSet) else PromptSet(prompts)
+    rows = match_rows(path, known, config)
+    if not rows:
         raise DataError(
             f"voting.prompts.table={path} contains none of the training prompts. Create it by running `quorum label` "
             "on the training data."
         )
-    return agreements
+    own_ids = set(known.column("prompt_id"))
+    others = {prompt_id: value for prompt_id, value in agreements.items() if prompt_id not in own_ids}
+    return others | {prompt_id: agreements[row] for prompt_id, row in rows.items()}
 
 
 def switched(config: RunConfig) -> RunConfig:

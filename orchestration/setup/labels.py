@@ -12,6 +12,7 @@ from quorum.configs.schema import Plugin, RunConfig
 from quorum.data.ground_truth.references import (
     REVEAL,
     Dispenser,
+    References,
     is_in_random_fraction,
     load_label_table,
     load_references,
@@ -20,6 +21,8 @@ from quorum.data.prompts.loading import PromptSet
 from quorum.errors import ConfigError, DataError
 from quorum.types import Prompt
 from quorum.voting.sources import GroundTruthOptions, TableOptions, make_source
+
+from .label_table import match_rows
 
 
 def needs_pairs(config: RunConfig) -> bool:
@@ -76,8 +79,9 @@ def make_label_provider(config: RunConfig, prompts: PromptSet | Sequence[Prompt]
     known = prompts if isinstance(prompts, PromptSet) else PromptSet(prompts)
     if isinstance(options, TableOptions):
         table = load_label_table(options.path, options.min_agreement)
-        ids = [prompt_id for prompt_id, _ in known.identities()]
-        dispenser = Dispenser(table, ids, provenance="table", noise=options.noise, seed=options.seed)
+        rows = match_rows(options.path, known, config)
+        labels = References({prompt_id: table.accepted(row) for prompt_id, row in rows.items()})
+        dispenser = Dispenser(labels, rows, provenance="table", noise=options.noise, seed=options.seed)
         where = f"{options.path} has no label for any training prompt. Create it from this run's training data."
     elif isinstance(options, GroundTruthOptions):
         ids = [
@@ -86,7 +90,8 @@ def make_label_provider(config: RunConfig, prompts: PromptSet | Sequence[Prompt]
             if is_in_random_fraction(prompt_id, options.share.greatest, options.seed, REVEAL)
             and (not options.data_sources or data_source in options.data_sources)
         ]
-        references = load_references(config.data.train, config.voting)
+        # A user's function may read a label that no answer equals, such as a record of test cases.
+        references = load_references(config.data.train, config.voting, keeps_unreadable=bool(config.voting.functions))
         dispenser = Dispenser(references, ids, noise=options.noise, seed=options.seed, share=options.share)
         where = "no selected training prompt has a ground-truth answer. Set data.train.0.columns.answer=COLUMN."
     else:

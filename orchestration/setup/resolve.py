@@ -37,7 +37,6 @@ from .choosers.training import (
     choose_large_batch,
     choose_learning_rate,
     choose_small_batch,
-    choose_strict_extraction,
 )
 from .choosers.updates import choose_updates
 from .machine import Machine, detect_machine
@@ -63,8 +62,7 @@ CHOOSERS = (
     (choose_updates, AUTO),
     (choose_larger_cpu_cache, AUTO),
     (choose_learning_rate, AUTO),
-    (choose_equivalence, AUTO),
-    (choose_strict_extraction, AUTO),
+    (choose_equivalence, ALL),
     (choose_evaluation, AUTO),
     (choose_thinking_limit, AUTO),
     (choose_fastest_layout, AUTO),

@@ -125,8 +125,8 @@ def label(
     OUT/audit/pass_rates.parquet records how many completions of each prompt were correct. That file is written after
     voting and does not affect the labels. `quorum data subset` can use either file to select easier or harder prompts.
 
-    To train on the labels, use the same data with voting.labels.name=table
-    voting.labels.options.path=OUT/labels.parquet. The last line of output is RESULT followed by a JSON summary.
+    To train on the labels, set voting.labels.name=table voting.labels.options.path=OUT/labels.parquet. Each label
+    follows its question, even if rows move. The last line of output is RESULT followed by a JSON summary.
     """
     if not 0 < temperature <= 2:
         raise ConfigError(

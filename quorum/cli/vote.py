@@ -53,7 +53,7 @@ _Grader = Annotated[
     typer.Option(
         metavar="EQUIVALENCE",
         help="The equivalence used to compare answers with the ground truth, for all rules.  [default: the run's, or "
-        "exact]",
+        "value]",
     ),
 ]
 _Out = Annotated[Path | None, typer.Option(help="Write the votes of every rule to this Parquet file.")]

@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
+from quorum.data.prompts.loading import PromptSet
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
 from quorum.orchestration.setup.sampling import train_sampling
 from quorum.voting.balance import is_balanced
@@ -66,7 +67,7 @@ def label(
     Args:
         model: a Hugging Face model directory or Hub name.
         data: a dataset, as a JSONL or Parquet file, a `datasets` directory or a Hub name. Labels are matched to prompts
-            by file name and row, so train on the same file.
+            by their questions.
         out: the directory to create for the completions and the label table.
         preset: the preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings.
         overrides: settings to override, each as `section.field=value`.
@@ -95,11 +96,14 @@ def label(
     rows: list[dict[str, Any]] = []
     with open_session(config, live) as session:
         path = session.path / FILE_NAME
+        prompt_set = PromptSet(session.prompts)
+        hashes = dict(zip(prompt_set.column("prompt_id"), prompt_set.column("question_hash"), strict=True))
         batches = [session.prompts[at : at + GROUPS_AT_ONCE] for at in range(0, len(session.prompts), GROUPS_AT_ONCE)]
         for step, prompts in enumerate(track(batches, "batches", len)):
             start = step * GROUPS_AT_ONCE
             session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
-            rows += _label_batch(session.config, session, prompts, step, start)
+            labeled = _label_batch(session.config, session, prompts, step, start)
+            rows += [row | {"question_hash": hashes[row["prompt_id"]]} for row in labeled]
             # Rewrite the table after each batch, so that an interruption keeps the labels so far.
             write_labels(path, rows, _provenance(session.config))
     rated = write_pass_rates(path.parent, config) if config.report.audit else None
@@ -134,6 +138,7 @@ def _label_batch(
             {
                 "prompt_id": group.prompt.prompt_id,
                 "data_source": group.prompt.data_source,
+                "prompt_text": group.prompt.text,
                 "label": resolution.pseudo_label,
                 "agreement": resolution.agreement,
                 "margin": resolution.margin,

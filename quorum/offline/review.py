@@ -321,7 +321,7 @@ def export_labels(opened: Review, path: str | Path) -> int:
     for item in opened.items:
         correct = [same[0].text for index, same in enumerate(item.answers) if opened.judgements.is_correct(item, index)]
         names = {"prompt_id": item.prompt.prompt_id, "data_source": item.prompt.data_source}
-        rows += [names | {"label": label, "agreement": 1.0} for label in correct[:1]]
+        rows += [names | {"prompt_text": item.prompt.text, "label": label, "agreement": 1.0} for label in correct[:1]]
     if not rows:
         raise DataError("There are no labels to export, because no answer has been judged correct. Judge some first.")
     write_labels(Path(path), rows, {"made_of": "review", "quorum": __version__})

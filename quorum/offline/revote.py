@@ -236,7 +236,7 @@ def _reading(section: VotingSection) -> tuple[object, ...]:
 def _needed_columns(section: VotingSection) -> tuple[str, ...]:
     """Return the data columns that a vote reads. A `--rule` argument can name them without `voting.columns`."""
     options = extractor_of(section).options
-    tools = options.tools if isinstance(options, ToolCallOptions) and options.parser == "transformers" else None
+    tools = options.tools if isinstance(options, ToolCallOptions) else None
     own = make_equivalence(section.equivalence).columns
     return (*section.columns, *own, *([tools] if isinstance(tools, str) else []))
 

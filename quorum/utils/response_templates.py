@@ -12,6 +12,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
+from importlib.metadata import PackageNotFoundError, version
 from typing import Any, NamedTuple
 
 from .strict_json import parse_json
@@ -102,6 +103,15 @@ def find_format(text: str) -> str | None:
     """Return the name of the format in `FORMATS` that occurs first in a text, or None if none does."""
     starts = {found.start(): name for name, form in FORMATS.items() if (found := form.sign.search(text))}
     return starts[min(starts)] if starts else None
+
+
+@cache
+def has_parser() -> bool:
+    """Return whether transformers is installed in a version that has the response parser."""
+    try:
+        return tuple(map(int, version("transformers").split(".")[:2])) >= (5, 27)
+    except PackageNotFoundError:
+        return False
 
 
 @cache

@@ -24,6 +24,7 @@ _STYLE = re.compile(r"\\(?:text[a-z]{0,2}|mathrm|mbox)|\\[,;: ]|[{}~]")
 _BELOW_ZERO = rf"(?:\s?°[CF]?| (?:{'|'.join(_TABLE['degrees'])}))? ({'|'.join(_TABLE['below_zero'])})\b"
 BELOW_ZERO = re.compile(_BELOW_ZERO, re.IGNORECASE)
 """Matches the words after a number that make it negative. Its group omits the unit."""
+_NEGATIVE = re.compile(rf"(?i)[-−]?([0-9][0-9.,/]*){_BELOW_ZERO}")
 _CHANGED_VALUE = re.compile(rf"(?i)[0-9](?:{_BELOW_ZERO}| (?:{'|'.join(_TABLE['changes_value'])})\Z)")
 _STERLING = re.compile(r"£|\\sterling|GBP")
 _WEIGHT = re.compile(r"(?i)(?<![a-z])(?:lbs?|oz|ounces?)\b")
@@ -37,6 +38,19 @@ def is_english(text: str) -> bool:
 def is_product(text: str) -> bool:
     """Return whether a text is only an integer times the variables m and n."""
     return _PRODUCT.fullmatch(text) is not None
+
+
+def as_negative(answer: str) -> str:
+    """Write an answer such as "5 degrees below zero" as a negative number. Return any other answer unchanged.
+
+    "Below freezing" is unchanged, because water freezes at 32 degrees Fahrenheit.
+
+    Example:
+        >>> as_negative("5 degrees below zero"), as_negative("5 below freezing")
+        ('-5', '5 below freezing')
+    """
+    found = _NEGATIVE.fullmatch(" ".join(_STYLE.sub(" ", answer).split()))
+    return f"-{found[1]}" if found and "freezing" not in found[2].lower() else answer
 
 
 def without_minutes(text: str) -> str:

@@ -37,7 +37,7 @@ class SplitNumberWarning:
             self._has_warned = True
             _LOG.warning(
                 "The vote counted %r and %r as different answers, because the equivalence %s compares text. To count "
-                "them as one answer, set voting.equivalence=numeric, or math_verify if answers can also be formulas.",
+                "them as one answer, set voting.equivalence=value.",
                 *pair,
                 equivalence,
             )

@@ -26,6 +26,8 @@ from typing import Any, NamedTuple
 from quorum.errors import DataError
 from quorum.types import Outcome
 
+from .sql_text import asks_for_order, with_strict_names
+
 MAX_HEAP_BYTES = 256 << 20
 """The memory that SQLite may allocate in a worker process, for example to sort rows."""
 MAX_VALUE_BYTES = 4 << 20
@@ -36,6 +38,7 @@ SIGNIFICANT_DIGITS = 12
 """Fractional numbers are rounded to this many digits, because a sum's last digits depend on the order of its terms."""
 RESULT = re.compile(r"[0-9]+ rows?: .* #[0-9a-f]{16}")
 """Matches the result summaries that `run_query` returns."""
+_WITH_ORDER = re.compile(r"(.* #[0-9a-f]{16}) order #([0-9a-f]{16})")
 _PREVIEW_ROWS, _PREVIEW_CHARACTERS = 3, 80
 _STEPS_PER_CHECK = 1000
 _QUERY_ACTIONS = (sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE)
@@ -155,7 +158,7 @@ def run_query(
     Args:
         query: One SQL statement, which may be untrusted.
         databases: One (path, size, modification time) entry per database, as returned by `find_database`.
-        ordered: Whether the order of the rows is part of the result.
+        ordered: Whether the order of the rows is part of the result, even if the query asks for none.
         max_steps: The limit on SQLite instructions, over all databases together.
         max_rows: The limit on returned rows, over all databases together.
         ignore_column_order: Whether results are equal if only the order of their columns differs.
@@ -164,8 +167,9 @@ def run_query(
         The value of an `Outcome`, and a summary such as "2 rows: 'Ann', 'Bob' #1f0c6e3a9b7d5c42". The summary shows the
         first rows and ends with a hash of all rows, so equal summaries mean equal results. It is None if the query
         fails, exceeds a limit, reads no table, or returns nothing but NULL on every database. In the last case, the
-        outcome is INELIGIBLE.
+        outcome is INELIGIBLE. If the query sorts its rows, a hash of their order follows, as in "order #9b7d...".
     """
+    query = with_strict_names(query)
     execution = _Execution(max_steps, max_rows)
     try:
         results = [execution.rows(query, Database(*database)) for database in databases]
@@ -178,8 +182,29 @@ def run_query(
         return Outcome.INVALID.value, None
     if not execution.has_value:
         return Outcome.INELIGIBLE.value, None
+    summary = _canonical_summary(results, ordered, ignore_column_order)
+    if not ordered and asks_for_order(query) and any(len(set(rows)) > 1 for rows in results):
+        order = _canonical_summary(results, True, ignore_column_order).rpartition("#")[2]
+        summary = f"{summary} order #{order}"
+    return Outcome.ANSWERED.value, summary
+
+
+def split_order(summary: str) -> tuple[str, str]:
+    """Split the summary of a result into that of its rows and the hash of their order, which is "" if it has none."""
+    found = _WITH_ORDER.fullmatch(summary)
+    return (found[1], found[2]) if found else (summary, "")
+
+
+def is_same_result(first: str, second: str) -> bool:
+    """Return whether two summaries have the same rows, and the same order if both queries ask for one."""
+    rows, order = split_order(first)
+    other_rows, other_order = split_order(second)
+    return rows == other_rows and (order == other_order or not order or not other_order)
+
+
+def _canonical_summary(results: list[Rows], ordered: bool, ignore_column_order: bool) -> str:
     candidates = _reorder_columns(results, ordered) if ignore_column_order else [results]
-    return Outcome.ANSWERED.value, _summarize(min([_lines(rows, ordered) for rows in one] for one in candidates))
+    return _summarize(min([_lines(rows, ordered) for rows in one] for one in candidates))
 
 
 def _lines(rows: Rows, ordered: bool) -> list[str]:

@@ -459,6 +459,9 @@ def _exclusions_to_intervals(text: str) -> str | None:
 _SPACE = re.compile(r"\s+")
 
 
+_PROSE_START = re.compile(r"(?>[^\W\d_]{1,2} )*+[^\W\d_]{3}|No\Z")
+
+
 def normalize(answer: str, *, ignore_case: bool = False) -> str:
     r"""Strip outer whitespace, math delimiters and a final period, and collapse inner whitespace to single spaces.
 
@@ -474,6 +477,16 @@ def normalize(answer: str, *, ignore_case: bool = False) -> str:
     while (shorter := _strip_once(text)) != text:
         text = shorter
     return text.casefold() if ignore_case else text
+
+
+def without_initial_capital(text: str) -> str:
+    """Lower the first letter of a word or phrase, where a capital may only mark the start of a sentence.
+
+    Example:
+        >>> [without_initial_capital(text) for text in ("New York", "No", "Co", "X + 1")]
+        ['new York', 'no', 'Co', 'X + 1']
+    """
+    return text[0].lower() + text[1:] if _PROSE_START.match(text) else text
 
 
 def _strip_once(text: str) -> str:

@@ -8,7 +8,6 @@ gives no answer unless the completion also marks one explicitly.
 from __future__ import annotations
 
 import re
-from functools import partial
 
 from quorum.registry import Options
 
@@ -197,10 +196,6 @@ class AutoOptions(Options):
 
     solution_tags: bool = True
     """Whether `<solution>` tags mark the answer, as `<answer>` tags do."""
-    strict: bool = False
-    """Whether to abstain if an unmarked number opens its clause or shares it with a negation, unless a calculation gave
-    it. Fewer opposite claims then vote together, but "12 pupils did not come" casts no vote. The preset `auto` sets it.
-    """
 
 
 @around_reasoning
@@ -243,8 +238,7 @@ def extract_auto(text: str, options: Options | None = None) -> str | None:
     starts = (question.start() for question in _NEXT_QUESTION.finditer(said)) if asks else ()
     first = next((at for at in starts if any(map(str.isalnum, said[:at])) and not _follows_bullet_list(said, at)), None)
     read = _try_formats if isinstance(options, AutoOptions) and not options.solution_tags else _try_solution_tags
-    is_strict = isinstance(options, AutoOptions) and options.strict
-    return (read(said[:first], is_strict) if first else None) or read(said, is_strict)
+    return (read(said[:first]) if first else None) or read(said)
 
 
 @around_reasoning
@@ -305,7 +299,7 @@ def _follows_bullet_list(text: str, place: int) -> bool:
     )
 
 
-def _try_solution_tags(text: str, is_strict: bool) -> str | None:
+def _try_solution_tags(text: str) -> str | None:
     """Return the answer in the last `<solution>` tags, or else the answer in any other format.
 
     Some prompts ask for the whole worked solution in these tags. Sentences in them are therefore searched for their
@@ -313,15 +307,15 @@ def _try_solution_tags(text: str, is_strict: bool) -> str | None:
     """
     tags = list(_SOLUTION.finditer(text)) if "olution>" in text or "OLUTION>" in text else []
     if not tags or not (content := tags[-1][1].strip()) or _read_json_field(text) or _read_tags(text):
-        return _try_formats(text, is_strict)
+        return _try_formats(text)
     for part in (text[tags[-1].end() :], content):
         if any(read(part) is not None for read in (_read_box, _read_gsm8k_line, _read_stated)):
-            return _try_formats(part, is_strict)
+            return _try_formats(part)
     is_worked = "\n" in content or (" " in content and content.endswith("."))
-    return (_try_formats(content, is_strict) if is_worked else None) or _clean_answer(_tag_content(content))
+    return (_try_formats(content) if is_worked else None) or _clean_answer(_tag_content(content))
 
 
-def _try_formats(text: str, is_strict: bool = False) -> str | None:
+def _try_formats(text: str) -> str | None:
     """Try each answer format in priority order and return the first answer found, or None.
 
     If a format is present but ambiguous, as in "The answer is A or B", later formats are not tried and the result is
@@ -334,7 +328,7 @@ def _try_formats(text: str, is_strict: bool = False) -> str | None:
         _read_around_structures,
         _read_gsm8k_line,
         _read_final_letter,
-        partial(_read_stated, is_strict=is_strict),
+        _read_stated,
         _read_choice,
         _read_yes_no,
         extract_conclusion,
@@ -344,7 +338,7 @@ def _try_formats(text: str, is_strict: bool = False) -> str | None:
     for form in forms:
         if (answer := form(text)) is not None:
             if form is extract_conclusion:
-                answer = check_claim(text, answer, is_strict=is_strict)
+                answer = check_claim(text, answer)
             return _clean_answer(answer)
     return None
 
@@ -460,7 +454,7 @@ def _read_gsm8k_line(text: str) -> str | None:
     return letter[1].upper() if (letter := _LETTER.fullmatch(value)) else stated_quantity(to_halfwidth(value)) or None
 
 
-def _read_stated(text: str, is_strict: bool = False) -> str | None:
+def _read_stated(text: str) -> str | None:
     """Return the value after the last "answer is", "Answer:" or answer heading."""
     marker = last_match(_STATED, text)
     if marker and not text[marker.end() :].strip(" *_:\n"):  # The text was cut off while repeating the answer.
@@ -471,7 +465,7 @@ def _read_stated(text: str, is_strict: bool = False) -> str | None:
         return symbols[1] if len(symbols[1]) < MIN_LOOP_CHARACTERS else ""
     if (back := _TAKEN_BACK.search(text, marker.end())) and (instead := extract_conclusion(text[back.end() :])):
         return instead
-    return _read_bold_letter(text, marker.end()) or _read_statement(text, marker.end(), is_strict)
+    return _read_bold_letter(text, marker.end()) or _read_statement(text, marker.end())
 
 
 def _read_bold_letter(text: str, start: int) -> str | None:
@@ -480,7 +474,7 @@ def _read_bold_letter(text: str, start: int) -> str | None:
     return found[1] if found else None
 
 
-def _read_statement(text: str, start: int, is_strict: bool) -> str | None:
+def _read_statement(text: str, start: int) -> str | None:
     """Return the value that follows a phrase such as "the answer is", which ends at the position `start`."""
     is_near = len(text) - start < _WINDOW_CHARACTERS
     if is_near and (block := _BLOCK.match(text, start)) and (told := extract_conclusion(block[1])):
@@ -500,7 +494,7 @@ def _read_statement(text: str, start: int, is_strict: bool) -> str | None:
     answer = _shorten_value(value, text)
     if answer in ("", value):
         return answer
-    return check_claim(statement, answer, is_marked=not is_strict)
+    return check_claim(statement, answer, is_marked=True)
 
 
 def _read_answer_heading(text: str) -> str | None:

@@ -20,22 +20,24 @@ _VERDICT = re.compile(
 )
 _IS, _IS_NOT, _NEGATION = phrases("is"), phrases("is_not"), phrases("negation")
 _DENIED = re.compile(rf"(?i){phrase('denies')} ?\Z")
-_IDENTIFIES, _COMPARES = phrases("identifies"), phrases("compares")
-_DESCRIBES_RESULT = phrases("describes_result")
+_IDENTIFIES = phrases("identifies")
+_COUNTS = phrases("counts")
+_JUDGES = phrases("judges")
 _OPENING = re.compile(rf"(?i)\W*(?:{phrase('concludes')}\W*)?")
 _PREDICATE = re.compile(r"\S* [^\W\d]\S* \S")
 _GIVES_RESULT = re.compile(rf"(?i)\b(?:{phrase('answer_is')}|{phrase('answer_elsewhere_is')}) \Z")
 
 
-def check_claim(text: str, answer: str, *, is_strict: bool = False, is_marked: bool = False) -> str:
+def check_claim(text: str, answer: str, *, is_marked: bool = False) -> str:
     """Return `answer` if `text` gives it as a result. Otherwise return the text's opening yes or no, or else "".
+
+    A number that shares its clause with a negation is no result, unless a calculation gave it. Neither is a number that
+    opens its clause, unless the clause identifies it as the result or counts something.
 
     Args:
         text: The sentences from which the answer was read.
         answer: The number or name that was read.
-        is_strict: Whether to doubt every number that opens its clause or shares it with a negation. This needs no
-            list of verbs, but also loses right answers, as in "12 pupils did not come".
-        is_marked: Whether to accept the subject of a positive claim, as in "Answer: 17 is prime".
+        is_marked: Whether the text follows a marker such as "Answer:", after which a result normally comes first.
 
     Example:
         >>> [check_claim(text, "91") for text in ("91 is the sum.", "91 is prime.", "Nein, 91 ist nicht prim.")]
@@ -60,14 +62,12 @@ def check_claim(text: str, answer: str, *, is_strict: bool = False, is_marked: b
     if _IS_NOT.match(after) or _DENIED.search(before):
         return instead
     is_measure = answer.endswith("%") or f"${answer}" in text.replace(f"${answer}$", "")
-    is_described = _DESCRIBES_RESULT.search(after)
-    may_be_result = is_described or _COMPARES.search(after)
-    is_result = is_measure or _IDENTIFIES.search(after) or (may_be_result and not (verdict or is_strict))
-    is_result = is_result or (is_marked and not verdict)
+    is_result = is_measure or _IDENTIFIES.search(after)
     if (_IS.match(after) and not is_result) or (verdict and verdict["no"] and not _GIVES_RESULT.search(before)):
         return answer if answer in whole.results else instead
     is_first = _OPENING.fullmatch(before) and _PREDICATE.match(after) and not is_result
-    is_doubted = is_strict and (is_first or _NEGATION.search(f"{before} {after}"))
+    is_count = (is_marked or _COUNTS.match(after)) and not _JUDGES.search(after) and not verdict
+    is_doubted = (is_first and not is_count) or _NEGATION.search(f"{before} {after}")
     return "" if is_doubted and answer not in whole.results else answer
 
 

@@ -17,7 +17,7 @@ from functools import lru_cache
 from importlib.resources import files
 from itertools import pairwise
 
-from ..answers.ambiguity import BELOW_ZERO, has_false_scale, is_english, is_product, without_minutes
+from ..answers.ambiguity import BELOW_ZERO, as_negative, has_false_scale, is_english, is_product, without_minutes
 from ..answers.amounts import SCALED, may_be_scaled, scaled_value
 from .last_number import extract_last_number
 from .stated import is_inline_math
@@ -281,8 +281,8 @@ def read_clause(text: str) -> Clause:
         if not found.lastgroup or _QUANTITY.fullmatch(found[0]):
             below_zero = BELOW_ZERO.match(found.string, found.end())
             number = _plain(found[0])
-            values.append(f"{number} {below_zero[1]}" if below_zero else number)
-        elif _is_algebra(found[0], given):
+            values.append(as_negative(f"{number} {below_zero[1]}") if below_zero else number)
+        elif is_product(found[0]):  # "2mn" may be a product or two million, so it stays as written.
             values.append(found[0])
         elif (has_english_word and _SHORT_WORD.fullmatch(found[0])) or _has_false_scale(found, text):
             return _QUANTITY.sub(mark, found[0])  # "5 bin bags" is not Turkish for 5000.
@@ -291,7 +291,6 @@ def read_clause(text: str) -> Clause:
             values.append("-" * bool(found["sign"]) + (found[found.lastgroup] if value is None else f"{value:f}"))
         return MARK
 
-    given = text[-_SENTENCE_CHARACTERS:]
     text = _EMPHASIS.sub("", text.replace(MARK, " "))
     if " / " in text:
         text = _UNREDUCED.sub(r"\1/\2", text)
@@ -304,13 +303,6 @@ def read_clause(text: str) -> Clause:
 def _has_false_scale(amount: re.Match[str], sentence: str) -> bool:
     rest = amount.string[amount.end() : amount.end() + _CONTEXT_CHARACTERS]
     return has_false_scale(amount[0], rest, sentence[-_SENTENCE_CHARACTERS:])
-
-
-def _is_algebra(quantity: str, text: str) -> bool:
-    """Return whether a quantity such as "2mn" is a product, because it is the whole text or part of a formula."""
-    if not is_product(quantity):
-        return False
-    return text.strip(" *`.") == quantity or any(quantity + end in text for end in ("/", "$", "\\)", "\\]"))
 
 
 @lru_cache(maxsize=4096)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from functools import lru_cache
+from string import ascii_uppercase
 from typing import Annotated
 
 from pydantic import Field, field_validator
@@ -268,7 +269,7 @@ _ARTICLES = "AI"
 class ChoiceOptions(Options):
     """Options of the `choice` extractor."""
 
-    letters: Annotated[str, Field(pattern="^[A-Z]{2,26}$")] = "ABCD"
+    letters: Annotated[str, Field(pattern="^[A-Z]{2,26}$")] = ascii_uppercase
     """The valid option letters, in upper case."""
 
     @field_validator("letters")
@@ -279,7 +280,7 @@ class ChoiceOptions(Options):
         return letters
 
 
-_ABCD = ChoiceOptions()
+_ALL_LETTERS = ChoiceOptions()
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +295,7 @@ class _Patterns:
 
 
 @around_reasoning
-def extract_choice(text: str, options: ChoiceOptions = _ABCD) -> str | None:
+def extract_choice(text: str, options: ChoiceOptions = _ALL_LETTERS) -> str | None:
     r"""Extract the letter of a multiple-choice answer, as used in GPQA.
 
     These formats are tried in order:

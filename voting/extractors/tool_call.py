@@ -1,8 +1,7 @@
 """The `tool_call` extractor, which reads all function calls in a completion as one answer.
 
-The built-in parser recognizes calls by their own syntax, because decoding normally removes markers such as
-`<|python_tag|>` and `[TOOL_CALLS]`. With `parser=transformers`, the formats in `response_templates.py` go to the
-response parser of transformers instead. Nothing is executed.
+The formats in `response_templates.py` go to the response parser of transformers, if that is installed. All other calls
+are recognized by their own syntax, because a text may lack markers such as `<|python_tag|>`. Nothing is executed.
 """
 
 from __future__ import annotations
@@ -11,12 +10,17 @@ import ast
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from importlib.util import find_spec
-from typing import Any, Literal
+from typing import Any
 
-from quorum.errors import ConfigError
 from quorum.registry import Options
-from quorum.utils.response_templates import FORMATS, find_format, load_templates, parameter_schemas, parse_calls
+from quorum.utils.response_templates import (
+    FORMATS,
+    find_format,
+    has_parser,
+    load_templates,
+    parameter_schemas,
+    parse_calls,
+)
 from quorum.utils.strict_json import parse_json
 
 from ..ineligible import NOTHING
@@ -30,7 +34,8 @@ Call = dict[str, Any]
 
 _START = re.compile(
     r"<function=(?P<tagged>[\w.-]++)>\s*+"
-    r"|(?<![\w`-])(?P<prefixed>[A-Za-z_][\w-]*+)(?:\[CALL_ID\]\w++)?(?:\[ARGS\])?(?=\{)"
+    r"|(?<![\w`-])(?P<prefixed>(?<=\[TOOL_CALLS\])[A-Za-z_][\w.-]*+|[A-Za-z_][\w-]*+)"
+    r"(?:\[CALL_ID\]\w++)?(?:\[ARGS\])?(?=\{)"
     r"|(?P<python_list>\[)\s*+[A-Za-z_][\w.]*+\("
     r"|(?:(?:^|(?<=:))[ \t]*+`{0,3}|(?<=[>;,])[ \t]*+)(?P<python>[A-Za-z_][\w.]*+)(?=\()"
     rf"|{RECORD_START}",
@@ -58,18 +63,14 @@ class ToolCallOptions(Options):
 
     ordered: bool = False
     """Whether the same calls in a different order count as a different answer."""
-    parser: Literal["builtin", "transformers"] = "builtin"
-    """`builtin` reads calls in JSON, in Python syntax and in parameter tags. `transformers` also reads the formats of
-    GLM-4.5, gpt-oss and Gemma 4, and takes argument types from the tool definitions. It needs the transformers package.
-    """
     tools: str | list[dict[str, Any]] = "tools"
-    """The tool definitions for `parser=transformers`, or the name of the data column that holds them. List that column
-    in `voting.columns` too.
+    """The tool definitions, which give the types of the arguments, or the name of the data column that holds them. List
+    that column in `voting.columns` too.
     """
 
     def for_prompt(self, columns: Mapping[str, Any]) -> ToolCallOptions:
         """Return these options with the tool definitions of one prompt, given that prompt's data columns by name."""
-        if self.parser == "builtin" or not isinstance(self.tools, str):
+        if not isinstance(self.tools, str):
             return self
         schemas = parameter_schemas(columns.get(self.tools))
         tools = [{"name": name, "parameters": {"properties": one}} for name, one in schemas.items()]
@@ -77,25 +78,17 @@ class ToolCallOptions(Options):
 
 
 def tool_call_preload(options: ToolCallOptions) -> tuple[str, ...]:
-    """Return the setup that worker processes need. Raise `ConfigError` if the chosen parser is not installed."""
-    if options.parser == "builtin":
-        return ()
-    if find_spec("transformers") is None:
-        raise ConfigError(
-            "voting.extractor.options.parser=transformers needs the package transformers, which is not installed. "
-            "Run pip install 'transformers>=5.27', or set voting.extractor.options.parser=builtin."
-        )
-    return (f"{load_templates.__module__}:{load_templates.__name__}",)
+    """Return the setup that worker processes need."""
+    return (f"{load_templates.__module__}:{load_templates.__name__}",) if has_parser() else ()
 
 
 def tool_call_advice(texts: Sequence[str], options: ToolCallOptions) -> str | None:
-    """Return a warning if the completions need the other parser, or need tool definitions that are missing."""
+    """Return a warning if the completions need a package or tool definitions that are missing."""
     name = next(filter(None, map(find_format, texts)), None)
-    if name and options.parser == "builtin":
-        fault = "guesses the types of their arguments" if name == "Qwen3.5" else "cannot read them"
+    if name and not has_parser():
         return (
-            f"The completions call tools in the format of {name}, and the built-in parser {fault}. Set "
-            "voting.extractor.options.parser=transformers."
+            f"The completions call tools in the format of {name}, which needs the response parser of transformers. "
+            "Run pip install 'transformers>=5.27'."
         )
     if name and FORMATS[name].is_untyped and not parameter_schemas(options.tools):
         return (
@@ -155,9 +148,10 @@ def _reply(text: str) -> str:
 
 
 def _all_calls(reply: str, options: ToolCallOptions | None) -> Iterator[Call]:
-    """Yield each tool call in a reply, using the parser that the options select for its format."""
-    if options and options.parser == "transformers" and (name := find_format(reply)):
-        yield from (_call(*call) for call in parse_calls(reply, name, parameter_schemas(options.tools)))
+    """Yield each tool call in a reply, using the parser for its format."""
+    if (name := find_format(reply)) and has_parser():
+        schemas = parameter_schemas(options.tools) if options else {}
+        yield from (_call(*call) for call in parse_calls(reply, name, schemas))
         return
     first, *tagged = reply.split("<tool_call>")
     # The first opening tag is missing if the prompt ends with it.

@@ -8,7 +8,7 @@ data:
     - path: prepared/gpqa.parquet
 rollout: {temperature: 1.0}
 voting:
-  extractor: {name: choice}
+  extractor: {name: choice, options: {letters: ABCD}}
   equivalence: exact
   rule: majority
 evaluation:

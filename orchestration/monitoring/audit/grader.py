@@ -6,6 +6,7 @@ It handles short answers, JSON records, tool calls, class names, SQL queries and
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -17,7 +18,7 @@ from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.data.sources.voting_columns import columns_by_prompt
 from quorum.registry import built_in_name
-from quorum.voting.answers.sql_execution import RESULT
+from quorum.voting.answers.sql_execution import RESULT, is_same_result
 from quorum.voting.api import Voting
 from quorum.voting.extract import extractor_of
 from quorum.voting.grading import GroundTruth, has_latex
@@ -82,7 +83,8 @@ class Grader:
 
     @cached_property
     def _columns(self) -> Mapping[str, Mapping[str, Any]]:
-        is_needed = self._section.equivalence.options.get("column") or self._section.extractor.options.get("parser")
+        reads_calls = answer_kind(self._section) is AnswerKind.TOOL_CALL
+        is_needed = self._section.equivalence.options.get("column") or reads_calls
         return self._given_columns or (columns_by_prompt(self._run) if is_needed else {})
 
     def _kind(self, prompt_id: str) -> AnswerKind:
@@ -158,9 +160,12 @@ class Grader:
                 for answer in answers
             ]
             return verdicts if references and answers else None
-        accepted = {self._forms[name, reference] for reference in references} - {None}
+        accepted = {form for reference in references if (form := self._forms[name, reference]) is not None}
         forms = [answer and self._forms.get((name, answer), answer) for answer in answers]
-        return [form in accepted for form in forms] if accepted else None
+        is_same = is_same_result if self._kind(name) is AnswerKind.QUERY else operator.eq
+        return (
+            [form is not None and any(is_same(form, one) for one in accepted) for form in forms] if accepted else None
+        )
 
     def _convert_batch(self, prompts: Sequence[tuple[str, Sequence[str], Sequence[str | None]]]) -> None:
         """Convert structured ground truth to the canonical form of extracted answers, and cache the results.

@@ -55,11 +55,6 @@ class Draft:
         self.choices += changes
         self.config = with_choices(self.config, choices)
 
-    def extend(self, choice: Choice) -> None:
-        """Apply a choice of plug-in options that includes all options that the user has set."""
-        self.user_settings -= {choice.setting}
-        self.add([choice])
-
     def fix(self, choice: Choice) -> None:
         """Apply `choice`, and keep later choosers from changing it."""
         self.add([choice])

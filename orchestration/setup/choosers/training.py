@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-from quorum.configs.choices import Choice, with_choices
-from quorum.registry import built_in_name
+from quorum.configs.choices import Choice
 from quorum.utils.terminal import counted
 from quorum.voting.balance import MIN_GROUPS, is_balanced
-from quorum.voting.extract import strict_options
-from quorum.voting.resolve import check as check_voting
+from quorum.voting.default_equivalence import default_equivalence
 
 from ...planning.fit_suggestions import FULL_RATE, LORA_RATE
 from ...planning.layout import MAX_AUTO_GPUS, num_gpus
-from ..checks.adaptive_checks import adaptive_problems
 from .draft import Draft
 from .hardware import SMALL_BATCH
 from .memory import overfills_caches
 
 PROMPTS = "rollout.prompts_per_step"
 PROMPTS_PER_GPU = 2
-_VALUE_EXTRACTORS = ("auto", "boxed", "boxed_raw", "answer_tags", "final_answer", "last_number", "json_field", "chain")
-"""The extractors whose answers can be numbers or formulas."""
 
 
 def choose_large_batch(draft: Draft) -> None:
@@ -50,19 +45,9 @@ def choose_learning_rate(draft: Draft) -> None:
 
 
 def choose_equivalence(draft: Draft) -> None:
-    """Choose to compare answers by value, unless they cannot be numbers or a setting needs them compared as text."""
     config = draft.config
-    names = {source.extractor or config.voting.extractor.name for source in config.data.train}
-    has_values = any(built_in_name("extractor", name) in _VALUE_EXTRACTORS for name in names)
-    if not has_values or config.rollout.stop_decided or not draft.are_unset("voting.equivalence.name"):
-        return
-    choices = [Choice("voting.equivalence.name", "value", "equal numbers and formulas should vote together")]
-    after = with_choices(config, choices)
-    if not check_voting(after.voting) and not adaptive_problems(after):
-        draft.add(choices)
-
-
-def choose_strict_extraction(draft: Draft) -> None:
-    """Add the option `strict` to the user's other options, unless the user has named the extractor."""
-    if draft.are_unset("voting.extractor.name") and (options := strict_options(draft.config.voting.extractor)):
-        draft.extend(Choice("voting.extractor.options", options, "opposite claims should not vote together"))
+    extractors = [source.extractor for source in config.data.train]
+    name = default_equivalence(config.voting, extractors, stop_decided=config.rollout.stop_decided)
+    reason = "the extractor reads no numbers, or a setting needs the answers compared as text"
+    if draft.are_unset("voting.equivalence.name"):
+        draft.add([Choice("voting.equivalence.name", name, reason)])

@@ -44,7 +44,8 @@ class Stored(NamedTuple):
 
 def comparable(tree: dict[str, Any]) -> dict[str, Any]:
     """Return settings by dotted name, without the removed ones. A path keeps only its last part, because it moves."""
-    values = {name: value for name, value in flattened(tree) if name not in REMOVED_SETTINGS}
+    removed = {*REMOVED_SETTINGS, "voting.extractor.options.strict"}
+    values = {name: value for name, value in flattened(tree) if name not in removed}
     return {name: Path(value).name if value and is_path_setting(name) else value for name, value in values.items()}
 
 

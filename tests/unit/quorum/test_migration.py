@@ -73,3 +73,14 @@ def test_stored_values_stay_even_if_they_are_null_or_malformed() -> None:
     assert (config["learner"]["dither"], config["learner"]["skip"], config["run"]) == (True, None, 3)
     assert (config["data"]["train"][0]["part"], config["data"]["train"][1]) == ("train", 7)
     assert "data" not in config["evaluation"]
+
+
+@pytest.mark.parametrize(("name", "option"), [("auto", "strict"), ("text", "skip_reasoning"), ("tool_call", "parser")])
+def test_removed_option_is_dropped_from_its_own_extractor_only(name: str, option: str) -> None:
+    def chain(options: dict[str, bool]) -> dict[str, object]:
+        members = [{"name": name, "options": options}, {"name": "mine", "options": {option: True}}]
+        return {"voting": {"extractor": {"name": "chain", "options": {"of": members}}}}
+
+    assert migration.migrated_settings(chain({option: False})) == chain({})
+    dotted = {"voting.extractor.name": name, f"voting.extractor.options.{option}": True}
+    assert migration.migrated_settings(dotted) == {"voting.extractor.name": name}

@@ -28,7 +28,7 @@ READINGS = {
     "choice": ({}, "The answer is A? No.", "B"),
     "sql": ({}, "```sql\nSELECT b FROM t\n```", "SELECT a FROM t"),
     "label": ({"classes": ["good", "bad"]}, "Label: good.", "bad"),
-    "text": ({"skip_reasoning": True}, "Lyon", "Paris"),
+    "text": ({}, "Lyon", "Paris"),
     "json": ({}, '{"a": 1}', '{"a": "<think>"}'),
     "json_field": ({}, '{"answer": 12}', '{"answer": 15}'),
     "tool_call": ({}, "f(x=1)\n", 'f(x="</think>")'),

@@ -11,7 +11,6 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
 from quorum.registry import Entry
 from quorum.voting import api
-from quorum.voting.answers.split_numbers import SplitNumberWarning
 from quorum.voting.extract import EXTRACTORS, extractor_of, make_extractor
 from tests.unit.rollout.test_stop_strings import generate
 
@@ -70,14 +69,9 @@ def test_field_that_no_record_has_gets_a_warning() -> None:
 
 
 @pytest.mark.parametrize("block", ["<think>Hm.</think>", "Hm.</think>\n", "[THINK]Hm.[/THINK]"])
-def test_compared_reasoning_gets_one_warning_and_can_be_skipped(block: str, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(api, "_SPLIT_NUMBERS", SplitNumberWarning())
-    group = [block + "Cat", block + "Dog", "Dog", "<think>Dog"]
-    [skipped] = api.vote([group], extractor=Plugin(name="text", options={"skip_reasoning": True}))
-    assert skipped.answers == ("Cat", "Dog", "Dog", None) and not caplog.text
-    for _ in range(2):
-        assert api.vote([group[:3]], extractor="text")[0].clusters == (0, 1, 2)
-    assert caplog.text.count("skip_reasoning=true") == 1
+def test_text_is_the_reply_after_the_reasoning(block: str) -> None:
+    [voted] = api.vote([[block + "Cat", block + "Dog", "Dog", "<think>Dog"]], extractor="text")
+    assert voted.answers == ("Cat", "Dog", "Dog", None)
 
 
 PLUGINS = {

@@ -14,11 +14,10 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
 from quorum.data.sources.columns import Row
 from quorum.data.sources.voting_columns import encode_columns
-from quorum.errors import ConfigError
 from quorum.orchestration.setup.sampling import for_prompt, train_sampling
 from quorum.rollout.engines.vllm_completions import finished_text
 from quorum.utils.response_templates import CALL_TOKENS
-from quorum.voting.api import Voting, vote
+from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import canonical_json
 from quorum.voting.inputs import with_columns
@@ -28,7 +27,7 @@ from tests.unit.rollout.test_completion_text import byte_level
 
 transformers = pytest.importorskip("transformers")
 
-PARSER = Plugin(name="tool_call", options={"parser": "transformers"})
+PARSER = Plugin(name="tool_call")
 ARGUMENTS = {"zip": "10115", "fast": True, "kg": 2.5, "to": ["Ann", "7"], "box": {"w": 2}, "answer": ' a, b:"c"\n{d'}
 TYPES = {"zip": "string", "fast": "boolean", "kg": "number", "to": "array", "box": "object", "answer": "string"}
 SCHEMA = {"type": "object", "properties": {key: {"type": kind, "description": ""} for key, kind in TYPES.items()}}
@@ -104,28 +103,27 @@ def test_vote_takes_types_from_each_prompts_tools() -> None:
     assert guessed.cluster == (0, 0, 1, 1, 1) and "voting.columns=[tools]" in guessed.advice
 
 
-@pytest.mark.parametrize("call", [*CALLS.values(), "call:mail{city:Rome}"])
-def test_builtin_parser_names_the_setting(call: str) -> None:
-    builtin = make_extractor(Plugin(name="tool_call"))
-    assert "parser=transformers" in builtin.advice(["f(x=1)", call]) and builtin.advice(["f(x=1)"]) is None
+def test_light_install_reads_the_other_formats_and_names_the_package(monkeypatch) -> None:
+    monkeypatch.setattr("quorum.voting.extractors.tool_call.has_parser", lambda: False)
+    extract = make_extractor(PARSER)
+    assert extract.preload == ()
+    assert extract("post.mail(zip='10115')") == ANSWER
+    assert extract(CALLS["Qwen3.5"]) == ANSWER.replace('"10115"', "10115")
+    assert extract.advice(["f(x=1)"]) is None
+    assert "pip install 'transformers" in extract.advice([CALLS["GLM-4.5"]])
 
 
-def test_missing_package_is_an_error(monkeypatch) -> None:
-    monkeypatch.setattr("quorum.voting.extractors.tool_call.find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match="pip install 'transformers"):
-        vote([["f(x=1)"]], extractor=PARSER)
-
-
-@pytest.mark.parametrize(
-    ("parser", "expected"), [("transformers", CALLS["Gemma 4"]), ("builtin", "call:post.mail{zip:10115}")]
-)
-def test_decoding_keeps_the_tokens_that_the_parser_needs(parser: str, expected: str) -> None:
+def test_decoding_keeps_the_tokens_that_the_parser_needs() -> None:
     backend, request = byte_level(), make_request()
     backend.add_special_tokens([*CALL_TOKENS, "<turn|>"])
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="</s>")
-    config = load_config("demo", [f"voting.extractor={{name: tool_call, options: {{parser: {parser}}}}}"])
+    config = load_config("demo", ["voting.extractor=tool_call"])
     prompt = replace(request.prompt, token_ids=np.array(tokenizer.encode("the cat")))
     request = replace(request, prompt=prompt, sampling=for_prompt(train_sampling(config), prompt, config))
     tokens = tokenizer.encode(CALLS["Gemma 4"] + "<turn|></s>")
     output = SimpleNamespace(token_ids=tokens, finish_reason="stop", stop_reason=None)
-    assert finished_text(tokenizer, request, output) == expected
+    assert finished_text(tokenizer, request, output) == CALLS["Gemma 4"]
+
+
+def test_dotted_name_in_the_format_of_mistral_stays_whole() -> None:
+    assert read('Sure[TOOL_CALLS]post.mail[ARGS]{"zip": "10115"}') == (ANSWER, None)

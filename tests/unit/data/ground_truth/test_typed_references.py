@@ -62,18 +62,23 @@ def test_none_is_an_answer(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("cells", "answers", "warning"),
     [
-        (["7", "None"], None, "line 2: the ground truth is a word for a missing value"),
-        (["None", "None"], [None, None], "Rows affected: 2."),
+        (["7", "None"], ["7", None], "line 2: the ground truth is a word for a missing value"),
+        (["None", "None"], [None, None], "Rows left out of all scores: 2."),
         (["N/A", "7"], [None, "7"], "line 1: the ground truth is a placeholder"),
         (["#DIV/0!", "7"], [None, "7"], "is a placeholder"),
-        (["(7)", "7-", "$ -", "($1,200)", "(1,200)", "(1, 2)"], None, "zero as 0. Rows affected: 4."),
-        (["1.23457E+11", "3-Apr"], None, "export the file. Rows affected: 2."),
-        (["3,5", "12.500"], None, "line 2: the ground truth is read as a decimal"),
-        (["We get 2 + 2 = 4. So there are 4 hens in 2 pens."], None, "without a clear final answer"),
+        (
+            ["(7)", "7-", "$ -", "($1,200)", "(1,200)", "(1, 2)"],
+            [None] * 4 + ["(1,200)", "(1, 2)"],
+            "zero as 0. Rows left out of all scores: 4.",
+        ),
+        (["1.23457E+11", "3-Apr"], [None, None], "export the file. Rows left out of all scores: 2."),
+        (["3,5", "12.500"], ["3,5", None], "line 2: the ground truth may be a decimal"),
+        (["We get 2 + 2 = 4. So there are 4 hens in 2 pens."], [None], "without a clear final answer"),
+        (['{"value": 4}', "7"], [None, "7"], "is a record with the fields"),
     ],
 )
-def test_doubtful_ground_truth_gives_a_warning(tmp_path, caplog, cells, answers, warning):
-    assert loaded(tmp_path, cells) == (answers or cells)
+def test_unreadable_ground_truth_is_left_out_and_counted(tmp_path, caplog, cells, answers, warning):
+    assert loaded(tmp_path, cells) == answers
     [message] = caplog.messages
     assert warning in message
 

@@ -85,7 +85,6 @@ def test_token_limits_fit_the_model_and_the_data(tmp_path, files, overrides, lim
 def test_only_unset_settings_are_chosen(tmp_path, overrides, rate, equivalence):
     config = check_run("auto", [*words_for(tmp_path, rows=5), *overrides], None).config
     assert (config.learner.learning_rate, config.voting.equivalence.name) == (rate, equivalence)
-    assert config.voting.extractor.options.get("strict", False) == (config.voting.extractor.name == "auto")
     assert (config.rollout.prompts_per_step, config.rollout.completions_per_prompt) == (4, 8)
 
 
@@ -95,12 +94,10 @@ def test_options_of_plugins_cancel_no_choice(tmp_path):
     run = resolve("auto", words)
     voting = run.config.voting
     assert (voting.equivalence.name, voting.equivalence.options) == ("value", {"ignore_case": True})
-    assert voting.extractor.options == {"solution_tags": False, "strict": True}
+    assert voting.extractor.options == {"solution_tags": False}
     assert with_defaults_of_run(load_config("auto", words), run.config, run.choices).voting == voting
     RunDir.create(run.config, "hash", words).close()
     assert resolve("auto", words, resume=tmp_path / "run").config.voting == voting
-    lenient = resolve("auto", [*words, "voting.extractor.options.strict=false"]).config
-    assert lenient.voting.extractor.options["strict"] is False
 
 
 @pytest.mark.parametrize("order", [1, -1])

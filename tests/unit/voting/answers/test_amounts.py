@@ -43,7 +43,7 @@ READINGS = {
     "It takes 5 min.": "5",
     "Revenue reached 45 mn.": "45000000",
     "Le prix est $45 mn.": "45000000",
-    "It has 2mn users.": "2000000",
+    "The area is 2mn.": "2mn",
     "Her ay 5 bin lira öder.": "5000",
     "Das macht 2 Billion.": "2000000000000",
     r"Donc la réponse est \boxed{2mn}.": "2mn",
@@ -58,7 +58,7 @@ CORRECTED = {
         ("As of 5 pm IST, total revenue is 2 billion.", "Total (IST): 2 billion", "Mr. Das earns 2 billion."),
         "2000000000",
     ),
-    **dict.fromkeys(("The answer is 5 below zero.", "It is 5 degrees below zero."), "5 below zero"),
+    **dict.fromkeys(("The answer is 5 below zero.", "It is 5 degrees below zero."), "-5"),
     "He has 3 Ming vases.": "3",
     "The force is 5 mN.": "5",
 }
@@ -108,6 +108,7 @@ def test_lookalike_amounts_stay_apart():
     assert agreeing(different + equal, VALUE) == equal
     extract = make_extractor(Plugin(name="auto"))
     pairs = [*different[1:2], *different[5:], ("2000000", "2mn"), ("5 below zero", "5")]
+    assert GroundTruth("5 below zero", extract).matches("-5")
     assert not any(GroundTruth(truth, extract).matches(answer) for truth, answer in pairs)
 
 

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from quorum.configs.schema import Plugin
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.guard.probe_set import answered, probe_metrics
+from quorum.orchestration.monitoring.audit.grader import Grader
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.types import Outcome, Tally
 from quorum.voting.answers import sql_execution
@@ -176,10 +177,57 @@ def test_which_results_are_equal(voting: Voting, staff: str, first: str, second:
 
 
 @pytest.mark.ci
-def test_row_order_counts_only_on_request(voting: Voting, staff: str) -> None:
-    queries = (f"{NAMES} ORDER BY name", f"{NAMES} ORDER BY name DESC")
+def test_row_order_always_counts_on_request(voting: Voting, staff: str) -> None:
+    queries = (NAMES, f"{NAMES} ORDER BY name DESC")
     with sql_voting(ordered=True) as ordered:
         assert (tally(voting, staff, *queries).cluster, tally(ordered, staff, *queries).cluster) == ((0, 0), (0, 1))
+
+
+@pytest.mark.parametrize(
+    ("endings", "clusters"),
+    [
+        (["ORDER BY name DESC", "order\nby 1 desc", "ORDER BY name"], (0, 0, 1)),
+        (["ORDER BY name DESC", "ORDER BY name", "", "WHERE 1"], (0, 1, 2, 2)),
+        (["ORDER BY name DESC", "-- ORDER BY name", "WHERE name != 'order by'"], (0, 0, 0)),
+        (["ORDER BY name DESC", f"WHERE name IN ({NAMES} ORDER BY name)"], (0, 0)),
+    ],
+)
+def test_row_order_counts_between_queries_that_sort(voting: Voting, staff: str, endings, clusters) -> None:
+    assert tally(voting, staff, *(f"{NAMES} {ending}" for ending in endings)).cluster == clusters
+
+
+def test_ground_truth_that_sorts_rejects_another_order(staff: str) -> None:
+    section = section_of(extractor="sql", equivalence={"name": "sql", "options": {"databases": [staff]}})
+    queries = [f"{NAMES} ORDER BY 1 DESC", f"{NAMES} ORDER BY name", NAMES]
+    with Grader(section) as grader:
+        verdicts = grader.grade_prompts([("a", [f"{NAMES} ORDER BY name DESC"], queries), ("b", [NAMES], queries)])
+    assert verdicts == [[True, False, True], [True, True, True]]
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        *(f"SELECT {items} FROM staff" for items in ('"nmae"', 'age, "nmae" AS n', 'count(DISTINCT "nmae")')),
+        'SELECT age * "rtae" FROM staff',
+        'SELECT * FROM (SELECT "nmae" FROM staff)',
+        f'{NAMES} ORDER BY "aeg"',
+        'SELECT count(*) FROM staff GROUP BY "ctiy"',
+    ],
+)
+def test_misspelled_name_in_double_quotes_casts_no_vote(voting: Voting, staff: str, query: str) -> None:
+    assert tally(voting, staff, query).outcomes == (Outcome.INVALID,)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        f'{NAMES} WHERE name != "Zed" AND name NOT IN ("Xi", "Yu")',
+        'SELECT "Dr " || name, coalesce(city, "none"), strftime("%Y", "2020-01-01") FROM staff',
+        'SELECT CASE WHEN name IN ("Xi") THEN "yes" ELSE "no" END FROM staff',
+    ],
+)
+def test_string_in_double_quotes_is_still_a_string(voting: Voting, staff: str, query: str) -> None:
+    assert tally(voting, staff, query, query.replace('"', "'")).cluster == (0, 0)
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from quorum.configs.schema import Plugin
-from quorum.voting.extract import make_extractor, strict_options
+from quorum.voting.extract import make_extractor
 
 AUTO = make_extractor(Plugin(name="auto"))
-STRICT = make_extractor(Plugin(name="auto", options={"strict": True}))
 VERDICTS = [
     ("Ja, 91 ist eine Primzahl.", "Nein, 91 ist keine Primzahl."),
     ("Ja, die Zahl 91 ist prim.", "Nein, die Zahl 91 ist nicht prim."),
@@ -84,23 +83,35 @@ def test_opposites_differ_or_abstain(one, other, answer, other_answer):
     ],
 )
 def test_result_is_still_read(text):
-    assert AUTO(text) == STRICT(text) == "87"
+    assert AUTO(text) == "87"
 
 
 @pytest.mark.parametrize(
-    "text", ["12 eggs are not enough.", "12 is smaller than 15.", "Taip, 12 yra lyginis.", "Answer: 12 is even"]
+    "text",
+    [
+        *(f"12 eggs are {claim}." for claim in ("enough", "not enough", "too few", "cheaper than a cake")),
+        *(f"So, 12 {claim}." for claim in ("is smaller than 15", "seems to be even", "divides the number")),
+        "So, 12 people did not come.",
+        "Taip, 12 yra lyginis.",
+        "12 huevos son insuficientes.",
+        "Answer: 12 is even",
+        "Answer: 12 eggs are enough",
+    ],
 )
-def test_only_the_strict_option_doubts_a_number_that_may_be_the_result(text):
-    assert (AUTO(text), STRICT(text)) == ("12", None)
+def test_number_that_may_be_the_subject_of_a_claim_is_no_answer(text):
+    assert AUTO(text) is None
 
 
-@pytest.mark.parametrize("predicate", ["equal to x", "x", "missing", "still owed to Tom", "spent", "also the sum"])
-def test_subject_that_describes_a_result_is_read(predicate):
-    text = f"Therefore, 45 is {predicate}."
-    assert (AUTO(text), STRICT(text)) == ("45", None)
-    assert AUTO(f"Therefore, 45 is not {predicate}.") is None
-
-
-def test_strict_options_respect_the_users_choice():
-    plugins = Plugin(name="auto"), Plugin(name="auto", options={"strict": False}), Plugin(name="boxed")
-    assert list(map(strict_options, plugins)) == [{"strict": True}, None, None]
+@pytest.mark.parametrize("opening", ["", "So, ", "Therefore ", "Answer: "])
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "people attended the party",
+        "students are in the class",
+        "red cars were sold",
+        "of them went home",
+        "children came",
+    ],
+)
+def test_count_that_opens_a_sentence_is_read(opening, rest):
+    assert AUTO(f"{opening}15 {rest}.") == "15"

@@ -138,7 +138,6 @@ def test_choice_reads_the_letter_that_is_chosen(text: str, letter: str | None) -
         "The answer is not C.",
         "Answer: Cats",
         "Answer: B's value",
-        "The answer is E.",
         "**A** is wrong.\n**B** is right, I think.",
         "C is one option.\nSo is D, of course.",
         "",
@@ -146,6 +145,11 @@ def test_choice_reads_the_letter_that_is_chosen(text: str, letter: str | None) -
 )
 def test_choice_abstains_where_no_letter_is_chosen(text: str) -> None:
     assert extract_choice(text) is None
+
+
+@pytest.mark.parametrize("letter", "EJKZ")
+def test_choice_reads_every_letter(letter: str) -> None:
+    assert extract_choice(f"Answer: {letter}") == extract_choice(rf"\boxed{{{letter}}}") == letter
 
 
 def test_letters_are_configurable_and_the_pronoun_i_is_not_a_choice() -> None:
