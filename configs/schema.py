@@ -369,6 +369,8 @@ class RunConfig(Section):
     def _pass_voting_columns(self) -> RunConfig:
         # A validator cannot return a copy, so the sections are replaced in this new object.
         vars(self).update(self.with_sources(lambda source: source.hiding(self.voting.columns)))
+        extractors = (source.extractor for source in (*self.data.train, *self.evaluation.data))
+        vars(self).update(voting=self.voting.with_source_extractors(extractors))
         return self
 
     def with_sources(self, convert: Callable[[DataSource], DataSource]) -> RunConfig:

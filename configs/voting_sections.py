@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Literal
 
 from pydantic import Field, PrivateAttr, field_validator
@@ -296,6 +296,7 @@ class VotingSection(Section):
     alarms: AlarmSection = AlarmSection()
     """Alarm thresholds for failed answer extraction."""
     _stop: tuple[str, ...] = PrivateAttr(default=())
+    _source_extractors: tuple[str, ...] = PrivateAttr(default=())
     _has_tools: bool = PrivateAttr(default=False)
 
     @field_validator("rewards")
@@ -330,6 +331,17 @@ class VotingSection(Section):
         """Return a copy of these settings that knows whether the run has tools."""
         copy = self.model_copy()
         copy._has_tools = has_tools
+        return copy
+
+    @property
+    def source_extractors(self) -> tuple[str, ...]:
+        """The extractors that the run's data sources select instead of `extractor`."""
+        return self._source_extractors
+
+    def with_source_extractors(self, names: Iterable[str | None]) -> VotingSection:
+        """Return a copy of these settings that knows the extractors of the run's data sources."""
+        copy = self.model_copy()
+        copy._source_extractors = tuple(sorted(set(filter(None, names))))
         return copy
 
     @property

@@ -239,6 +239,7 @@ class Voting:
             extractors: For each group, the name of an extractor to use instead of the configured one, or None.
         """
         made = as_groups(groups)
+        self._phases.prepare(extractors or ())
         nothing = [None] * len(made)
         entries = list(zip(made, extractors or nothing, juries or nothing, strict=True))
         tallies = self._each(entries, lambda entry: self._phases.tally(*entry))

@@ -6,7 +6,7 @@ methods are coroutines. Synchronous code uses `quorum.voting.api.Voting` instead
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -69,7 +69,8 @@ class Phases:
             cpu_seconds=section.service.cpu_seconds,
             preload=tuple(dict.fromkeys(preload)),
         )
-        self.pool.need((*prepare_measure(self._rule_options), *self._extractor(None).preload))
+        self.pool.need(prepare_measure(self._rule_options))
+        self.prepare([None, *section.source_extractors])
         self._asker = Asker(self.pool)
         self.functions = RewardFunctions(section, callables)
 
@@ -82,6 +83,10 @@ class Phases:
     def num_finished_jobs(self) -> int:
         """The number of finished worker jobs and reward function calls. Callers use it to detect progress."""
         return self.pool.num_settled + self.functions.num_calls
+
+    def prepare(self, extractors: Iterable[str | None]) -> None:
+        """Have the workers load what these extractors need. No job may be pending, because the workers may restart."""
+        self.pool.need(spec for name in dict.fromkeys(extractors) for spec in self._extractor(name).preload)
 
     def start(self) -> None:
         """Start the worker processes now if the configured extractor, equivalence or rule always needs them.

@@ -26,7 +26,7 @@ from quorum.configs.validation import check_plugin
 from quorum.configs.voting_sections import FlipSection, GateSection, PromptSection
 from quorum.types import EndState, Resolution, Tally
 
-from .answers.sql_execution import RESULT
+from .answers.sql_execution import RESULT, is_same_result
 from .balance import with_label_weights, with_offsets
 from .election import MAJORITY, NOBODY, Ballots, lot, no_label
 from .equivalence import EQUIVALENCES, make_equivalence
@@ -139,7 +139,7 @@ def has_flipped(label: str, before: str | None, answers_of_winning_cluster: Coll
     """
     if before is None or (not answers_of_winning_cluster and before != label and RESULT.fullmatch(before)):
         return None
-    return before != label and before not in answers_of_winning_cluster
+    return before != label and not any(is_same_result(before, answer) for answer in answers_of_winning_cluster)
 
 
 def label_to_remember(label: str, answers_of_winning_cluster: Collection[str]) -> str:
@@ -213,6 +213,12 @@ def add_past_votes(tally: Tally, past: PromptPast) -> Tally:
     own = sum(size > 0 for size in tally.sizes)  # Clusters with only external votes come after these.
     number_of = {answer: n for answer, n in zip(tally.answers, tally.cluster, strict=True) if answer is not None}
     votes = {answer: count for answer, count in past.votes.items() if not answer.startswith(INELIGIBLE_PREFIX)}
+    for answer in filter(RESULT.fullmatch, votes):  # Only one of two queries with the same rows may have sorted them.
+        numbers = {
+            n for one, n in zip(tally.answers, tally.cluster, strict=True) if one and is_same_result(one, answer)
+        }
+        if len(numbers) == 1:
+            number_of[answer] = numbers.pop()
     ineligible = [
         answer.removeprefix(INELIGIBLE_PREFIX) for answer in Counter(past.votes).elements() if answer not in votes
     ]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 from quorum.configs.schema import DataSource, VotingSection
 from quorum.configs.sections import Ramp, changed
@@ -60,6 +60,14 @@ _EUROPEAN = re.compile(r"-?[0-9]{1,3}\.[0-9]{3}(?:(?:\.[0-9]{3})*,[0-9]{1,2}|(?:
 _DECIMAL_COMMA = re.compile(r"-?[0-9]+,[0-9]{1,2}")
 _DECIMAL_POINT = re.compile(r"-?(?:0?\.[0-9]+|[0-9]+\.(?:[0-9]{1,2}|[0-9]{4,}))")
 """Matches a number whose dot cannot separate thousands."""
+
+
+class _Place(NamedTuple):
+    """A row of ground truth."""
+
+    where: str
+    """The row's location, such as "train.csv line 3"."""
+    prompt_ids: tuple[str, ...] = ()
 
 
 class References:
@@ -220,17 +228,16 @@ def _read_answers(
     if voting is not None and kind is AnswerKind.LABEL:
         named = _among_classes(named, voting.extractor.options.get("classes", ()))
     found: dict[str, tuple[str, ...]] = {}
-    located: dict[str, str] = {}
-    ids_at: dict[str, list[str]] = {}
-    skipped: list[str] = []
+    located: dict[_Place, str] = {}
+    skipped: list[_Place] = []
     for row in chain([first], rows):
         if (value := first_answer(row.values, names)) is not None:
             if accepted := named[key] if (key := row_key(row, source)) in named else read(value):
-                ids_at[row.where] = row_ids(row, source, identity)
-                found |= dict.fromkeys(ids_at[row.where], accepted)
-                located[row.where] = accepted[0]
+                place = _Place(row.where, tuple(row_ids(row, source, identity)))
+                found |= dict.fromkeys(place.prompt_ids, accepted)
+                located[place] = accepted[0]
         elif any(isinstance(cell := lookup(row.values, name), str) and cell.strip() for name in names):
-            skipped.append(row.where)
+            skipped.append(_Place(row.where))
     if len(located) > 1 and all(answer.lower() == "none" for answer in located.values()):
         skipped += located
         located.clear()
@@ -243,7 +250,7 @@ def _read_answers(
         are_short = voting is None or reads_only_short_answers(voting, given.extractor)
         problems |= _unreadable_rows(located, column, are_short=are_short)
     _warn_of_left_out(problems)
-    left_out = {one for where in chain.from_iterable(problems.values()) for one in ids_at.get(where, ())}
+    left_out = {one for place in chain.from_iterable(problems.values()) for one in place.prompt_ids}
     found = {prompt_id: accepted for prompt_id, accepted in found.items() if prompt_id not in left_out}
     return found if voting is None else _spelled_out(found, kind, voting, source.path)
 
@@ -306,20 +313,20 @@ def _spelled_out(
     return {key: tuple(names.get(one, one) for one in given) for key, given in answers.items()}
 
 
-def _unreadable_rows(answers: Mapping[str, str], column: str | None, *, are_short: bool) -> dict[str, list[str]]:
+def _unreadable_rows(answers: Mapping[_Place, str], column: str | None, *, are_short: bool) -> dict[str, list[_Place]]:
     """Find ground truth that no answer can be compared with, such as a fraction that a spreadsheet turned into a date.
 
     Args:
-        answers: The answer of each row of one data set, by the row's location, such as "train.csv line 3".
+        answers: The answer of each row of one data set.
         column: The name of the ground-truth column.
         are_short: Whether the extractor reads only short answers, which no record or worked solution can match.
 
     Returns:
-        The locations of the rows, by a description of their problem. A description never quotes an answer, because the
+        The rows, by a description of their problem. A description never quotes an answer, because the
         training process sees it and must not see the ground truth.
     """
 
-    def rows(is_unreadable: Callable[[str], object]) -> list[str]:
+    def rows(is_unreadable: Callable[[str], object]) -> list[_Place]:
         return [where for where, answer in answers.items() if is_unreadable(answer)]
 
     is_numeric = all(answer.lower() == "none" or not any(map(str.isalpha, answer)) for answer in answers.values())
@@ -340,7 +347,7 @@ def _unreadable_rows(answers: Mapping[str, str], column: str | None, *, are_shor
     return problems | {solution: rows(is_unread_solution)} | _record_rows(answers, column)
 
 
-def _record_rows(answers: Mapping[str, str], column: str | None) -> dict[str, list[str]]:
+def _record_rows(answers: Mapping[_Place, str], column: str | None) -> dict[str, list[_Place]]:
     """Find the answers that are whole records, in the form that `_unreadable_rows` returns.
 
     The description names only the fields that all of these records share, because other keys can be part of an answer.
@@ -357,10 +364,12 @@ def _record_rows(answers: Mapping[str, str], column: str | None) -> dict[str, li
     return {problem: list(fields)}
 
 
-def _warn_of_left_out(problems: Mapping[str, Sequence[str]]) -> None:
+def _warn_of_left_out(problems: Mapping[str, Sequence[_Place]]) -> None:
     for problem, places in problems.items():
         if places:
-            _LOG.warning("%s: the ground truth %s. Rows left out of all scores: %d.", places[0], problem, len(places))
+            _LOG.warning(
+                "%s: the ground truth %s. Rows left out of all scores: %d.", places[0].where, problem, len(places)
+            )
 
 
 def _is_european(answers: Sequence[str], is_numeric: bool) -> bool:

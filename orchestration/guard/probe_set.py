@@ -23,6 +23,7 @@ import numpy as np
 from quorum.migration import HEALTH, has_greedy_baseline, migrated_baseline
 from quorum.stats import fraction_standard_error
 from quorum.types import Outcome, Tally
+from quorum.voting.answers.sql_execution import split_order
 from quorum.voting.ineligible import majority_cluster
 from quorum.voting.similarity import support
 
@@ -108,7 +109,7 @@ def majority_texts(tally: Tally) -> frozenset[str]:
 
 def _texts(tally: Tally, clusters: Sequence[int]) -> frozenset[str]:
     pairs = zip(tally.answers, tally.cluster, strict=True)
-    return frozenset(answer for answer, number in pairs if number in clusters and answer is not None)
+    return frozenset(split_order(answer)[0] for answer, number in pairs if number in clusters and answer is not None)
 
 
 def matching_fraction(answers: Answers, others: Answers) -> float | None:

@@ -10,6 +10,7 @@ from typing import Any
 from quorum.registry import built_in_name
 from quorum.stats import fraction_standard_error
 from quorum.types import Outcome, Resolution, ScoreReceipt, Tally
+from quorum.voting.answers.sql_execution import split_order
 from quorum.voting.ineligible import majority_cluster
 
 REVEALED = ("ground_truth", "table")
@@ -180,6 +181,7 @@ def modal_answers(tallies: Sequence[Tally], prompts: Sequence[object]) -> Counte
         names = [
             name if name in tally.answers else stored.get(i) or name for i, name in enumerate(tally.representatives)
         ]
-        votes.setdefault(prompt, Counter()).update(dict(zip(names, tally.sizes, strict=True)))
+        for name, size in zip(names, tally.sizes, strict=True):
+            votes.setdefault(prompt, Counter())[split_order(name)[0]] += size
     answered = [sizes for sizes in votes.values() if any(sizes.values())]
     return Counter(min(sizes, key=lambda answer: (-sizes[answer], answer)) for sizes in answered)

@@ -163,9 +163,8 @@ class Grader:
         accepted = {form for reference in references if (form := self._forms[name, reference]) is not None}
         forms = [answer and self._forms.get((name, answer), answer) for answer in answers]
         is_same = is_same_result if self._kind(name) is AnswerKind.QUERY else operator.eq
-        return (
-            [form is not None and any(is_same(form, one) for one in accepted) for form in forms] if accepted else None
-        )
+        verdicts = [form is not None and any(is_same(form, one) for one in accepted) for form in forms]
+        return verdicts if accepted else None
 
     def _convert_batch(self, prompts: Sequence[tuple[str, Sequence[str], Sequence[str | None]]]) -> None:
         """Convert structured ground truth to the canonical form of extracted answers, and cache the results.

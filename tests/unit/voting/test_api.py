@@ -168,7 +168,7 @@ def test_worker_processes_are_kept_between_calls_and_started_again_after_a_close
 
 def test_tallies_can_be_reused_with_other_rules() -> None:
     before = servers()
-    with Voting() as mine:
+    with Voting(variant(VotingSection(), options={"equivalence": "exact"})) as mine:
         tallies = mine.tally([HALVES, SEVENS])
         soft = mine.decide([HALVES, SEVENS], tallies, variant(mine.section, "soft"))
         judged = mine.decide([HALVES, SEVENS], tallies, variant(mine.section, "ttrl_compat", {"tie": "first"}))

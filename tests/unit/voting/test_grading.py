@@ -124,9 +124,15 @@ def test_given_label_rewards_its_statement():
 
 def test_latex_is_graded_by_value_but_votes_as_text():
     answers = ["2 \\frac{1}{3}", "\\dfrac73", "\\frac{2}{3}"]
-    with Grader(VotingSection()) as grader:
+    with Grader(VotingSection(equivalence=Plugin(name="exact"))) as grader:
         assert grader.grade("2\\frac{1}{3}", answers) == [True, True, False]
-    assert api.vote([[BOX % one for one in (*answers, "025", "25")]])[0].clusters == (0, 1, 2, 3, 4)
+    assert api.vote([[BOX % one for one in (*answers, "025", "25")]], equivalence="exact")[0].clusters == (
+        0,
+        1,
+        2,
+        3,
+        4,
+    )
 
 
 @pytest.mark.parametrize("extractor", ["auto", "last_number", "chain", "choice"])

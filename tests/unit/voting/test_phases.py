@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from quorum.configs.schema import VotingSection
 from quorum.errors import ConfigError
 from quorum.types import Outcome, RevealedLabel, RolloutGroup, Tally
 from quorum.voting.equivalence import EQUIVALENCES
@@ -57,7 +56,7 @@ def _group(*texts: str, group_id: int = 0) -> RolloutGroup:
 
 
 def test_a_prompt_may_name_its_own_extractor() -> None:
-    with Voted() as plain:
+    with Voted(equivalence="exact") as plain:
         group = _group("it is 7", r"\boxed{8}")
         assert plain.tally(group).answers == ("7", "8")
         assert plain.tally(group, "boxed").answers == (None, "8")
@@ -111,7 +110,7 @@ def test_hanging_groups_do_not_change_the_result_of_a_slow_valid_answer() -> Non
 
 
 def test_a_voter_tallies_and_rewards_without_ray_and_without_processes() -> None:
-    section = VotingSection()
+    section = section_of(equivalence="exact")
     voter = Voter(section)
     group = _group(r"\boxed{7}", "It is 7.", "8")
     made = asyncio.run(voter.tally_group(group))

@@ -177,5 +177,5 @@ def test_past_answer_can_win_without_rewarding_any_completion() -> None:
 
 
 def test_remembered_labels_require_a_text_based_equivalence() -> None:
-    assert check(section_of(labels="remembered")) == []
+    assert check(section_of(labels="remembered", equivalence="exact")) == []
     assert "Set voting.equivalence to exact or raw" in check(section_of(labels="remembered", equivalence="numeric"))[0]

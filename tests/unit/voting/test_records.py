@@ -18,7 +18,7 @@ from quorum.types import Outcome
 from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import extract_json
 from quorum.voting.extractors.label import LabelOptions, extract_label
-from quorum.voting.extractors.tool_call import ToolCallOptions, extract_tool_call
+from quorum.voting.extractors.tool_call import ToolCallOptions, extract_tool_call, tool_call_preload
 from quorum.voting.inputs import group_of_texts
 from quorum.voting.similarity import field_overlap
 from quorum.voting.tally import tally
@@ -119,7 +119,8 @@ def test_oversized_and_deeply_nested_text_abstains_within_cpu_and_memory_limits(
     texts += [piece * 200_000 for piece in ("[", '{"a":', '{"', "f(", "{ ", "a", " ", "<function=f><parameter=a>")]
     texts += ["f(a=" + "-" * 90_000 + "1)", "f(a=" + "1+" * 40_000 + "1)"]
     jobs = [(name, {}, text) for name in ("json", "tool_call") for text in texts]
-    with pool_of(cpu_seconds=2.0, memory_bytes=64 << 20, preload=["quorum.voting.extract"]) as pool:
+    preload = ["quorum.voting.extract", *tool_call_preload(ToolCallOptions())]
+    with pool_of(cpu_seconds=2.0, memory_bytes=64 << 20, preload=preload) as pool:
         results = pool.run("quorum.voting.extract:extract_with", jobs)
     assert [(result.status, result.value) for result in results] == [(JobStatus.DONE, [None, None])] * len(jobs)
 

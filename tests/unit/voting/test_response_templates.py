@@ -21,6 +21,7 @@ from quorum.voting.api import Voting
 from quorum.voting.extract import make_extractor
 from quorum.voting.extractors.json_record import canonical_json
 from quorum.voting.inputs import with_columns
+from quorum.voting.phases import Phases
 from tests.support.rollouts import make_request
 from tests.support.votes import section_of
 from tests.unit.rollout.test_completion_text import byte_level
@@ -127,3 +128,8 @@ def test_decoding_keeps_the_tokens_that_the_parser_needs() -> None:
 
 def test_dotted_name_in_the_format_of_mistral_stays_whole() -> None:
     assert read('Sure[TOOL_CALLS]post.mail[ARGS]{"zip": "10115"}') == (ANSWER, None)
+
+
+def test_workers_load_the_parser_for_the_extractor_of_a_data_source() -> None:
+    config = load_config("demo", ["data.train=[{path: calls.jsonl, extractor: tool_call}]"])
+    assert set(make_extractor(PARSER).preload) < set(Phases(config.voting).pool._preload)

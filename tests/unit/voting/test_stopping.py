@@ -141,7 +141,7 @@ def test_stopped_completions_count_as_disagreeing_in_agreement_and_margin() -> N
     ],
 )
 def test_rules_and_equivalences_without_early_stopping_are_rejected(fields: Any, words: list[str]) -> None:
-    [problem] = stop_problems(section_of(**fields))
+    [problem] = stop_problems(section_of(**{"equivalence": "exact"} | fields))
     assert problem.startswith("rollout.stop_decided: voting.")
     assert all(word in problem for word in [*words, "stop_decided=false"])
 
@@ -149,7 +149,7 @@ def test_rules_and_equivalences_without_early_stopping_are_rejected(fields: Any,
 def test_early_stopping_supports_only_listed_rules_and_no_custom_equivalence(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert sorted(name for name in VOTE_RULES if not stop_problems(section_of(rule=name))) == ABLE
+    assert sorted(name for name in VOTE_RULES if not stop_problems(section_of(rule=name, equivalence="exact"))) == ABLE
     monkeypatch.setitem(EQUIVALENCES, "same_value", pairwise(same_value))  # type: ignore[arg-type]
     assert "same_value" in stop_problems(section_of(equivalence="same_value"))[0]
 

@@ -74,7 +74,7 @@ def test_none_is_an_answer(tmp_path, caplog):
         (["1.23457E+11", "3-Apr"], [None, None], "export the file. Rows left out of all scores: 2."),
         (["3,5", "12.500"], ["3,5", None], "line 2: the ground truth may be a decimal"),
         (["We get 2 + 2 = 4. So there are 4 hens in 2 pens."], [None], "without a clear final answer"),
-        (['{"value": 4}', "7"], [None, "7"], "is a record with the fields"),
+        (['{"width": 4, "height": 5}', "7"], [None, "7"], "is a record with the fields"),
     ],
 )
 def test_unreadable_ground_truth_is_left_out_and_counted(tmp_path, caplog, cells, answers, warning):

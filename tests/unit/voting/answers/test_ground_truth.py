@@ -73,11 +73,11 @@ def test_different_values_do_not_match(reference: str, answer: str) -> None:
 def test_split_vote_names_the_equivalence_that_joins_it(monkeypatch, caplog) -> None:
     monkeypatch.setattr(api, "_SPLIT_NUMBERS", SplitNumberWarning())
     split = [["\\boxed{243}", "\\boxed{243.0}", "\\boxed{243}"]]
-    api.vote([["\\boxed{243}", "\\boxed{0243}", "\\boxed{24.3}"]])
+    api.vote([["\\boxed{243}", "\\boxed{0243}", "\\boxed{24.3}"]], equivalence="exact")
     assert api.vote(split, equivalence="numeric")[0].agreement == 1
     assert not caplog.messages
-    api.vote(split)
-    api.vote(split)
+    api.vote(split, equivalence="exact")
+    api.vote(split, equivalence="exact")
     [message] = caplog.messages
     assert "'243' and '243.0'" in message
-    assert "voting.equivalence=numeric" in message
+    assert "voting.equivalence=value" in message

@@ -207,9 +207,9 @@ def test_ground_truth_that_sorts_rejects_another_order(staff: str) -> None:
 @pytest.mark.parametrize(
     "query",
     [
-        *(f"SELECT {items} FROM staff" for items in ('"nmae"', 'age, "nmae" AS n', 'count(DISTINCT "nmae")')),
+        *(f"SELECT {items} FROM staff" for items in ('"wage"', 'age, "wage" AS n', 'count(DISTINCT "wage")')),
         'SELECT age * "rtae" FROM staff',
-        'SELECT * FROM (SELECT "nmae" FROM staff)',
+        'SELECT * FROM (SELECT "wage" FROM staff)',
         f'{NAMES} ORDER BY "aeg"',
         'SELECT count(*) FROM staff GROUP BY "ctiy"',
     ],
@@ -333,12 +333,13 @@ def test_guard_metrics_compare_results_and_not_spellings(voting: Voting, staff: 
     assert [metrics[f"eval/{name}"] for name in ("health", "label_flip_share", "modal_answer_share")] == [0.5, 0.5, 1]
 
 
-def test_earlier_votes_count_for_another_spelling(voting: Voting, staff: str) -> None:
+@pytest.mark.parametrize("query", [NAMES.lower(), f"{NAMES} ORDER BY name DESC"])
+def test_earlier_votes_count_for_another_spelling(voting: Voting, staff: str, query: str) -> None:
     past = PromptPast(votes=update_vote_counts({}, tally(voting, staff, NAMES, NAMES, NAMES)))
-    now = tally(voting, staff, "SELECT age FROM staff", "SELECT age FROM staff", NAMES.lower())
+    now = tally(voting, staff, "SELECT age FROM staff", "SELECT age FROM staff", query)
     section = section_of(**{**voting.section.model_dump(), "labels": "remembered"})
     assert check(section) == []
-    assert resolve([add_past_votes(now, past)], section)[0].pseudo_label == NAMES.lower()
+    assert resolve([add_past_votes(now, past)], section)[0].pseudo_label == query
 
 
 def test_a_label_flips_only_if_its_result_changes(voting: Voting, staff: str) -> None:

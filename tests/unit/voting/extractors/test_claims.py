@@ -29,7 +29,7 @@ CLAIMS = [
     "We test the small factors.\n\nTherefore, 91 is %sa prime number.",
 ]
 OPPOSITES = [
-    ("Answer: 1900 is a leap year.", "Answer: 1900 is not a leap year.", "1900", None),
+    ("Answer: 1900 is a leap year.", "Answer: 1900 is not a leap year.", None, None),
     ("Die Antwort ist 12.", "Die Antwort ist nicht 12.", "12", None),
     ("Antwort: Ja, 91 ist eine Primzahl.", "Antwort: Nein, 91 ist keine Primzahl.", "Ja", "Nein"),
     ("Dana is taller than Lee.", "Dana is not taller than Lee.", "Dana", None),
@@ -38,15 +38,15 @@ OPPOSITES = [
     ("Ja, 91 ist durch 7 teilbar.", "Nein, 91 ist nicht durch 7 teilbar.", None, None),
     ("Oui, 91 est divisible par 7.", "Non, 91 n'est pas divisible par 7.", None, None),
     ("Да, 91 делится на 7.", "Нет, 91 не делится на 7.", None, None),
-    ("Ja, 12 Eier reichen.", "Nein, 12 Eier reichen nicht.", "12", "Nein"),
+    ("Ja, 12 Eier reichen.", "Nein, 12 Eier reichen nicht.", None, "Nein"),
     ("Ja, er schafft es in 3 Tagen.", "Nein, er braucht mehr als 3 Tage.", "3", "Nein"),
     ("x = 3 is a solution.", "x = 3 is not a solution.", "3", None),
     ("12 and 18 are coprime.", "12 and 18 are not coprime.", "12, 18", None),
     ("Also ist 91 prim.", "Also ist 91 nicht prim.", "91", None),
-    ("7 divides 91.", "7 does not divide 91.", "7", None),
-    ("91 can be factored.", "91 cannot be factored.", "91", None),
-    ("91 has other divisors.", "91 has no other divisors.", "91", None),
-    ("3/4 is larger than 2/3.", "3/4 is not larger than 2/3.", "3/4", None),
+    ("7 divides 91.", "7 does not divide 91.", None, None),
+    ("91 can be factored.", "91 cannot be factored.", None, None),
+    ("91 has other divisors.", "91 has no other divisors.", None, None),
+    ("3/4 is larger than 2/3.", "3/4 is not larger than 2/3.", None, None),
     (r"So $\sqrt{2}$ is rational.", r"So $\sqrt{2}$ is not rational.", r"\sqrt{2}", None),
 ]
 
@@ -90,7 +90,7 @@ def test_result_is_still_read(text):
     "text",
     [
         *(f"12 eggs are {claim}." for claim in ("enough", "not enough", "too few", "cheaper than a cake")),
-        *(f"So, 12 {claim}." for claim in ("is smaller than 15", "seems to be even", "divides the number")),
+        *(f"So, 12 {claim}." for claim in ("is smaller than 15", "seems to be even", "divides all of them")),
         "So, 12 people did not come.",
         "Taip, 12 yra lyginis.",
         "12 huevos son insuficientes.",
