@@ -223,7 +223,9 @@ def _suggest_key(location: Sequence[str | int], prefix: tuple[str, ...], root: t
     if close:
         return f"; did you mean {close}?{conversion_hint(name)}"
     if not own:
-        return " (it has no options)"
+        return " (it has no options). Remove it."
+    if prefix[-1:] == ("options",):
+        return f"; there is no such setting (known: {', '.join(sorted(own))}). Remove it."
     similar = f". A similar name exists in another section, where its effect may differ: {', '.join(elsewhere)}"
     return f"; there is no such setting (known: {', '.join(sorted(own))}){similar if elsewhere else ''}"
 

@@ -95,10 +95,10 @@ def test_table_input_uses_its_answer_column(tmp_path: Path, capsys: pytest.Captu
     rule = "majority,extractor=last_number"
     assert called(table, "--rule", rule) == 0
     text = capsys.readouterr().out
-    assert "2 prompts have a ground-truth answer. Accuracies use the exact equivalence" in text
-    assert cells(text, rule)[4] == "50.0%"
-    assert called(table, "--rule", rule, "--grader", "math_verify") == 0
-    assert cells(capsys.readouterr().out, rule)[4] == "100.0%"
+    assert "2 prompts have a ground-truth answer. Accuracies use the value equivalence" in text
+    assert cells(text, rule)[4] == "100.0%"
+    assert called(table, "--rule", rule, "--grader", "exact") == 0
+    assert cells(capsys.readouterr().out, rule)[4] == "50.0%"
     assert called(table) == 0
     assert cells(capsys.readouterr().out, "majority")[:2] == ["2", "100.0%"]
     assert called(table, "--rule", "majority,extractor=boxed") == 0

@@ -277,7 +277,7 @@ def test_per_prompt_extractor_applies_unless_the_rule_sets_one() -> None:
 def test_compat_rules_compute_rewards_and_stop_their_workers() -> None:
     before = servers()
     found = rollouts([r"\boxed{0.5}", r"\boxed{0.5}", r"\boxed{1/2}"])
-    rules = ["srt_compat,extractor=boxed,equivalence=raw", "ttrl_compat,extractor=boxed", "majority,extractor=boxed"]
+    rules = ["srt_compat,extractor=boxed,equivalence=raw", "ttrl_compat,extractor=boxed", "majority,equivalence=exact"]
     [official], [ttrl], [majority] = rows(found, *rules)
     assert official["rewards"] == ttrl["rewards"] == [1, 1, 1]
     assert majority["rewards"] == [1, 1, 0]

@@ -9,6 +9,7 @@ import pytest
 
 from quorum.configs.load import load_config
 from quorum.configs.schema import Plugin
+from quorum.errors import ConfigError
 from quorum.registry import Entry
 from quorum.voting import api
 from quorum.voting.extract import EXTRACTORS, extractor_of, make_extractor
@@ -100,3 +101,9 @@ def test_stop_string_is_hidden_in_workers_unless_the_run_keeps_it(tmp_path, monk
     [made] = api.vote([["<a>7</a>"]], pickle.loads(pickle.dumps(config.voting)), plugins=["rest_plugin"])
     assert made.answers == ("7",)
     assert [extractor_of(one.voting)("<a>7</a>") for one in (keeping, config)] == ["7</a>", "7"]
+
+
+@pytest.mark.parametrize(("name", "option"), [("auto", "strict"), ("text", "skip_reasoning"), ("tool_call", "parser")])
+def test_unknown_option_is_an_error_with_the_fix(name: str, option: str) -> None:
+    with pytest.raises(ConfigError, match=f"voting.extractor.options.{option}: unknown key.* Remove it"):
+        api.vote([["7"]], extractor=Plugin(name=name, options={option: True}))
