@@ -14,8 +14,10 @@ import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from fractions import Fraction
 from functools import partial
 from itertools import combinations
+from itertools import pairwise as consecutive
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -42,6 +44,10 @@ from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches a plain integer without leading zeros. Two such integers can be compared as text, without math-verify."""
+_PLAIN_NUMBER = re.compile(
+    r"-?(?:(?:0|[1-9][0-9]{0,7})(?:\.[0-9]{1,6}|/[1-9][0-9]{0,7})?|\\[dt]?frac(?:\{[1-9][0-9]{0,7}\}){2})"
+)
+"""Matches a short integer, decimal or fraction, which has only one reading."""
 _FORMULA = re.compile(r"\\(?!text)[a-zA-Z{]|[\^=\u221a\u03c0]|sqrt|[\w)] ?[+*] ?[\w(]|^[(\[][-0-9./, ]+[)\]]$")
 """Matches a LaTeX command, an operator or a tuple of numbers. Hyphens and slashes also occur in dates and names."""
 _NONE: frozenset[tuple[int, int]] = frozenset()
@@ -305,6 +311,17 @@ class Value(MathVerify):
         lowered = ((i, index_of.get(without_initial_capital(key), i)) for i, key in enumerate(keys))
         alike = {(min(i, j), max(i, j)) for i, j in lowered if i != j and not _is_value(keys[i])}
         return replace(found, pairs=found.pairs | alike)
+
+    def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
+        """Compare plain numbers in this process, unless rounding could matter. The workers take seconds to start."""
+        values = {i: numeric_value(keys[i]) for i in comparable if _PLAIN_NUMBER.fullmatch(keys[i])}
+        numbers = {i: Fraction(value) for i, value in values.items() if value is not None}
+        rounding = Fraction(2, 10**self._options.float_rounding)
+        gaps = (high - low for low, high in consecutive(sorted(set(numbers.values()))))
+        if len(numbers) < len(comparable) or any(gap < rounding for gap in gaps):
+            return (yield from super()._compare_in_workers(keys, comparable))
+        pairs = frozenset((i, j) for i, j in combinations(numbers, 2) if numbers[i] == numbers[j])
+        return Relation((Outcome.ANSWERED,) * len(keys), pairs)
 
     def _needs_rewriting(self, key: str) -> bool:
         return not _is_value(key)

@@ -322,8 +322,8 @@ def _unreadable_rows(answers: Mapping[_Place, str], column: str | None, *, are_s
         are_short: Whether the extractor reads only short answers, which no record or worked solution can match.
 
     Returns:
-        The rows, by a description of their problem. A description never quotes an answer, because the
-        training process sees it and must not see the ground truth.
+        The rows, by a description of their problem. A description never quotes an answer, because the training process
+        sees it and must not see the ground truth.
     """
 
     def rows(is_unreadable: Callable[[str], object]) -> list[_Place]:

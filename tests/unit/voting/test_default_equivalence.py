@@ -49,3 +49,14 @@ def test_data_sources_and_early_stopping_decide_in_a_run() -> None:
     assert default_equivalence(VotingSection(), ["text", None]) == "value"
     assert default_equivalence(VotingSection(), ["text"]) == "exact"
     assert default_equivalence(VotingSection(), stop_decided=True) == "exact"
+
+
+def test_plain_numbers_need_no_workers_and_cluster_as_with_math_verify() -> None:
+    halves = ["1/2", "0.5", "0.50", "2/4", r"\frac{1}{2}", r"\dfrac{2}{4}", "-0.5", "-1/2", r"-\frac{1}{2}"]
+    others = ["1.500", "1500", "1.5", "3/2", "15", "50", "0", "-0", "0.0", "0/3", "2", "2.0", "4/2", "0.33", "1/3"]
+    group = boxed(*halves, *others, "12345678.000004", "12345678")
+    with Voting() as voting:
+        [tally] = voting.tally([group])
+        assert not voting.pids
+    assert tally.cluster == vote([group], equivalence="math_verify")[0].clusters
+    assert vote([boxed("0.333333", "1/3", "0.33")])[0].clusters == (0, 0, 1)
