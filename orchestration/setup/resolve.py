@@ -40,7 +40,6 @@ from .choosers.training import (
     choose_large_batch,
     choose_learning_rate,
     choose_small_batch,
-    choose_strict_extraction,
 )
 from .choosers.updates import choose_intervals, choose_updates
 from .machine import Machine, detect_machine
@@ -67,7 +66,6 @@ CHOOSERS: tuple[Chooser, ...] = (
     choose_larger_cpu_cache,
     choose_learning_rate,
     choose_equivalence,
-    choose_strict_extraction,
     choose_evaluation_size,
     choose_selection,
     choose_evaluation_schedule,

@@ -81,11 +81,8 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Ch
     config = with_answer_parameters(with_absolute_function_paths(with_choices(config, job_choices(config))))
     given = given_settings(config)
     for name in names:
-        stored = attrgetter(name)(run)
         if name not in given:
-            config = changed(config, {name: stored})
-        elif name.endswith(".options"):  # Quorum has added to the user's options.
-            config = changed(config, {name: stored | attrgetter(name)(config)})
+            config = changed(config, {name: attrgetter(name)(run)})
     for index, (source, stored_source) in enumerate(zip(config.data.train, run.data.train, strict=False)):
         if "part" not in source.model_fields_set:
             config = changed(config, {f"data.train.{index}.part": stored_source.part})

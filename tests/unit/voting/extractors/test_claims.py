@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from quorum.configs.schema import Plugin
-from quorum.voting.extract import make_extractor, strict_options
+from quorum.voting.extract import make_extractor
 
 AUTO = make_extractor(Plugin(name="auto"))
-STRICT = make_extractor(Plugin(name="auto", options={"strict": True}))
 VERDICTS = [
     ("Ja, 91 ist eine Primzahl.", "Nein, 91 ist keine Primzahl."),
     ("Ja, die Zahl 91 ist prim.", "Nein, die Zahl 91 ist nicht prim."),
@@ -30,7 +29,7 @@ CLAIMS = [
     "We test the small factors.\n\nTherefore, 91 is %sa prime number.",
 ]
 OPPOSITES = [
-    ("Answer: 1900 is a leap year.", "Answer: 1900 is not a leap year.", "1900", None),
+    ("Answer: 1900 is a leap year.", "Answer: 1900 is not a leap year.", None, None),
     ("Die Antwort ist 12.", "Die Antwort ist nicht 12.", "12", None),
     ("Antwort: Ja, 91 ist eine Primzahl.", "Antwort: Nein, 91 ist keine Primzahl.", "Ja", "Nein"),
     ("Dana is taller than Lee.", "Dana is not taller than Lee.", "Dana", None),
@@ -39,15 +38,15 @@ OPPOSITES = [
     ("Ja, 91 ist durch 7 teilbar.", "Nein, 91 ist nicht durch 7 teilbar.", None, None),
     ("Oui, 91 est divisible par 7.", "Non, 91 n'est pas divisible par 7.", None, None),
     ("Да, 91 делится на 7.", "Нет, 91 не делится на 7.", None, None),
-    ("Ja, 12 Eier reichen.", "Nein, 12 Eier reichen nicht.", "12", "Nein"),
+    ("Ja, 12 Eier reichen.", "Nein, 12 Eier reichen nicht.", None, "Nein"),
     ("Ja, er schafft es in 3 Tagen.", "Nein, er braucht mehr als 3 Tage.", "3", "Nein"),
     ("x = 3 is a solution.", "x = 3 is not a solution.", "3", None),
     ("12 and 18 are coprime.", "12 and 18 are not coprime.", "12, 18", None),
     ("Also ist 91 prim.", "Also ist 91 nicht prim.", "91", None),
-    ("7 divides 91.", "7 does not divide 91.", "7", None),
-    ("91 can be factored.", "91 cannot be factored.", "91", None),
-    ("91 has other divisors.", "91 has no other divisors.", "91", None),
-    ("3/4 is larger than 2/3.", "3/4 is not larger than 2/3.", "3/4", None),
+    ("7 divides 91.", "7 does not divide 91.", None, None),
+    ("91 can be factored.", "91 cannot be factored.", None, None),
+    ("91 has other divisors.", "91 has no other divisors.", None, None),
+    ("3/4 is larger than 2/3.", "3/4 is not larger than 2/3.", None, None),
     (r"So $\sqrt{2}$ is rational.", r"So $\sqrt{2}$ is not rational.", r"\sqrt{2}", None),
 ]
 
@@ -84,23 +83,35 @@ def test_opposites_differ_or_abstain(one, other, answer, other_answer):
     ],
 )
 def test_result_is_still_read(text):
-    assert AUTO(text) == STRICT(text) == "87"
+    assert AUTO(text) == "87"
 
 
 @pytest.mark.parametrize(
-    "text", ["12 eggs are not enough.", "12 is smaller than 15.", "Taip, 12 yra lyginis.", "Answer: 12 is even"]
+    "text",
+    [
+        *(f"12 eggs are {claim}." for claim in ("enough", "not enough", "too few", "cheaper than a cake")),
+        *(f"So, 12 {claim}." for claim in ("is smaller than 15", "seems to be even", "divides all of them")),
+        "So, 12 people did not come.",
+        "Taip, 12 yra lyginis.",
+        "12 huevos son insuficientes.",
+        "Answer: 12 is even",
+        "Answer: 12 eggs are enough",
+    ],
 )
-def test_only_the_strict_option_doubts_a_number_that_may_be_the_result(text):
-    assert (AUTO(text), STRICT(text)) == ("12", None)
+def test_number_that_may_be_the_subject_of_a_claim_is_no_answer(text):
+    assert AUTO(text) is None
 
 
-@pytest.mark.parametrize("predicate", ["equal to x", "x", "missing", "still owed to Tom", "spent", "also the sum"])
-def test_subject_that_describes_a_result_is_read(predicate):
-    text = f"Therefore, 45 is {predicate}."
-    assert (AUTO(text), STRICT(text)) == ("45", None)
-    assert AUTO(f"Therefore, 45 is not {predicate}.") is None
-
-
-def test_strict_options_respect_the_users_choice():
-    plugins = Plugin(name="auto"), Plugin(name="auto", options={"strict": False}), Plugin(name="boxed")
-    assert list(map(strict_options, plugins)) == [{"strict": True}, None, None]
+@pytest.mark.parametrize("opening", ["", "So, ", "Therefore ", "Answer: "])
+@pytest.mark.parametrize(
+    "rest",
+    [
+        "people attended the party",
+        "students are in the class",
+        "red cars were sold",
+        "of them went home",
+        "children came",
+    ],
+)
+def test_count_that_opens_a_sentence_is_read(opening, rest):
+    assert AUTO(f"{opening}15 {rest}.") == "15"
