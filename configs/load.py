@@ -32,9 +32,8 @@ from quorum.utils.text_files import MAX_DEPTH, read_text
 
 from . import trust
 from .aliases import canonical_name, canonicalize_names
-from .auto_holdout import with_auto_holdout
 from .places import Places
-from .saved_values import named_settings, with_saved_fields, without_values
+from .saved_values import named_settings, with_saved_fields
 from .schema import Plugin, RunConfig, is_commit
 from .secrets import HIDDEN, find_secrets, hide_secrets, refuse_secrets
 from .sections import flattened, merged
@@ -204,7 +203,6 @@ def load_config(
     config, found = _validate(tree)
     problems.extend(found)
     if config is not None:
-        config = with_auto_holdout(config)
         if home:
             config = read_places(home).with_moved_paths(home, config, overrides)
         if stored:
@@ -243,14 +241,9 @@ def _resumed_tree(
 
 
 def _own_tree(source: str | Path | RunConfig) -> dict[str, Any]:
-    """Return the settings of `source` that do not come from a built-in preset.
-
-    A loaded configuration does not know its preset. Only the values of the preset `auto` are recognized in it.
-    """
+    """Return the settings of `source` that do not come from a built-in preset. A loaded configuration has none."""
     if isinstance(source, RunConfig):
-        tree = _read_source(source)[0]
-        preset = _read_source("auto")[0] if source.run.auto else {}
-        return without_values(tree, preset | {"run": {}})
+        return _read_source(source)[0]
     tree = _read_chain(find_file(source), with_presets=False)[0]
     _anchor_shipped_paths(tree)
     return tree
@@ -425,7 +418,7 @@ def _check_plugins(config: RunConfig, registries: Mapping[str, Registry]) -> lis
     except ConfigError as error:
         problems += error.problems
     if config.run.plugins:  # Some conflicts depend on what the modules have just registered.
-        problems += config.problems()
+        problems += config.unfixable_problems()
     for location, plugin in plugin_fields(config):
         field = re.sub(r"\.\d+$", "", location)
         if field in registries:
@@ -692,18 +685,7 @@ def _concerns_setting(keys: tuple[str, ...], detail: Mapping[str, Any]) -> bool:
 
 
 def _apply_overrides(tree: dict[str, Any], overrides: Sequence[str]) -> list[str]:
-    """Apply overrides to a configuration tree in place, and return any error messages.
-
-    `run.auto` stores the extractor `auto` with the option `strict`, which other extractors lack. That option is dropped
-    if the overrides name another extractor, wherever they set its options.
-    """
-    match tree:
-        case {"voting": {"extractor": {"name": "auto", "options": {"strict": True} as options}}}:
-            renamed = {"voting": {"extractor": {"name": "auto"}}}
-            for override in overrides:
-                apply_override(renamed, override)
-            if dict(flattened(renamed)).get("voting.extractor.name") != "auto":
-                del options["strict"]
+    """Apply overrides to a configuration tree in place, and return any error messages."""
     return [problem for override in overrides for problem in apply_override(tree, override)]
 
 

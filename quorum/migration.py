@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import pyarrow as pa
 
-RULES = 9
+RULES = 10
 """The version of the rules by which prompts are rendered, answers are read and evaluations are graded.
 
 Raise it with every change that alters one of these results. It selects no code. A run stores it as `readers` in
@@ -36,7 +36,6 @@ _ADDED_TO_SOURCES: dict[str, Any] = {
     "continue_final_message": False,
 }
 ADDED_SETTINGS: dict[str, Any] = {
-    "run.auto": False,
     "run.copy_to": "",
     "run.baseline_dir": "",
     "run.safe_mode": "auto",
@@ -75,6 +74,7 @@ ADDED_SETTINGS: dict[str, Any] = {
     "learner.flash_attention_4": False,
     "learner.deepspeed": {},
     **{f"evaluation.data.*.{name}": value for name, value in _ADDED_TO_SOURCES.items()},
+    "evaluation.doubling_from": 0,
     "evaluation.max_prompts": 0,
     "evaluation.skip_prompts": 0,
     "evaluation.max_completion_tokens": None,
@@ -96,8 +96,24 @@ entry, but a new setting does. Never change an entry. A plug-in's options are st
 default of an option needs a step in `migrated_config`.
 """
 
-REMOVED_SETTINGS = frozenset({"rollout.speculate"})
+CHANGED_DEFAULTS = (
+    "rollout.max_completion_tokens",
+    "voting.equivalence",
+    "learner.learning_rate",
+    "learner.max_update_kl",
+    "learner.dither",
+    "learner.skip.zero_gradient",
+)
+"""The settings that affect results and had another default in an earlier release.
+
+A file that leaves them unset still describes the runs of an experiment that it has started.
+"""
+
+REMOVED_SETTINGS = frozenset({"rollout.speculate", "run.auto"})
 """The settings that are dropped from stored records."""
+_REMOVED_OPTIONS = {"auto": "strict", "text": "skip_reasoning", "tool_call": "parser"}
+"""The option that is dropped from the stored settings of each extractor."""
+_EXTRACTOR_OPTION = re.compile(r"(voting\.extractor(?:\.options\.of\.\d+)*)\.options\.(\w+)")
 
 _EXTRACTORS = ("answer_tags", "boxed", "chain", "choice", "final_answer", "json_field", "last_number", "reasoning_gym")
 _EQUIVALENCES = ("exact", "math_verify", "numeric", "reasoning_gym")
@@ -112,7 +128,6 @@ _REPLACED_VALUES = {
 
 
 _UNHASHED: dict[str, Any] = {
-    "run.auto": False,
     "run.baseline_dir": "",
     "voting.keep_stop_string": False,
     "voting.ineligible": "block",
@@ -132,6 +147,7 @@ _UNHASHED: dict[str, Any] = {
     "learner.flash_attention_4": False,
     "rollout.top_k": 0,
     "rollout.min_p": 0,
+    "evaluation.doubling_from": 0,
     "evaluation.max_prompts": 0,
     "evaluation.skip_prompts": 0,
     "evaluation.top_k": 0,
@@ -162,6 +178,11 @@ def is_hashed(name: str, value: Any) -> bool:
     return (_SOURCE.sub("SOURCE", name), value) not in _UNHASHED.items()
 
 
+def is_hashed_if_changed(name: str) -> bool:
+    """Return whether published settings lack the setting `name` exactly if it had its first default."""
+    return _SOURCE.sub("SOURCE", name) in _UNHASHED
+
+
 def migrated_config(settings: Record, info: Record) -> dict[str, Any]:
     """Return the nested settings of a config.yaml with today's names and values. `info` is the run's run.json."""
     config = migrated_settings(settings)
@@ -173,15 +194,38 @@ def migrated_config(settings: Record, info: Record) -> dict[str, Any]:
     return config
 
 
-def migrated_settings(settings: Record, prefix: str = "") -> dict[str, Any]:
+def migrated_settings(settings: Record) -> dict[str, Any]:
     """Drop removed settings and replace removed values. The keys may be nested or dotted. No setting is added.
 
     Example:
         >>> migrated_settings({"rollout.speculate": True, "voting": {"extractor": "boxed_1"}})
         {'voting': {'extractor': 'boxed'}}
     """
-    kept = [key for key in settings if f"{prefix}{key}" not in REMOVED_SETTINGS]
-    return {key: _migrated_value(f"{prefix}{key}", settings[key]) for key in kept}
+    return _migrated_section(settings, "", dict(_leaves("", settings)))
+
+
+def _migrated_section(settings: Record, prefix: str, stored: Record) -> dict[str, Any]:
+    """Migrate the settings under `prefix`. `stored` holds all settings of the record by dotted name."""
+    kept = [key for key in settings if not _is_removed(f"{prefix}{key}", stored)]
+    return {key: _migrated_value(f"{prefix}{key}", settings[key], stored) for key in kept}
+
+
+def _is_removed(name: str, stored: Record) -> bool:
+    """Return whether a setting or a built-in extractor's option has been removed. Plug-ins keep their options."""
+    if (found := _EXTRACTOR_OPTION.fullmatch(name)) is None:
+        return name in REMOVED_SETTINGS
+    place, option = found.groups()
+    extractor = stored.get(f"{place}.name", stored.get(place))
+    return option in _REMOVED_OPTIONS.values() if extractor is None else _REMOVED_OPTIONS.get(extractor) == option
+
+
+def _leaves(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the plain values in nested settings, by dotted name."""
+    if not isinstance(value, Mapping | list):
+        yield name, value
+        return
+    for key, inner in value.items() if isinstance(value, Mapping) else enumerate(value):
+        yield from _leaves(f"{name}.{key}".lstrip("."), inner)
 
 
 def has_other_rules(settings: Record, info: Record) -> bool:
@@ -189,21 +233,16 @@ def has_other_rules(settings: Record, info: Record) -> bool:
 
     `settings` is the run's config.yaml before the migration, and `info` is its run.json.
     """
-    return info.get("readers") != RULES or _has_replaced_value("", settings)
+    texts = [(name, value) for name, value in _leaves("", settings) if isinstance(value, str)]
+    has_replaced_value = any(_migrated_value(name, value, {}) != value for name, value in texts)
+    return info.get("readers") != RULES or has_replaced_value
 
 
-def _has_replaced_value(name: str, value: Any) -> bool:
-    if not isinstance(value, Mapping | list):
-        return isinstance(value, str) and _migrated_value(name, value) != value
-    items = value.items() if isinstance(value, Mapping) else enumerate(value)
-    return any(_has_replaced_value(f"{name}.{key}".lstrip("."), inner) for key, inner in items)
-
-
-def _migrated_value(name: str, value: Any) -> Any:
+def _migrated_value(name: str, value: Any, stored: Record) -> Any:
     if isinstance(value, Mapping):
-        return migrated_settings(value, f"{name}.")
+        return _migrated_section(value, f"{name}.", stored)
     if isinstance(value, list):
-        return [_migrated_value(f"{name}.{index}", item) for index, item in enumerate(value)]
+        return [_migrated_value(f"{name}.{index}", item, stored) for index, item in enumerate(value)]
     for pattern, replacements in _REPLACED_VALUES.items():
         if isinstance(value, str) and value in replacements and re.fullmatch(pattern, name):
             return replacements[value]

@@ -11,10 +11,13 @@ process.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from fractions import Fraction
 from functools import partial
 from itertools import combinations
+from itertools import pairwise as consecutive
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -26,21 +29,25 @@ from quorum.errors import DataError
 from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Outcome
 
-from .answers.ambiguity import find_false_matches, find_products
+from .answers.ambiguity import as_negative, find_false_matches, find_products
 from .answers.amounts import Amount, read_amount
 from .answers.comparison import has_unit
 from .answers.mathematics import is_comparable
 from .answers.numeric import numbers_equal, numeric_value
 from .answers.reasoning_gym_scorers import check_task
 from .answers.spelling import to_halfwidth
-from .answers.sql_execution import RESULT, Database, database_file, find_database
+from .answers.sql_execution import RESULT, Database, database_file, find_database, split_order
 from .answers.units import UNKNOWN, split_unit
-from .answers.wording import layout_free_key, normalize, standardize_wording
+from .answers.wording import layout_free_key, normalize, standardize_wording, without_initial_capital
 from .extractors.sql import extract_sql, trim_query
 from .workers.job_runner import Ask, JobResult, JobStatus, Steps
 
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 """Matches a plain integer without leading zeros. Two such integers can be compared as text, without math-verify."""
+_PLAIN_NUMBER = re.compile(
+    r"-?(?:(?:0|[1-9][0-9]{0,7})(?:\.[0-9]{1,6}|/[1-9][0-9]{0,7})?|\\[dt]?frac(?:\{[1-9][0-9]{0,7}\}){2})"
+)
+"""Matches a short integer, decimal or fraction, which has only one reading."""
 _FORMULA = re.compile(r"\\(?!text)[a-zA-Z{]|[\^=\u221a\u03c0]|sqrt|[\w)] ?[+*] ?[\w(]|^[(\[][-0-9./, ]+[)\]]$")
 """Matches a LaTeX command, an operator or a tuple of numbers. Hyphens and slashes also occur in dates and names."""
 _NONE: frozenset[tuple[int, int]] = frozenset()
@@ -289,10 +296,32 @@ class MathVerify(Equivalence):
 
 
 class Value(MathVerify):
-    """Compares numbers, amounts and formulas as `math_verify` does, and all other answers as `exact` does.
+    """Compares numbers, amounts and formulas by value, and other answers as text, ignoring an initial capital.
 
     math-verify alone reads "AB" as a product and "1, 2" as a set, so it would equate them with "BA" and "2, 1".
     """
+
+    def key(self, answer: str) -> str | None:
+        key = super().key(answer)
+        return key and as_negative(key)
+
+    def relate(self, keys: Sequence[str]) -> Steps[Relation]:
+        found = yield from super().relate(keys)
+        index_of = {key: i for i, key in enumerate(keys)}
+        lowered = ((i, index_of.get(without_initial_capital(key), i)) for i, key in enumerate(keys))
+        alike = {(min(i, j), max(i, j)) for i, j in lowered if i != j and not _is_value(keys[i])}
+        return replace(found, pairs=found.pairs | alike)
+
+    def _compare_in_workers(self, keys: Sequence[str], comparable: Sequence[int]) -> Steps[Relation]:
+        """Compare plain numbers in this process, unless rounding could matter. The workers take seconds to start."""
+        values = {i: numeric_value(keys[i]) for i in comparable if _PLAIN_NUMBER.fullmatch(keys[i])}
+        numbers = {i: Fraction(value) for i, value in values.items() if value is not None}
+        rounding = Fraction(2, 10**self._options.float_rounding)
+        gaps = (high - low for low, high in consecutive(sorted(set(numbers.values()))))
+        if len(numbers) < len(comparable) or any(gap < rounding for gap in gaps):
+            return (yield from super()._compare_in_workers(keys, comparable))
+        pairs = frozenset((i, j) for i, j in combinations(numbers, 2) if numbers[i] == numbers[j])
+        return Relation((Outcome.ANSWERED,) * len(keys), pairs)
 
     def _needs_rewriting(self, key: str) -> bool:
         return not _is_value(key)
@@ -322,7 +351,7 @@ class SqlOptions(Options):
     directory: str = "."
     """The directory at which relative database paths start."""
     ordered: bool = False
-    """Whether two queries must return their rows in the same order to be equal."""
+    """Whether the order of the rows always counts. Otherwise it counts only between queries that have `ORDER BY`."""
     ignore_column_order: bool = False
     """Whether two queries are equal if they return the same columns in a different order."""
     max_steps: Annotated[int, Field(ge=1000)] = 20_000_000
@@ -404,9 +433,20 @@ class Sql(Equivalence):
                 outcomes[query] = Outcome(outcome)
                 if summary is not None:
                     results[query] = summary
-        answered = [i for i, key in enumerate(keys) if key in results]
-        pairs = frozenset((i, j) for i, j in combinations(answered, 2) if results[keys[i]] == results[keys[j]])
+        pairs = _equal_results({i: results[key] for i, key in enumerate(keys) if key in results})
         return Relation(tuple(outcomes.values()), pairs, results=results)
+
+
+def _equal_results(summaries: Mapping[int, str]) -> frozenset[tuple[int, int]]:
+    """Return the index pairs of the queries that vote together, given the summary of each query's result.
+
+    If queries sort the same rows in different ways, a query without an order joins none of them. It would otherwise
+    decide the vote between the orders.
+    """
+    parts = {i: split_order(summary) for i, summary in summaries.items()}
+    num_orders = Counter(rows for rows, order in set(parts.values()) if order)
+    compared = {i: (rows, order if num_orders[rows] > 1 else "") for i, (rows, order) in parts.items()}
+    return frozenset((i, j) for i, j in combinations(compared, 2) if compared[i] == compared[j])
 
 
 def pairwise(function: Callable[[str, str], bool]) -> Entry[Any]:

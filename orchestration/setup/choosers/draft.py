@@ -55,11 +55,6 @@ class Draft:
         self.choices += changes
         self.config = with_choices(self.config, choices)
 
-    def extend(self, choice: Choice) -> None:
-        """Apply a choice of plug-in options that includes all options that the user has set."""
-        self.user_settings -= {choice.setting}
-        self.add([choice])
-
     def fix(self, choice: Choice) -> None:
         """Apply `choice`, and keep later choosers from changing it."""
         self.add([choice])
@@ -102,9 +97,7 @@ class Draft:
     def survey(self) -> PromptSurvey:
         config = self.given
         limits = [config.data.max_prompt_tokens]
-        if not config.run.auto:  # Only the learner's memory depends on the prompts then.
-            config = changed(config, {"evaluation.data": ()})
-        elif self.are_unset(PROMPT):
+        if self.are_unset(PROMPT):
             most = min(MAX_PROMPT_TOKENS, self.prompt_room)
             # The usual limit comes first, so that the run can reuse the cached prompts.
             limits = sorted({min(limits[0], most), most})
