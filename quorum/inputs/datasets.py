@@ -22,7 +22,7 @@ from quorum.data.sources.rows import DATASETS_MARKERS, format_of_name
 from ..errors import DataError, one_line
 from ..utils.storage import storage_errors
 
-# The JSON reader repairs LaTeX such as `\neq`. It leaves these longer spellings of the same escapes unchanged.
+# The JSON reader refuses `\times` as LaTeX with a single backslash. It accepts these longer spellings of the escapes.
 _ESCAPES = {json.dumps(character)[1:-1]: f"\\u{ord(character):04x}" for character in "\\\b\f\n\r\t"}
 _ESCAPE = re.compile(r"\\[\\bfnrt]")
 _HUB_NAME = re.compile(r"[A-Za-z][\w.-]+/[A-Za-z][\w.-]+(?::[\w.-]+)?")

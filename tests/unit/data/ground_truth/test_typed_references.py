@@ -82,3 +82,7 @@ def test_label_table_may_store_numbers(tmp_path):
     rows = [{"prompt_id": key, "label": label, "agreement": 1.0} for key, label in labels.items()]
     table = load_label_table(str(write_parquet(tmp_path / "labels.parquet", rows)))
     assert [table.get(key) for key in labels] == ["43", "0.5", None, None]
+
+
+def test_latex_that_a_published_table_has_damaged_is_restored():
+    assert accepted_answers("\frac{5}{6}") == ("\\frac{5}{6}",)
