@@ -11,6 +11,7 @@ from pathlib import Path
 
 from quorum.configs.choices import Choice, latest_choices, with_choices
 from quorum.configs.schema import RunConfig
+from quorum.configs.trust import run_of_config
 from quorum.errors import ConfigError, QuorumError, ResourceError
 from quorum.utils.ray_job import refuse_run_dir_in_upload
 from quorum.voting.rewards.function_loader import with_absolute_function_paths, with_answer_parameters
@@ -30,7 +31,7 @@ from .choosers.memory import (
     choose_larger_cpu_cache,
     choose_memory_settings,
 )
-from .choosers.selection import choose_selection
+from .choosers.selection import choose_selection, other_signal_choices
 from .choosers.speed import choose_fastest_layout
 from .choosers.token_limits import choose_thinking_limit, choose_token_limits, choose_upper_limit
 from .choosers.training import (
@@ -151,6 +152,8 @@ def resolve(
         if with_learner:
             given = with_holdout(given, assumes_data=bool(machine and machine.described))
     choices = prompt_limit_choices(given, path) if path else job_choices(given)
+    if with_learner and (home := path or run_of_config(source)):
+        choices += other_signal_choices(given, home, overrides)
     config = with_choices(given, choices)
     try:
         machine = machine or detect_machine(config)

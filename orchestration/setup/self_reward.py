@@ -16,11 +16,15 @@ from quorum.voting.rewards.reward_functions import load_functions
 from quorum.voting.sources import GroundTruthOptions, TableOptions, TeacherOptions, make_source
 
 MOST = 0.5
+"""Ground truth for more than this fraction of the prompts makes it the run's main signal."""
 
 
-def is_self_rewarded(config: RunConfig) -> bool:
-    """Return whether the policy or the base model supplies the labels, and the reward depends on that model."""
-    return _has_own_labels(config) and _has_own_reward(config)
+def is_self_rewarded(config: RunConfig, *, may_load_functions: bool = True) -> bool:
+    """Return whether the policy or the base model supplies the labels, and the reward depends on that model.
+
+    Without `may_load_functions`, the user's reward functions are assumed to use the label.
+    """
+    return _has_own_labels(config) and (not may_load_functions or _has_own_reward(config))
 
 
 def label_terms(config: RunConfig) -> set[str]:

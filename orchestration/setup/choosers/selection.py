@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
 
-from quorum.configs.schema import Plugin
+from quorum.configs.aliases import canonical_name
+from quorum.configs.choices import Choice, choices_of
+from quorum.configs.load import override_values
+from quorum.configs.schema import Plugin, RunConfig
 from quorum.registry import built_in_name
 
+from ...guard.guard import HEALTH
+from ...records.choice_files import logged_choices
+from ...records.jsonl import needs_reference
+from ...records.run_config import stored_config
 from ..self_reward import is_self_rewarded
 from .draft import Draft
 from .holdout import MIN_HELD_OUT
@@ -18,6 +27,8 @@ NEUTRAL_DETECTORS = ("probe_modal_answer", "entropy", "kl", "length", "abstentio
 CONTROL_RULES = ("format_only", "random", "inverted")
 EXPORT = "checkpoint.export"
 METRIC = "checkpoint.best_metric"
+ACCURACY = "eval/average_accuracy"
+_WHY_ANSWERS = "only held-out answers can judge this training signal"
 _WHY_SELECT = "the last model can be worse than an earlier one or the base model"
 
 
@@ -26,7 +37,7 @@ def choose_selection(draft: Draft) -> None:
     config = draft.config
     if not draft.with_learner or config.run.mode != "train":
         return
-    has_signs = is_self_rewarded(config)
+    has_signs = is_self_rewarded(config, may_load_functions=draft.machine.described is None)
     if not has_signs:
         reason = "the other detectors assume that the model learns from its own votes"
         draft.propose({"guard.detectors": _plugins(NEUTRAL_DETECTORS)}, reason)
@@ -45,23 +56,45 @@ def choose_selection(draft: Draft) -> None:
 
 
 def _choose_metric(draft: Draft, *, has_signs: bool) -> bool:
-    """Choose the measure that ranks the models. Return whether the run has one.
+    """Choose the measure that ranks the models. Return whether the run has one that it can trust.
 
     Ground truth selects only if no evaluation prompt is also a training prompt.
     """
-    if not draft.are_unset(METRIC):
-        return True
     config = draft.config
-    num_shared = draft.survey.num_shared
-    if not has_signs:
-        if num_shared or not config.report.audit:
-            return False
-        draft.propose({METRIC: "eval/average_accuracy"}, "only held-out answers can judge this training signal")
-        return True
+    is_held_out = not draft.survey.num_shared
     has_greedy_answers = config.evaluation.greedy != "never" or not config.evaluation.temperature
-    if has_greedy_answers and not num_shared:  # Otherwise the default metric applies, which reads no ground truth.
+    if is_held_out and has_signs and has_greedy_answers:
         draft.propose({METRIC: "auto"}, _WHY_SELECT)
-    return True
+    elif is_held_out and not has_signs and _may_select_by_answers(config):
+        draft.propose({METRIC: ACCURACY}, _WHY_ANSWERS)
+    metric = draft.config.checkpoint.best_metric
+    if needs_reference(metric):
+        return is_held_out
+    return has_signs and (metric == HEALTH or (metric == "auto" and is_held_out))
+
+
+def _may_select_by_answers(config: RunConfig) -> bool:
+    return config.report.audit and "rollback" not in config.guard.actions
+
+
+def other_signal_choices(config: RunConfig, run_path: Path, overrides: Sequence[str]) -> list[Choice]:
+    """Withdraw the signs that Quorum chose for a stored run, if `config` replaces its self-reward with another signal.
+
+    `config` resumes the run in `run_path`, or starts from its config.yaml.
+    """
+    stored = stored_config(run_path).voting
+    is_same = (config.voting.labels, config.voting.rewards) == (stored.labels, stored.rewards)
+    if is_same or not config.selects_model or is_self_rewarded(config):
+        return []
+    values: dict[str, Any] = {"guard.detectors": _plugins(NEUTRAL_DETECTORS), "guard.on_alarm": ()}
+    if config.checkpoint.best_metric == "auto" and _may_select_by_answers(config):
+        values[METRIC] = ACCURACY
+    elif not needs_reference(config.checkpoint.best_metric):
+        values[EXPORT] = "last"
+    typed = set(map(canonical_name, override_values(overrides)))
+    automatic = {choice.setting for choice in logged_choices(run_path, config)} - typed
+    choices = choices_of(values, _WHY_ANSWERS)
+    return [choice for choice in choices if choice.setting in automatic and not choice.holds_in(config)]
 
 
 def _plugins(names: Iterable[str]) -> tuple[Plugin, ...]:

@@ -8,6 +8,8 @@ from quorum.configs.load import load_config
 from quorum.configs.schema import doubling_steps
 from quorum.errors import ConfigError
 from quorum.offline.label_model import write_labels
+from quorum.orchestration.records.choice_files import append_choices
+from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.choosers.selection import DETECTORS, NEUTRAL_DETECTORS
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
@@ -109,6 +111,9 @@ def test_data_set_with_one_prompt_is_trained_on_beside_a_divided_one(resolved, t
         (["voting.rewards=['rewards.py:is_short']"], OTHER_SIGNAL),
         (["voting.rewards=[{function: vote, weight: 0}, 'rewards.py:is_short']"], OTHER_SIGNAL),
         (["voting.labels=ground_truth", "report.audit=false"], (None, (), NEUTRAL_DETECTORS)),
+        (["voting.labels=ground_truth", "checkpoint.best_metric=eval/health"], (None, (), NEUTRAL_DETECTORS)),
+        (["voting.labels=ground_truth", "guard.on_alarm=[rollback]"], (None, ("rollback",), NEUTRAL_DETECTORS)),
+        (["checkpoint.best_metric=eval/agreement_mean"], NONE),
         (["voting.rule=random"], NONE),
         (["voting.rule=format_only"], NONE),
         (["checkpoint.export=last"], NONE),
@@ -131,6 +136,24 @@ def test_label_table_is_self_reward_only_if_the_base_model_made_it(resolved, tmp
 def test_answers_of_trained_prompts_never_select(resolved, tmp_path, labels, metric):
     overlapping = write_prompts(tmp_path / "test.jsonl", range(299, 340))
     assert protection(resolved(f"evaluation.data.0.path={overlapping}", f"voting.labels={labels}"))[0] == metric
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_stored_signs_yield_when_ground_truth_replaces_the_vote(tmp_path, is_resumed):
+    machine = Machine("cpu", has_bfloat16=False)
+    data = write_prompts(tmp_path / "p.jsonl", range(300))
+    run = resolve(None, [f"run.dir={tmp_path}/a", f"model.path={MODEL}", f"data.train.0.path={data}"], machine)
+    RunDir.create(run.config).close()
+    append_choices(tmp_path / "a", run.choices)
+
+    def changed_run(*words):
+        if is_resumed:
+            return resolve(None, words, machine, resume=tmp_path / "a").config
+        return resolve(tmp_path / "a/config.yaml", [f"run.dir={tmp_path}/b", *words], machine).config
+
+    assert protection(changed_run("learner.learning_rate=1e-6")) == SELF_REWARD
+    assert protection(changed_run("voting.labels=ground_truth")) == OTHER_SIGNAL
+    assert changed_run("voting.labels=ground_truth", "guard.on_alarm=[stop]").guard.on_alarm == ("stop",)
 
 
 def test_long_run_evaluates_seven_times_at_doubling_intervals(resolved):
