@@ -1,5 +1,6 @@
 # The base of the presets that repeat a published run. It states every setting that Quorum would otherwise choose for
 # better or safer training. Such a run holds out nothing, never stops on a collapse and exports its last weights.
+run: {dir: runs/replication}
 data: {max_prompt_tokens: 1024}
 rollout:
   tensor_parallel_size: 1

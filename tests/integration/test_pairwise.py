@@ -104,6 +104,7 @@ def dry_run(row: Row, folder: Path) -> tuple[RunConfig, Preflight]:
         *(f"evaluation.data={data}", "data.prompt_suffix=''", "data.max_prompt_tokens=8", "cluster.device=cpu"),
         *("rollout.max_completion_tokens=24", "rollout.completions_per_prompt=8", "rollout.dtype=float32"),
         *("learner.num_ranks=1", "learner.precision=float32", f"learner.learning_rate={rate}"),
+        "learner.max_update_kl=null",  # The single update must have the full rate.
         *("cluster.cpus_per_rank=1", "cluster.cpus_per_sampler=1", "cluster.kv_cache_gib=0.25"),
         *(f"{section}.{limit}" for section in ("rollout", "evaluation") for limit in row.limits),
         *([f"learner.lora={{rank: 4, alpha: 16, target_modules: {row.targets}}}"] if row.targets else ()),

@@ -27,7 +27,7 @@ def distinct_gpu_presets() -> list[str]:
     """Return the GPU presets, with only one of those that differ in nothing that affects memory."""
     found = {}
     for name in preset_names():
-        if name in ("auto", "stable") or (config := load_config(name)).cluster.device != "cuda":
+        if name in ("auto", "stable", "replication") or (config := load_config(name)).cluster.device != "cuda":
             continue
         learner = config.learner.model_dump(exclude={"learning_rate", "schedule", "warmup_steps", "decay_updates"})
         learner["kl"]["coefficient"] = bool(learner["kl"]["coefficient"])

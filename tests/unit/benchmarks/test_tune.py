@@ -227,7 +227,7 @@ def test_cpu_candidates_stay_within_the_cluster():
 
 
 @pytest.mark.all
-@pytest.mark.parametrize("preset", ["auto", "stable"])
+@pytest.mark.parametrize("preset", ["auto", "replication"])
 def test_training_with_the_printed_overrides_gets_the_candidate(tmp_path, preset):
     (tmp_path / "p.jsonl").write_text("\n".join(json.dumps({"prompt": f"1+{n}"}) for n in range(40)))
     words = [f"run.dir={tmp_path}/run", f"model.path={ROOT}/data/demo/base", f"data.train.0.path={tmp_path}/p.jsonl"]

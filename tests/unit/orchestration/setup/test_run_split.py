@@ -70,7 +70,7 @@ def start(*overrides):
     """Create a run of today on the old run's data. Return its directory and the IDs of both parts."""
     sources = [f"data.train=[{{path: {DATA}, part: train}}]", f"evaluation.data=[{{path: {DATA}, part: held_out}}]"]
     words = ["run.dir=new", "model.path=base", "data.max_prompt_tokens=200", *sources, *overrides]
-    config = quorum.load_config("stable", words)
+    config = quorum.load_config("replication", words)
     RunDir.create(with_split_ids(config), parts(config)[0].content_hash()).close()
     return Path("new"), ids(config)
 
@@ -189,8 +189,8 @@ def test_stored_prompt_is_recognized_by_its_words(prompt, question, is_same):
 @pytest.mark.ci
 def test_checked_run_carries_the_split_that_its_directory_stores():
     model = str(Path(__file__).parents[4] / "data/demo/base")
-    words = with_options("stable", ["run.dir=new", "cluster.device=cpu"], model=model, data=str(DATA), is_resumed=False)
-    run = check_run("stable", [*words, "rollout.max_completion_tokens=8", "data.max_prompt_tokens=24"])
+    words = with_options("replication", ["run.dir=new", "cluster.device=cpu"], model=model, data=str(DATA), is_resumed=False)
+    run = check_run("replication", [*words, "rollout.max_completion_tokens=8", "data.max_prompt_tokens=24"])
     RunDir.create(run.config, run.checked.prompts_hash).close()
     assert stored_ids(Path("new")) == set(run.checked.evaluation.column("prompt_id"))
     assert check_run(None, [], "new").checked.prompts_hash == run.checked.prompts_hash
