@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from quorum.configs.schema import Plugin
-from quorum.configs.sections import Ramp, Share, Temperature, UserPath
+from quorum.configs.sections import GroupSize, Ramp, Share, Temperature, UserPath
 from quorum.configs.validation import choose
 from quorum.registry import Entry, Options, Registry, declare_built_ins
 from quorum.types import Tally
@@ -70,7 +70,7 @@ class TeacherOptions(Options):
 
     model: UserPath | None = None
     """The teacher's directory or Hugging Face Hub name. If unset, the run's initial model is the teacher."""
-    num_completions: Annotated[int, Field(ge=1)] = 16
+    num_completions: GroupSize = 16
     """The number of teacher completions per prompt."""
     temperature: Temperature = 1.0
     """The sampling temperature of the teacher."""
@@ -81,7 +81,7 @@ class TeacherOptions(Options):
 class AnchorOptions(TeacherOptions):
     """Options of the `anchored` label source, in which only answers that a frozen teacher also gave can win."""
 
-    num_completions: Annotated[int, Field(ge=1)] = 8
+    num_completions: GroupSize = 8
     """The number of teacher completions per prompt."""
     min_votes: Annotated[int, Field(ge=1)] = 2
     """The number of teacher completions that must give an answer before that answer can win. A value above 1 excludes
@@ -101,7 +101,7 @@ class AnchorOptions(TeacherOptions):
 class AverageTeacherOptions(Options):
     """Options of a teacher that is an exponential moving average of the policy (arXiv 2512.13070, 2508.00410)."""
 
-    num_completions: Annotated[int, Field(ge=1)] = 8
+    num_completions: GroupSize = 8
     """The number of teacher completions per prompt."""
     num_samplers: Annotated[int, Field(ge=1)] = 1
     """The number of samplers dedicated to the teacher. The decay rate of the teacher's moving average is a separate

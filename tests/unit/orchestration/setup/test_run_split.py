@@ -205,7 +205,9 @@ def test_stored_prompt_is_recognized_by_its_words(prompt, question, is_same):
 @pytest.mark.ci
 def test_checked_run_carries_the_split_that_its_directory_stores():
     model = str(Path(__file__).parents[4] / "data/demo/base")
-    words = with_options("replication", ["run.dir=new", "cluster.device=cpu"], model=model, data=str(DATA), is_resumed=False)
+    words = with_options(
+        "replication", ["run.dir=new", "cluster.device=cpu"], model=model, data=str(DATA), is_resumed=False
+    )
     run = check_run("replication", [*words, "rollout.max_completion_tokens=8", "data.max_prompt_tokens=24"])
     RunDir.create(run.config, run.checked.prompts_hash).close()
     assert stored_ids(Path("new")) == set(run.checked.evaluation.column("prompt_id"))
