@@ -295,8 +295,8 @@ def test_moved_files_of_the_same_name_keep_their_prompt_ids(project, is_old):
     for file in map(Path, files):
         file.parent.mkdir(parents=True)
         file.write_text("prompt\nx\n")
-    words = with_options("stable", [f"run.dir={RUN}"], model="./m", data=files, is_resumed=False)
-    first = identities(project.train(overrides=words, source="stable"))
+    words = with_options("replication", [f"run.dir={RUN}"], model="./m", data=files, is_resumed=False)
+    first = identities(project.train(overrides=words, source="replication"))
     if is_old:
         remove_records()
     os.chdir("runs")
