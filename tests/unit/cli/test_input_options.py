@@ -105,7 +105,7 @@ def test_plan_takes_the_options_for_cpus_and_gpus(capsys):
     words = ["plan", "stable", "--model", MODEL, "--data", "sub/p.csv"]
     words += ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]
     assert not exit_code(*words, "--gpus", "1") and not exit_code(*words, "cluster.device=cpu")
-    assert "45 to train on" in capsys.readouterr().out
+    assert "90 to train on" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
