@@ -91,6 +91,8 @@ def build_card(config: RunConfig, name: str, method: str, example: str | None, m
     if rollout.stop:
         request["stop"] = options["stop_sequence"] = list(rollout.stop)
     serve = f"vllm serve {shlex.quote(name)} --host 127.0.0.1"
+    if rollout.dtype == "float32":  # vLLM would otherwise round the weights to 16 bits.
+        serve += " --dtype float32"
     if max_context is not None:
         serve += f" --max-model-len {max_context}"
     if len(rollout.stop) > _MAX_STOP_STRINGS:

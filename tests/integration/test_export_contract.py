@@ -32,6 +32,7 @@ TRAINED, HELD_OUT = SUMS[:16], SUMS[16:]
 SETTINGS = (
     *("run.num_steps=2", "checkpoint.export=last", "rollout.num_samplers=1", "learner.num_ranks=1"),
     *("rollout.prompts_per_step=8", "rollout.completions_per_prompt=8", "rollout.top_p=0.95"),
+    *("rollout.temperature=1.5", "learner.max_update_kl=null"),  # The updates must change some greedy answers.
     *("learner.learning_rate=1e-3", "learner.warmup_steps=0", "rollout.dtype=float32", "learner.precision=float32"),
     *("evaluation.temperature=0", "evaluation.completions_per_prompt=1", "evaluation.every_steps=0"),
 )
