@@ -166,7 +166,8 @@ def test_small_cpu_host_gets_lora_in_training_and_in_the_benchmark(tmp_path, mon
     config = check_run("auto", words, None).config
     assert (config.learner.lora.rank, config.learner.learning_rate) == (16, 5e-5)
     sections = {"learner", "rollout", "data", "voting"}
-    config = check_run("auto", [*words, "evaluation.data=[]"], None).config  # A benchmark holds out no prompts.
+    # A benchmark holds out no prompts, and has no pilot.
+    config = check_run("auto", [*words, "evaluation.data=[]"], purpose="preview").config
     assert plan_layouts("auto", words, [])[0].config.model_dump(include=sections) == config.model_dump(include=sections)
 
 
@@ -189,6 +190,7 @@ def test_small_gpu_gets_lora_as_a_choice_in_the_plan_and_as_advice(tmp_path, mon
 @pytest.mark.all
 def test_t4_advice_is_for_the_supported_types_and_counts_the_processes(tmp_path, monkeypatch):
     words = [*published(tmp_path, "Qwen/Qwen3-0.6B"), use_gpu(monkeypatch, 15360, 13, 7.5)]
+    words += ["rollout.dtype=bfloat16", "learner.precision=bfloat16"]
     with pytest.raises(ResourceError, match="dtype=float16") as refused:
         check_run("replication", words, None)
     assert "offload=" not in str(refused.value)
@@ -209,7 +211,9 @@ def test_run_that_fits_only_with_long_prompts_is_not_refused(tmp_path, monkeypat
 
 @pytest.mark.all
 def test_replications_keep_their_values_and_get_warnings(tmp_path):
-    run = check_run("replication", [*words_for(tmp_path, 32768, THINKING), "learner.lora.rank=4"], None)
+    run = check_run(
+        "replication", [*words_for(tmp_path, 32768, THINKING), "learner.lora.rank=4", "rollout.dtype=float32"], None
+    )
     notes = " ".join(run.checked.notes)
     assert "max_completion_tokens=1024 may cut off" in notes and "learning_rate=1e-06 suits full training" in notes
 
@@ -299,7 +303,8 @@ def test_a_benchmark_whose_wide_samplers_fail_names_the_setting(tmp_path, monkey
 def test_a_users_zero_stage_is_checked_against_the_default_precision(tmp_path, monkeypatch):
     words = [*words_for(tmp_path), use_gpu(monkeypatch, 81559, 128), "rollout.dtype=float16", "learner.zero_stage=1"]
     with pytest.raises(ConfigError, match="would leave random offsets"):
-        check_run("auto", words, None)
+        check_run("auto", [*words, "learner.dither=true"], None)
+    assert not check_run("auto", words, None).config.learner.dither
 
 
 def test_resume_keeps_the_stored_values_after_the_preset_has_changed(tmp_path):
