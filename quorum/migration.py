@@ -362,8 +362,14 @@ def migrated_baseline(row: Record, *, is_greedy: bool) -> dict[str, Any]:
 
 
 def migrated_prompt_score(row: Record, *, is_greedy: bool) -> Record:
-    """Return a row of audit/prompts.jsonl, with `greedy_correct` if its evaluation was greedy."""
+    """Return a row of audit/prompts.jsonl, with `majority_accuracy`. A greedy evaluation's has `greedy_correct`."""
+    row = {"majority_accuracy": float(row["is_correct"]), **row}
     return {"greedy_correct": row["is_correct"], **row} if is_greedy else row
+
+
+def counts_ties_as_wrong(row: Record) -> bool:
+    """Return whether a row of audit/prompts.jsonl is from a release whose maj@n gave no credit for a tied vote."""
+    return "majority_accuracy" not in row
 
 
 def migrated_interval(stored: Sequence[float], num_prompts: int) -> Sequence[float]:
@@ -381,7 +387,8 @@ _FIXED_SUFFIXES = re.compile(r'\{%- set added = (".*") if asked\.form else (".*"
 
 def migrated_experiment_run(note: Record) -> dict[str, Any]:
     """Return the metadata of one run in a published experiment, with all fields and today's settings."""
-    added = {"prompt_sources": {}, "caveat": "", "run_id": "", "parent_id": ""}
+    added: dict[str, Any] = {"prompt_sources": {}, "caveat": "", "run_id": "", "parent_id": ""}
+    added |= {"last_greedy_scores": {}, "counts_ties_as_wrong": True}
     return {**added, **note, "settings": migrated_settings(note["settings"])}
 
 

@@ -160,8 +160,10 @@ _T = (
 )
 
 
-def t_quantile(degrees: int) -> float:
+def t_quantile(degrees: float) -> float:
     """Return the 97.5% quantile of Student's t distribution, using Fisher's expansion above 30 degrees of freedom.
+
+    Between two whole numbers, the quantile's logarithm is interpolated in 1 / `degrees`.
 
     Example:
         >>> t_quantile(2), round(t_quantile(60), 3)
@@ -169,8 +171,10 @@ def t_quantile(degrees: int) -> float:
     """
     if degrees < 1:
         raise ValueError(f"The degrees of freedom must be at least 1, got {degrees}.")
-    if degrees <= len(_T):
-        return _T[degrees - 1]
+    whole = math.floor(degrees)
+    if whole < len(_T):
+        position = (degrees - whole) * (whole + 1) / degrees
+        return float(_T[whole - 1] * (_T[whole] / _T[whole - 1]) ** position)
     z = NormalDist().inv_cdf(0.975)
     return z + (z**3 + z) / (4 * degrees) + (5 * z**5 + 16 * z**3 + 3 * z) / (96 * degrees**2)
 
@@ -184,6 +188,41 @@ def seed_interval(values: Sequence[float]) -> Interval | None:
         return None
     mean, half = fmean(values), t_quantile(len(values) - 1) * deviation / math.sqrt(len(values))
     return Interval(mean, mean - half, mean + half)
+
+
+def difference_over_seeds(
+    scores: Sequence[Sequence[float]],
+    baseline: Sequence[Sequence[float]],
+    sources: Sequence[str],
+    questions: Sequence[str] = (),
+) -> Interval:
+    """Return the difference between two sets of runs, with a 95% interval that covers both prompts and seeds.
+
+    `scores` and `baseline` have one row per run and one column per prompt. Welch's t-interval over the runs holds for
+    these prompts. The paired interval over the prompts holds for these runs. Their squared margins are added. The noise
+    of single answers is part of both, and is counted once. The result is never narrower than the paired interval. A
+    side with one run adds no variation between seeds.
+    """
+    sides = [np.array(scores, dtype=float), np.array(baseline, dtype=float)]
+    paired = paired_difference(sides[0].mean(axis=0).tolist(), sides[1].mean(axis=0).tolist(), sources, questions)
+    weights = _weights(sources, questions)
+    repeated = [side for side in sides if len(side) > 1]
+    variances = [float(np.var(side @ weights, ddof=1)) / len(side) for side in repeated]
+    if sum(variances) < 1e-18:
+        return paired
+    inverse_degrees = sum(one**2 / (len(side) - 1) for one, side in zip(variances, repeated, strict=True))
+    degrees = max(1.0, sum(variances) ** 2 / inverse_degrees)
+    noise = sum(_answer_noise(side, weights) for side in repeated)
+    extra = max(0.0, t_quantile(degrees) ** 2 * sum(variances) - _Z_95**2 * noise)
+    low = paired.value - math.sqrt((paired.value - paired.low) ** 2 + extra)
+    high = paired.value + math.sqrt((paired.high - paired.value) ** 2 + extra)
+    return Interval(paired.value, max(-1.0, low), min(1.0, high))
+
+
+def _answer_noise(runs: np.ndarray, weights: np.ndarray) -> float:
+    """Return the variance of the mean of `runs` that neither a run's level nor a prompt's difficulty explains."""
+    residuals = runs - (runs @ weights)[:, None]
+    return float(residuals.var(axis=0, ddof=1) @ weights**2) / len(runs)
 
 
 Outcome = tuple[bool | None, bool | None]

@@ -25,6 +25,7 @@ from ..guard.selection import Candidates
 from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
 from ..records.checkpoint_files import being_read
 from ..records.guard_record import GuardRecord
+from ..records.jsonl import needs_reference
 from ..records.model_folder import FOLDER, has_model, install_model
 from ..records.run_config import stored_config
 from ..records.run_dir import resolve_run
@@ -44,7 +45,9 @@ def select_model(run_path: Path, config: RunConfig, exported: int = 0) -> Select
     if not config.selects_model:
         return None
     selection = Candidates.of_run(run_path, config).select([exported, *checkpoint_steps(run_path)])
-    if selection is None:
+    if selection is None and needs_reference(config.checkpoint.best_metric):
+        _LOG.info("No saved model was scored against held-out answers, so the last model is exported.")
+    elif selection is None:
         _LOG.warning(
             f"No saved model has a value for checkpoint.best_metric={config.checkpoint.best_metric}, so the last "
             "weights are exported. Check them with `quorum eval` before you use them."

@@ -159,7 +159,7 @@ audit/label_accuracy | share | Fraction of pseudo-labels that match the ground t
 audit/reward_accuracy | share | Fraction of completions that the reward favors if correct and disfavors if wrong
 audit/lucky_hit_share | share | Reward accuracy within the groups whose pseudo-label is wrong
 audit/average_accuracy | share | Fraction of the step's completions that are correct (avg@k)
-audit/majority_accuracy | share | Fraction of groups whose majority answer is correct (maj@k); a tie counts as wrong
+audit/majority_accuracy | share | Fraction of groups whose majority answer is correct (maj@k), ties broken at random
 audit/generation_verification_gap | share | Majority accuracy minus average accuracy
 audit/pass_rate_share_zero | share | Fraction of groups in which no completion is correct
 audit/pass_rate_share_first_quarter | share | Fraction of groups with a pass rate in (0, 0.25]
@@ -188,7 +188,7 @@ eval/diversity_noise | share | Estimated sampling noise of eval/diversity
 eval/label_flip_share | share | Fraction of prompts whose majority answer changed since the previous evaluation
 eval/consistency_share | share | Fraction of prompts with the same majority answer at both evaluation temperatures
 eval/average_accuracy | share | Accuracy of one sampled answer on held-out prompts (avg@n), averaged over data sources
-eval/majority_accuracy | share | Accuracy of the majority answer on held-out prompts (maj@n); a tie counts as wrong
+eval/majority_accuracy | share | Accuracy of the majority answer on held-out prompts (maj@n), ties broken at random
 eval/greedy_accuracy | share | Accuracy of greedy decoding on held-out prompts, averaged over data sources
 eval/pass_accuracy | share | Fraction of held-out prompts with at least one correct completion (pass@n)
 eval/generation_verification_gap | share | Majority accuracy minus average accuracy on held-out prompts

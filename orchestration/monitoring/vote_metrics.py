@@ -11,7 +11,7 @@ from quorum.registry import built_in_name
 from quorum.stats import fraction_standard_error
 from quorum.types import Outcome, Resolution, ScoreReceipt, Tally
 from quorum.voting.answers.sql_execution import split_order
-from quorum.voting.ineligible import majority_cluster
+from quorum.voting.ineligible import count_ineligible, majority_cluster
 
 REVEALED = ("ground_truth", "table")
 """The label sources that look up a prompt's answer instead of voting on it.
@@ -41,6 +41,50 @@ def majority_of(row: Mapping[str, Any]) -> str | None:
     """
     winner = majority_cluster(row["sizes"], row["representatives"], row["ineligible"])
     return None if winner is None else str(row["representatives"][winner])
+
+
+def tied_chances(row: Mapping[str, Any]) -> dict[str, float]:
+    """Return each answer's chance to win a tied vote that is decided at random. The result is empty without a tie.
+
+    `row` is as for `majority_of`. An ineligible answer can take part in the tie, but it is left out of the result.
+
+    Example:
+        >>> tied_chances({"sizes": [2, 2, 1], "representatives": ["7", "8", "9"], "ineligible": None})
+        {'7': 0.5, '8': 0.5}
+    """
+    votes = dict(zip(row["representatives"], row["sizes"], strict=True))
+    most = max(votes.values(), default=0)
+    if not most or majority_of(row) is not None:
+        return {}
+    leaders = [answer for answer, size in votes.items() if size == most]
+    ineligible = count_ineligible(row["ineligible"])
+    totals = {answer: votes.get(answer, 0) + ineligible.get(answer, 0) for answer in (*leaders, *ineligible)}
+    highest = max(totals.values())
+    tied = [answer for answer, total in totals.items() if total == highest]
+    return {answer: 1 / len(tied) for answer in leaders if answer in tied}
+
+
+def own_lead(sizes: Sequence[int], num_completions: int) -> tuple[float, float]:
+    """Return the most common answer's share of a group's completions, and its lead over the next answer.
+
+    Example:
+        >>> own_lead([1, 2], 4)
+        (0.5, 0.25)
+    """
+    first, second, *_ = (*sorted(sizes, reverse=True), 0, 0)
+    return first / num_completions, (first - second) / num_completions
+
+
+def is_revealed(*provenances: str | None) -> bool:
+    """Return whether any of these label sources looks up a prompt's answer instead of voting on it."""
+    return any(_is_from(provenance, REVEALED) for provenance in provenances if provenance)
+
+
+def _agreement_and_margin(tally: Tally, resolution: Resolution) -> tuple[float, float]:
+    """Return the result of a group's vote. A given label is no vote, so the group's own answers count instead."""
+    if is_revealed(tally.jury_provenance, resolution.provenance):
+        return own_lead(tally.sizes, len(tally.cluster))
+    return resolution.agreement, resolution.margin
 
 
 def by_cluster(cluster: Iterable[int]) -> dict[int, list[int]]:
@@ -99,9 +143,10 @@ def vote_metrics(
     num_completions = sum(outcomes.values())
     abstained = sum(c < 0 for t in tallies for c in t.cluster) - outcomes[Outcome.STOPPED]
     pairs = list(zip(tallies, resolutions, strict=True))
+    leads = [_agreement_and_margin(tally, resolution) for tally, resolution in pairs]
     over_groups = {
-        "vote/agreement_mean": sum(r.agreement for r in resolutions),
-        "vote/margin_mean": sum(r.margin for r in resolutions),
+        "vote/agreement_mean": sum(agreement for agreement, _ in leads),
+        "vote/margin_mean": sum(margin for _, margin in leads),
         "vote/majority_ratio_mean": sum(max(t.sizes, default=0) / len(t.cluster) for t in tallies),
         "vote/doubtful_share": sum(t.is_doubtful for t in tallies),
         "vote/unanimous_share": sum(max(t.sizes, default=0) == len(t.cluster) - t.num_stopped for t in tallies),
@@ -116,9 +161,7 @@ def vote_metrics(
         "vote/abstain_share": abstained / num_completions,
         "vote/num_intransitive_merges": float(sum(t.num_intransitive_merges for t in tallies)),
         "vote/num_undecided_pairs": float(sum(t.num_undecided_pairs for t in tallies)),
-        "vote/num_revealed_labels": float(
-            sum(_is_from(t.jury_provenance, REVEALED) or _is_from(r.provenance, REVEALED) for t, r in pairs)
-        ),
+        "vote/num_revealed_labels": float(sum(is_revealed(t.jury_provenance, r.provenance) for t, r in pairs)),
     }
     entropies = [entropy(tally.sizes) for tally in tallies if any(tally.sizes)]
     if entropies:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 from statistics import fmean
 
+from ..stats import Interval, format_difference
+
 WIDTH, HEIGHT = 440, 224
-LEFT, RIGHT, TOP, BOTTOM = 52, 18, 12, 30
+LEFT, RIGHT, TOP, BOTTOM = 68, 22, 12, 38
+MAX_INTERVALS = 5
 MAX_POINTS = 400
 """A series with more points than this is downsampled by averaging consecutive points."""
 SHARE_FROM_ZERO = 0.25
@@ -93,7 +96,10 @@ def line_chart(
         return ""
     ys = [y for _, item in plotted for y in (*item.ys, *item.lows, *item.highs, *span)]
     low = 0.0 if shown is share and 0 <= min(ys) < SHARE_FROM_ZERO else min(ys)
-    axes = _Axes([x for _, item in plotted for x in item.xs], nice_ticks(low, max(ys)), shown, x_name, x_shown)
+    ticks = nice_ticks(low, max(ys))
+    if shown is share and low == max(ys) and 0 <= low <= 1:  # A constant has no range of its own.
+        ticks = nice_ticks(0.0, 1.0)
+    axes = _Axes([x for _, item in plotted for x in item.xs], ticks, shown, x_name, x_shown)
     parts = [*axes.marks(marks), *(part for color, item in plotted for part in axes.line(item, color))]
     return _legend(plotted, None if x_shown else shown) + axes.picture(plotted, parts)
 
@@ -114,6 +120,30 @@ def stacked_chart(series: Sequence[Series], *, shown: Shown = number) -> str:
     return _legend(plotted, shown) + axes.picture(plotted, parts)
 
 
+def interval_chart(intervals: Mapping[str, Interval]) -> str:
+    """Render up to `MAX_INTERVALS` named differences between fractions as SVG, in points beside a line at zero."""
+    bounds = [100 * bound for interval in intervals.values() for bound in interval]
+    ticks = nice_ticks(min(0.0, *bounds), max(0.0, *bounds))
+    bottom = HEIGHT - BOTTOM
+
+    def x_of(points: float) -> float:
+        return round(RIGHT + (points - ticks[0]) / (ticks[-1] - ticks[0]) * (WIDTH - 2 * RIGHT), 1)
+
+    parts = [_text(WIDTH - RIGHT, HEIGHT, "end", "points")]
+    for tick in ticks:
+        parts.append(f'<path class="{"grid" if tick else "mark"}" d="M{x_of(tick)} {TOP}V{bottom}"/>')
+        parts.append(_text(x_of(tick), HEIGHT - 19, "middle", f"{tick:+g}" if tick else "0"))
+    for row, (name, interval) in enumerate(intervals.items()):
+        y = round(TOP + (row + 0.7) * (bottom - TOP) / len(intervals), 1)
+        value, low, high = (x_of(100 * one) for one in interval)
+        parts.append(_text(RIGHT + 4, y - 10, "start", escape(name)))
+        parts.append(f'<path class="interval" d="M{low} {y}H{high}"/>')
+        tip = f"<title>{format_difference(interval)}</title>"
+        parts.append(f'<circle class="interval" cx="{value}" cy="{y}" r="3">{tip}</circle>')
+    label = escape(", ".join(intervals))
+    return f'<svg viewBox="0 0 {WIDTH} {HEIGHT + 4}" role="img" aria-label="{label}">{"".join(parts)}</svg>'
+
+
 def _downsample(series: Series) -> Series:
     count = len(series.xs)
     if count <= MAX_POINTS:
@@ -123,11 +153,13 @@ def _downsample(series: Series) -> Series:
     return Series(series.name, [series.xs[run][-1] for run in runs], [fmean(series.ys[run]) for run in runs])
 
 
-def _legend(plotted: Iterable[tuple[int, Series]], shown: Shown | None) -> str:
+def _legend(plotted: Sequence[tuple[int, Series]], shown: Shown | None) -> str:
     """Render a chart legend. `shown` formats each line's last value, and None omits the values."""
     items = []
+    end = max(item.xs[-1] for _, item in plotted)
     for color, item in plotted:
-        value = "" if shown is None else f" <b>{shown(item.ys[-1])}</b>"
+        when = "" if item.xs[-1] == end else f" at step {item.xs[-1]:,.0f}"
+        value = "" if shown is None else f" <b>{shown(item.ys[-1])}</b>{when}"
         items.append(f'<span><i class="key b{color}"></i>{escape(item.name)}{value}</span>')
     return f'<div class="legend">{"".join(items)}</div>'
 
@@ -172,11 +204,11 @@ class _Axes:
         for tick in self._ticks:
             y = self._y(tick)
             yield f'<line class="grid" x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y}" y2="{y}"/>'
-            yield _text(LEFT - 6, y + 3.5, "end", _tick(tick, self._shown))
+            yield _text(LEFT - 6, y + 5, "end", _tick(tick, self._shown))
         for tick in nice_ticks(self._low, self._high):
             if self._low <= tick <= self._high and (self._x_shown or tick == int(tick)):
                 label = _tick(tick, self._x_shown) if self._x_shown else f"{int(tick):,}"
-                yield _text(self._x(tick), HEIGHT - 14, "middle", label)
+                yield _text(self._x(tick), HEIGHT - 19, "middle", label)
         yield _text(WIDTH - RIGHT, HEIGHT, "end", escape(self._x_name))
 
     def line(self, series: Series, color: int) -> Iterable[str]:

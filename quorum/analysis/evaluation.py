@@ -9,12 +9,14 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
-from quorum.migration import migrated_prompt_score
+from quorum.migration import counts_ties_as_wrong, migrated_prompt_score
 from quorum.orchestration.monitoring.vote_metrics import majority_of
+from quorum.orchestration.records.export_evidence import had_no_gradient
 from quorum.orchestration.records.group_table import row_groups
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
 
+from ..registry import built_in_name
 from ..stats import Interval, paired_difference, question_key, selected_interval, source_mean
 from ..types import Role
 from ..utils.terminal import counted
@@ -42,6 +44,8 @@ _COLUMNS = (
     "ineligible",
     "completions.finish_reason",
 )
+CONTROLS = {"format-only": "format_only", "random": "random"}
+"""The two controls of `quorum controls`, as {name of the control: value of `voting.rule`}."""
 NO_SIGNAL = "no step had a learning signal"
 NO_SIGNAL_ADVICE = (
     "The gradient is zero if the completions of each prompt get equal rewards, as in a unanimous or tied vote. Raise "
@@ -61,8 +65,28 @@ def model_name(step: int) -> str:
 
 def lacks_signal(run: RunReader) -> bool:
     """Return whether a run trained, but the gradient of every step was zero. A run without metrics gives False."""
-    moved = (value for name in ("grad_norm", "num_skipped_updates") for value in run.series(f"learn/{name}").values())
-    return run.config.run.mode != "rollout_only" and bool(run.series("learn/num_updates")) and not any(moved)
+    return run.config.run.mode != "rollout_only" and had_no_gradient(run)
+
+
+def is_control(run: RunReader) -> bool:
+    """Return whether a run's rewards ignore its pseudo-labels."""
+    return built_in_name("rule", run.config.voting.rule.name) in CONTROLS.values()
+
+
+def wrong_labels_caveat(run: RunReader) -> str:
+    """Return a clause for a verdict if the audit found most of the run's pseudo-labels wrong, or else ""."""
+    accuracies = run.series("audit/label_accuracy")
+    counts = {step: count for step, count in run.series("audit/num_labels").items() if step in accuracies}
+    total = round(sum(counts.values()))
+    right = round(sum(count * accuracies[step] for step, count in counts.items()))
+    if 2 * right >= total or is_control(run):
+        return ""
+    return f"most pseudo-labels were wrong ({right:,} of {total:,} matched the ground truth)"
+
+
+def has_earlier_tie_rule(run: RunReader) -> bool:
+    """Return whether any of the run's stored evaluations counts a tied vote as wrong."""
+    return any(counts_ties_as_wrong(row) for rows in run.audited_prompts.values() for row in rows.values())
 
 
 def truncation_gain(gain: float, truncated_before: float, truncated_after: float) -> float:
@@ -157,13 +181,14 @@ def read_evaluation(run: RunReader, step: int, scores: Mapping[str, Row] | None 
         _add_completions(found, file.path, scores, is_greedy=False)
         if greedy is not None:
             _add_completions(found, greedy.path, scores, is_greedy=True)
-    for prompt_id, row in scores.items():
+    for prompt_id, stored in scores.items():
+        row = migrated_prompt_score(stored, is_greedy=found.is_greedy)
         found.sources[prompt_id] = row["data_source"]
         found.values["average"][prompt_id] = row["average_accuracy"]
-        found.values["majority"][prompt_id] = float(row["is_correct"])
+        found.values["majority"][prompt_id] = row["majority_accuracy"]
         if answered := found.values["answered"].get(prompt_id):
             found.values["right_if_answered"][prompt_id] = row["average_accuracy"] / answered
-        if (is_correct := migrated_prompt_score(row, is_greedy=found.is_greedy).get("greedy_correct")) is not None:
+        if (is_correct := row.get("greedy_correct")) is not None:
             found.values["greedy"][prompt_id] = float(is_correct)
     _merge_copies(found)
     return found

@@ -94,9 +94,10 @@ def experiment(
 ) -> None:
     """Train and compare several configurations (arms) over several seeds, then write plots and a results table.
 
-    All arms are evaluated with the same settings. Finished runs are skipped and interrupted runs resume, so you can
-    repeat the command after Ctrl-C. If a run fails, the others continue, and the command exits with that run's exit
-    code. The last line of output is RESULT followed by the experiment's summary metrics as JSON.
+    Each arm is compared with the first, with an interval over prompts and seeds. All arms are evaluated with the same
+    settings. Finished runs are skipped and interrupted runs resume, so you can repeat the command after Ctrl-C. If a
+    run fails, the others continue, and the command exits with that run's exit code. The last line of output is RESULT
+    followed by the comparisons and the summary metrics as JSON.
     """
     if list_all:
         _list()
@@ -367,8 +368,10 @@ def _write(
     results, written = _results(name, loaded, runs, root, others, publish=publish)
     print_escaped(markdown(results))
     print_escaped("\n".join(f"wrote {path}" for path in written))
+    for sentence in results.verdicts.sentences():
+        print_escaped(sentence)
     origin = {"experiment": name, "config_hash": results.origin.config_hash, "commit": results.origin.commit}
-    values = {**origin, **results.figures}
+    values = {**origin, "comparisons": results.verdicts.figures(), **results.figures}
     print_result_line("experiment", values, seed=loaded.first_seed, repeats=len(loaded.run_seeds))
 
 

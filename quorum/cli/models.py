@@ -160,16 +160,21 @@ def probe(
         str, typer.Option(help="Preset or YAML file that you plan to use for the full run.")
     ] = DEFAULTS_PRESET,
     steps: Annotated[
-        int,
-        typer.Option("--steps", min=1, help="Number of training steps. The trial stops early if the policy collapses."),
-    ] = 40,
+        int | None,
+        typer.Option(
+            "--steps",
+            min=1,
+            help="Number of training steps. The trial stops early if the policy collapses.  [default: 40, or 10 if "
+            "Quorum chooses four updates per rollout, and at most the full run's]",
+        ),
+    ] = None,
     prompts: Annotated[int, typer.Option("--prompts", min=1, help="Number of prompts to evaluate on.")] = 100,
     out: Annotated[Path | None, typer.Option(help="Directory for the trial run.  [default: runs/probe-TIME]")] = None,
 ) -> None:
-    """Run a short training trial to check whether self-training is likely to work for a model and its prompts.
+    """Run a short training trial with the settings of `quorum train`, and look for a gain or a collapse.
 
     Reports how strongly the model's answers agree, the estimated gain in accuracy, and whether the policy collapsed.
-    The verdict is "go", or "no go" with reasons and suggested fixes. No labels are needed. If some prompts have
+    The verdict is "promising", or "inconclusive" with reasons and fixes. No labels are needed. If some prompts have
     ground-truth answers, the report also compares the majority with greedy decoding and with one sample, and warns if
     the majority is confidently wrong. With at least 20 such prompts, the verdict also depends on that comparison. The
     last line of output is RESULT followed by a JSON summary.

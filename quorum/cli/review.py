@@ -111,9 +111,11 @@ def review(
     if opened.pending and is_judged_by_hand:
         # An interim table would reveal which model gave the answers that were just judged.
         print_escaped(f"No verdict yet. Prompts left to judge: {len(opened.pending)} of {len(opened.selected)}.")
+        counts = {"num_prompts": len(opened.items), "num_selected": len(opened.selected)}
+        print_result_line("review", {"verdict": None, **counts, "num_pending": len(opened.pending)})
     else:
         _print_result(opened)
-    print_result_line("review", opened.compare().as_dict())
+        print_result_line("review", opened.compare().as_dict())
 
 
 def _serve_page(opened: Review, port: int, browser: bool) -> None:

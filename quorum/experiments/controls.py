@@ -22,21 +22,22 @@ from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
 
 from ..analysis.evaluation import (
+    CONTROLS,
     NO_SIGNAL,
     NO_SIGNAL_ADVICE,
     TRUNCATION_ADVICE,
-    Change,
     Evaluation,
     EvaluationPair,
     Measure,
     lacks_signal,
     read_evaluation,
+    wrong_labels_caveat,
 )
-from ..analysis.report.verdict import CONTROLS
 from ..errors import ConfigError, DataError
 from ..registry import built_in_name
 from ..stats import format_difference
 from ..utils.terminal import format_table
+from .comparison import Comparison, RunScores, compare_runs
 from .runner import ArmRun
 
 # ---- The experiment
@@ -150,25 +151,8 @@ def required_references(config: RunConfig) -> References:
 # ---- The scores of the finished runs
 
 
-Outcome = Literal["better", "worse", "undecided"]
 _BASELINES = {BASE: "the base model", "format-only": "the format-only control", "random": "the random control"}
 _COLUMNS: dict[str, Measure] = {"greedy": "greedy", "sampled": "average", "answered": "answered"}
-
-
-@dataclass(frozen=True, slots=True)
-class Lead:
-    """How far the greedy score of the user's configuration is above that of one baseline."""
-
-    mean: Change
-    """The mean difference over all seeds, with a paired 95% interval over the prompts."""
-    by_seed: Sequence[float]
-
-    @property
-    def outcome(self) -> Outcome:
-        """The conclusion. It is "undecided" if the interval includes 0 or if any seed disagrees with the mean."""
-        if self.mean.direction > 0 and min(self.by_seed) > 0:
-            return "better"
-        return "worse" if self.mean.direction < 0 and max(self.by_seed) < 0 else "undecided"
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,12 +173,20 @@ class ControlsResult:
         """The number of held-out prompts that were scored in every run."""
         return min(len(one.sources) for one in self.scores[VOTE].values())
 
-    def lead_over(self, baseline: str) -> Lead:
+    def lead_over(self, baseline: str) -> Comparison:
         """Compare the greedy scores of the user's configuration with those of the arm named `baseline`."""
-        theirs, ours = ([*self.scores[arm].values()] for arm in (baseline, VOTE))
-        pairs = [(_mean_over_seeds(theirs), _mean_over_seeds(ours)), *zip(theirs, ours, strict=True)]
-        mean, *by_seed = filter(None, (EvaluationPair(*pair).change("greedy") for pair in pairs))
-        return Lead(mean, [one.difference.value for one in by_seed])
+        found = compare_runs(self._greedy_scores(VOTE), self._greedy_scores(baseline))
+        assert found is not None
+        return found
+
+    def _greedy_scores(self, arm: str) -> list[RunScores]:
+        return [RunScores(one.values["greedy"], one.sources, one.questions) for one in self.scores[arm].values()]
+
+    def _truncation_caveat(self) -> str:
+        """Return a clause for the verdict if the gain over the base model mostly comes from truncation, or ""."""
+        before = _mean_over_seeds([*self.scores[BASE].values()])
+        after = _mean_over_seeds([*self.scores[VOTE].values()])
+        return EvaluationPair(before, after).truncation_caveat()
 
     @property
     def verdict(self) -> Literal["helped", "harmed", "undecided"]:
@@ -209,12 +201,9 @@ class ControlsResult:
         lines += ["", f"Greedy {self.measure} of your configuration ({VOTE}), compared with:"]
         for arm, name in _BASELINES.items():
             lead = self.lead_over(arm)
-            ahead = f"seeds ahead: {sum(value > 0 for value in lead.by_seed)} of {len(lead.by_seed)}"
-            lines.append(f"  {name:24} {lead.outcome:9}  {format_difference(lead.mean.difference)}, {ahead}")
-        lines.append(
-            'The intervals cover the choice of prompts, not the variation between seeds. "Better" and "worse" '
-            "therefore also require that all seeds agree."
-        )
+            ahead = f"seeds ahead: {sum(value > 0 for value in _by_seed(lead))} of {len(lead.means)}"
+            lines.append(f"  {name:24} {lead.outcome:9}  {format_difference(lead.difference)}, {ahead}")
+        lines.append(f"The intervals cover {lead.coverage(VOTE, arm)}.")
         return "\n".join([*lines, "", self._verdict_text()])
 
     def figures(self) -> dict[str, object]:
@@ -226,7 +215,7 @@ class ControlsResult:
             "num_prompts": self.num_prompts,
             "seeds": list(self.scores[VOTE]),
             **{
-                name: {"outcome": lead.outcome, "difference": lead.mean.difference, "by_seed": lead.by_seed}
+                name: {"outcome": lead.outcome, "difference": lead.difference, "by_seed": _by_seed(lead)}
                 for name, lead in leads.items()
             },
             "models": {arm: self._columns(arm) for arm in self.scores},
@@ -262,10 +251,10 @@ class ControlsResult:
         over_base = leads[_BASELINES[BASE]]
         if not self.has_signal:
             first, rest = f"{first}, and {NO_SIGNAL}", f"{rest} {NO_SIGNAL_ADVICE}"
-        elif caveat := over_base.mean.truncation_caveat():
+        elif caveat := self._truncation_caveat():
             first += f", {'but' if self.verdict == 'helped' else 'and'} {caveat}"
             rest += f" {TRUNCATION_ADVICE}"
-        text, changes = f"Verdict: {first}. {rest}", over_base.by_seed
+        text, changes = f"Verdict: {first}. {rest}", _by_seed(over_base)
         if len(changes) == 1:
             return f"{text} This result is from one seed, and other seeds can differ. Repeat it with --seeds 3."
         if min(changes) < 0 < max(changes):
@@ -310,6 +299,8 @@ def compare(config: RunConfig, runs: Sequence[ArmRun], references: References) -
     for arm, run, step, rows in graded:
         scores[arm][run.seed] = read_evaluation(readers[run.name], step, {name: rows[name] for name in sorted(common)})
     idle = [run for run in runs if run.arm == VOTE and lacks_signal(readers[run.name])]
+    caveats = {run.name: wrong_labels_caveat(readers[run.name]) for run in runs if run.arm == VOTE}
+    notes = [*(f"Warning: in {name}, {caveat}." for name, caveat in caveats.items() if caveat), *notes]
     notes += [f"In {run.name}, {NO_SIGNAL}." for run in idle]
     return ControlsResult(scores, "similarity" if is_text else "accuracy", notes, len(idle) < len(scores[VOTE]))
 
@@ -332,11 +323,17 @@ def _grade(run: RunReader, step: int, references: References, grader: Grader, *,
             "data_source": score.data_source,
             "average_accuracy": value(score),
             "is_correct": score.majority_correct,
+            "majority_accuracy": score.majority_accuracy,
             "greedy_correct": greedy[score.prompt_id],
         }
         for score in (scores if main == file else read_scored(main.path, references, grader))
         if score.prompt_id in greedy
     }
+
+
+def _by_seed(lead: Comparison) -> list[float]:
+    """Return the difference between the two arms' runs of each seed."""
+    return [round(ours - theirs, 12) for ours, theirs in zip(lead.means, lead.baseline_means, strict=True)]
 
 
 def _mean_over_seeds(runs: Sequence[Evaluation]) -> Evaluation:

@@ -17,7 +17,7 @@ import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
@@ -31,10 +31,20 @@ from quorum.orchestration.records.guard_record import GuardRecord
 from quorum.orchestration.records.jsonl import stream_rows
 from quorum.orchestration.records.run_reader import METRICS_FILE, RunReader
 
-from ..analysis.evaluation import NO_SIGNAL, compare_evaluations, lacks_signal, read_evaluation
+from ..analysis.evaluation import (
+    NO_SIGNAL,
+    Evaluation,
+    compare_evaluations,
+    has_earlier_tie_rule,
+    lacks_signal,
+    read_evaluation,
+    wrong_labels_caveat,
+)
+from ..analysis.rescoring import RescoredRun
 from ..errors import ConfigError
 from ..registry import Entry, Options, Registry
-from ..stats import paired_difference, source_mean
+from ..stats import format_difference
+from .comparison import Comparison, RunScores, compare_runs
 from .costs import COST_METRICS, Cost, CostCurve, cost_curve, cost_ratio
 
 # ---- The per-step measurements of finished and unfinished runs.
@@ -76,11 +86,20 @@ class RunCurves:
     questions: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     """Maps a prompt ID to a key that all copies of its question share."""
     caveat: str = ""
-    """A clause that says if no step had a learning signal, or if the gain comes from truncated base answers."""
+    """A clause that says if most labels were wrong, no step had a signal, or the gain comes from truncation."""
     run_id: str = ""
     """The ID of this run, if other runs start from its model."""
     parent_id: str = ""
     """The ID of the run whose model this run started from, if there is one."""
+    last_greedy_scores: Mapping[str, float] = field(default_factory=dict)
+    """Whether the greedy answer is correct, as 1 or 0, for each prompt ID in the last evaluation."""
+    counts_ties_as_wrong: bool = False
+    """Whether an earlier release scored the run, whose maj@n gave no credit for a tied vote."""
+
+    def with_last(self, last: Evaluation) -> RunCurves:
+        """Return a copy of these curves whose scores per prompt are those of the evaluation `last`."""
+        scored = replace(self, last_scores=last.values["average"], last_greedy_scores=last.values["greedy"])
+        return replace(scored, prompt_sources=last.sources, questions=last.questions)
 
     def ending(self, step: int, row: Mapping[str, Any]) -> RunCurves:
         """Return a copy of these curves with a final evaluation added. `row` holds its scores at `step`."""
@@ -89,7 +108,7 @@ class RunCurves:
         kept = {name: values for name, values in self.series.items() if name != GREEDY or name in measured}
         series = {name: {**kept.get(name, {}), step: value} for name, value in measured.items()}
         ended = replace(self, series={**kept, **series}, evaluations={**self.evaluations, step: row})
-        return replace(ended, last_scores={}, best_scores={}, caveat="")
+        return replace(ended, last_scores={}, last_greedy_scores={}, best_scores={}, caveat="")
 
     def first_and_last(self, metric: str) -> tuple[float, float] | None:
         """Return a metric's first and last values, or None if it has fewer than two."""
@@ -104,9 +123,12 @@ def arm_curve(runs: Sequence[RunCurves], metric: str) -> dict[int, list[float]]:
     return {step: [one[step] for one in series] for step in sorted(common)}
 
 
-def read_run(arm: str, seed: int, path: Path) -> RunCurves:
-    """Load the metric curves, evaluations and guard results that a run has recorded so far."""
-    run = RunReader(path)
+def read_run(arm: str, seed: int, path: Path, *, regrade: bool = False) -> RunCurves:
+    """Load the metric curves, evaluations and guard results that a run has recorded so far.
+
+    With `regrade`, the evaluations are graded again in memory.
+    """
+    run = RescoredRun(path) if regrade else RunReader(path)
     series = {name: run.series(name) for name in METRICS if name in run.metrics.column_names}
     scored = {row["step"]: row for row in run.evaluations}
     done = [f"{action} after {row.step}" for row in GuardRecord(path).standing for action in row.actions]
@@ -114,11 +136,22 @@ def read_run(arm: str, seed: int, path: Path) -> RunCurves:
     guard, compared = replay_run(path), compare_evaluations(run, ends)
     last = compared.last if compared else read_evaluation(run, max(scored, default=0))
     best = read_evaluation(run, guard.peak_step or 0)
-    scores = last.values["average"], best.values["average"]
     seconds = sum(row.get(name) or 0.0 for row in stream_rows(path / METRICS_FILE) for name in TIMES)
-    caveat = NO_SIGNAL if lacks_signal(run) else compared.truncation_caveat() if compared else ""
-    found = RunCurves(arm, seed, series, scored, guard, run.config.model.path, tuple(done), *scores, seconds)
-    return replace(found, prompt_sources=last.sources, questions=last.questions, caveat=caveat)
+    no_gain = NO_SIGNAL if lacks_signal(run) else compared.truncation_caveat() if compared else ""
+    found = RunCurves(
+        arm,
+        seed,
+        series,
+        scored,
+        guard,
+        run.config.model.path,
+        tuple(done),
+        best_scores=best.values["average"],
+        seconds=seconds,
+        caveat=", and ".join(filter(None, [wrong_labels_caveat(run), no_gain])),
+        counts_ties_as_wrong=has_earlier_tie_rule(run),
+    )
+    return found.with_last(last)
 
 
 Runs = Mapping[str, Sequence[RunCurves]]
@@ -170,7 +203,7 @@ class LeadOptions(RunOptions):
     source: str = ""
     """The name of one evaluation set, as in the report. If empty, all sets count equally."""
     lower_bound: bool = False
-    """Whether to return the lower end of the 95% interval, which is paired by prompt and ignores the seeds' spread."""
+    """Whether to return the lower end of the 95% interval, which covers the prompts and the seeds."""
 
 
 class PickOptions(ArmOptions):
@@ -281,45 +314,40 @@ def lead_over_best(runs: Runs, options: LeadOptions) -> float | None:
     """Return by how much an arm's final accuracy exceeds that of the best baseline arm.
 
     A baseline may be an untrained model (`run.mode=rollout_only`). The result is None if a run has no scores for
-    `options.source`. The lower bound is also None if the two arms were evaluated on different prompts.
+    `options.source`. The lower bound uses the prompts that the two arms share, and is None if there are none.
     """
-    arms = [_runs_of_arms(runs, names) for names in (options.arm, *([name] for name in options.of))]
-    found = [scores for arm in arms if (scores := _final_scores(arm, options.source))]
-    if len(found) < len(arms):
+    own, *others = (_runs_of_arms(runs, names) for names in (options.arm, *([name] for name in options.of)))
+    means = [_final_accuracy(arm, options.source) for arm in (own, *others)]
+    known = [mean for mean in means if mean is not None]
+    if len(known) < len(means):
         return None
-    own, best = found[0], max(found[1:], key=_FinalScores.mean)
+    own_mean, *other_means = known
     if not options.lower_bound:
-        return own.mean() - best.mean()
-    if own.prompt_ids != best.prompt_ids:
-        return None
-    return paired_difference(own.scores, best.scores, own.sources, own.questions).low
+        return own_mean - max(other_means)
+    best = others[other_means.index(max(other_means))]
+    found = compare_final(own, best, ACCURACY, options.source)
+    return None if found is None else found.difference.low
 
 
-class _FinalScores(NamedTuple):
-    """An arm's last evaluation, averaged over its seeds. Each list has one entry per prompt."""
-
-    prompt_ids: list[str]
-    scores: list[float]
-    sources: list[str]
-    questions: list[str]
-
-    def mean(self) -> float:
-        return source_mean(self.scores, self.sources, self.questions)
+def compare_final(
+    runs: Sequence[RunCurves], baseline: Sequence[RunCurves], metric: str, source: str = ""
+) -> Comparison | None:
+    """Compare the last evaluations of two arms by `ACCURACY` or `GREEDY`, on one evaluation set or on all."""
+    ours = [_final_scores(run, metric, source) for run in runs]
+    theirs = [_final_scores(run, metric, source) for run in baseline]
+    return compare_runs(ours, theirs)
 
 
-def _final_scores(runs: Sequence[RunCurves], source: str) -> _FinalScores | None:
-    if not runs:
-        return None
-    shared, first = set.intersection(*(set(run.last_scores) for run in runs)), runs[0]
-    ids = sorted(name for name in shared if source in ("", first.prompt_sources.get(name)))
-    if not ids:
-        return None
-    return _FinalScores(
-        prompt_ids=ids,
-        scores=[statistics.fmean(run.last_scores[name] for run in runs) for name in ids],
-        sources=[first.prompt_sources.get(name, "") for name in ids],
-        questions=[first.questions.get(name, name) for name in ids],
-    )
+def _final_scores(run: RunCurves, metric: str, source: str) -> RunScores:
+    scores = {ACCURACY: run.last_scores, GREEDY: run.last_greedy_scores}.get(metric, {})
+    kept = {name: score for name, score in scores.items() if source in ("", run.prompt_sources.get(name))}
+    return RunScores(kept, run.prompt_sources, run.questions)
+
+
+def _final_accuracy(runs: Sequence[RunCurves], source: str) -> float | None:
+    """Return an arm's mean accuracy on the prompts that all its runs share."""
+    found = compare_final(runs, runs, ACCURACY, source)
+    return None if found is None else statistics.fmean(found.means)
 
 
 def final_over_peak(runs: Runs, options: KeptOptions) -> float | None:
@@ -515,6 +543,22 @@ def decide(figures: Mapping[str, Plugin], runs: Runs, missing: Collection[str] =
         is_there = needed.isdisjoint(missing) if options.arm else not missing
         decided[name] = entry.target(runs, options) if is_there else None
     return decided
+
+
+_IN_POINTS = ("gain", "ahead_of", "lead_over_best", "lost_from_peak", "pick_gap", "estimate_error")
+
+
+def in_points(figure: Plugin, value: float, runs: Runs) -> str:
+    """Format a summary metric in points if it is a difference of fractions, with its interval if it has one."""
+    options: Any = FIGURES[figure.name].options(**figure.options)
+    metric = getattr(options, "metric", ACCURACY)
+    if figure.name not in _IN_POINTS or metric not in METRICS or METRICS[metric].unit != "share":
+        return ""
+    if figure.name == "ahead_of":
+        found = compare_final(_runs_of_arms(runs, options.arm), _runs_of_arms(runs, options.of), metric)
+        if found is not None and math.isclose(found.difference.value, value, abs_tol=1e-9):
+            return format_difference(found.difference)
+    return f"{100 * value:+.1f} points"
 
 
 def _runs_of_arms(runs: Runs, arms: Sequence[str]) -> list[RunCurves]:

@@ -25,16 +25,18 @@ from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 
 from ..analysis.charts import HEIGHT, WIDTH, Series, line_chart, number, share
-from ..analysis.report.report_page import card, page, section, table
+from ..analysis.evaluation import has_earlier_tie_rule, read_evaluation
+from ..analysis.report.report_page import card, page, prose, section, table
 from ..errors import ConfigError, DataError
 from ..stats import mean_interval, seed_interval
 from ..types import Role
 from ..utils.outputs import has_columns, has_text, require_replaceable
 from ..utils.storage import replacing, write_atomic
 from .costs import COST_METRICS
-from .figures import ACCURACY, GREEDY, RunCurves, Runs, arm_curve, decide, gains, mean_cost_curve, read_run
-from .runner import ArmRun, Cell, cells_of, matrix_rows, measured_row
+from .figures import ACCURACY, GREEDY, RunCurves, Runs, arm_curve, decide, gains, in_points, mean_cost_curve, read_run
+from .runner import FOLDER, ArmRun, Cell, cells_of, matrix_rows, measured_row
 from .stored_runs import Stored, curves_table
+from .verdicts import NOTE, TABLE_HEAD, Verdicts, judge_arms
 
 # ---- Tables that show how the collapse guard performed, by run and by detector.
 
@@ -221,6 +223,20 @@ class Results:
         return sum(map(len, self.runs.values()))
 
     @property
+    def verdicts(self) -> Verdicts:
+        """The comparison of each arm with the first."""
+        return judge_arms(self.experiment, self.runs)
+
+    def figure_rows(self) -> Table:
+        """Build the table of the summary metrics."""
+        rows = []
+        for name, value in self.figures.items():
+            figure = self.experiment.figures.get(name)
+            points = "" if value is None or figure is None else in_points(figure, value, self.runs)
+            rows.append([name, "not defined" if value is None else f"{value:.4f}", points])
+        return ["metric", "value", "in points"], rows
+
+    @property
     def is_greedy(self) -> bool:
         """Whether all evaluations used greedy decoding. The report then omits everything that needs sampled answers."""
         return self.experiment.evaluation.is_greedy
@@ -244,6 +260,14 @@ class Results:
         wanted = sum(len(self.experiment.seeds_of(arm)) for arm in self.experiment.arms)
         runs = [*chain.from_iterable(self.runs.values())]
         lines = [f"Warning: in {run.arm} seed {run.seed}, {run.caveat}." for run in runs if run.caveat]
+        lines += [
+            f"Warning: the guard acted in {run.arm} seed {run.seed}: {', '.join(run.interventions)}."
+            for run in runs
+            if run.interventions
+        ]
+        if earlier := [f"{run.arm} seed {run.seed}" for run in runs if run.counts_ties_as_wrong]:
+            which = "all runs" if len(earlier) == len(runs) else ", ".join(earlier)
+            lines += [] if self.is_greedy else [f"An earlier release scored {which}, with a tie as wrong in maj@n."]
         lines += [*self.origin.lines(), f"Finished runs: {self.num_runs} of {wanted}", *self._stage_lines(runs)]
         counts = " or ".join(f"{count:,}" for count in sorted({len(run.last_scores) for run in runs} - {0}))
         return [*lines, f"Held-out prompts with ground truth per run: {counts}"] if counts else lines
@@ -327,8 +351,11 @@ def markdown(results: Results) -> str:
         f"![{shown}]({origin.name}.svg)",
         "",
     ]
+    if (verdicts := results.verdicts).by_arm:
+        parts += [f"## {_comparison_title(verdicts)}", "", *(f"- {line}" for line in verdicts.sentences()), ""]
+        parts += [*_markdown_table(TABLE_HEAD, verdicts.rows()), "", NOTE, ""]
     if not results.is_greedy:
-        parts += [*_markdown_table(*arm_rows(results.runs)), "", BANDS, ""]
+        parts += ["## Arms", "", *_markdown_table(*arm_rows(results.runs)), "", BANDS, ""]
     head, rows = greedy_rows(results.runs, with_intervals=manifest.temperatures[0] == 0)
     if rows:
         parts += ["## Greedy accuracy", "", *_markdown_table(head, rows), "", GREEDY_NOTE, ""]
@@ -337,7 +364,7 @@ def markdown(results: Results) -> str:
             "## Summary metrics\n\nThe experiment's YAML file defines these metrics in its `figures` section.",
             "",
         ]
-        parts += [*_markdown_table(["metric", "value"], _figure_rows(results.figures)), ""]
+        parts += [*_markdown_table(*results.figure_rows()), ""]
     if results.shows_alarms:
         parts += ["## Collapse detection", "", ALARMS, ""]
         parts += [line for made in (run_rows, detector_rows) for line in [*_markdown_table(*made(results.runs)), ""]]
@@ -345,6 +372,20 @@ def markdown(results: Results) -> str:
     if rows:
         parts += ["## Accuracy by evaluation set", "", *_markdown_table(head, rows), "", _sources_note(results), ""]
     return "\n".join(parts)
+
+
+def _comparison_title(verdicts: Verdicts) -> str:
+    return f"Each arm against {verdicts.baseline}"
+
+
+def _comparison_section(verdicts: Verdicts) -> str:
+    if not verdicts.by_arm:
+        return ""
+    sentences = "".join(f"<p>{escape(line)}</p>" for line in verdicts.sentences())
+    rows = table(TABLE_HEAD, verdicts.rows(), set(range(3, len(TABLE_HEAD))))
+    return section(
+        _comparison_title(verdicts), f'{sentences}{rows}<p class="note">{NOTE}</p>{_cards(verdicts.charts())}'
+    )
 
 
 def _sources_note(results: Results) -> str:
@@ -367,17 +408,18 @@ def html(results: Results) -> str:
     body = [
         f"<h1>{escape(experiment.title)}</h1>",
         f'<p class="sub">{escape(experiment.source)}</p>' if experiment.source else "",
-        "".join(f'<p class="note">{escape(line.replace("`", ""))}</p>' for line in results.lines()),
+        "".join(f'<p class="note">{prose(line)}</p>' for line in results.lines()),
+        _comparison_section(results.verdicts),
         "" if results.is_greedy else section("Arms", table(head, rows, set(range(1, len(head)))), BANDS),
-        section("Greedy accuracy", table(*greedy, set(range(1, 5))), GREEDY_NOTE.replace("`", "")),
-        section("Summary metrics", table(["metric", "value"], _figure_rows(results.figures), {1})),
+        section("Greedy accuracy", table(*greedy, set(range(1, 5))), GREEDY_NOTE),
+        section("Summary metrics", table(*results.figure_rows(), {1, 2})),
         section("Curves", _cards(charts(results))),
         section("Curves by arm", _cards(by_arm) if by_arm else "", f"{RANGES}."),
     ]
     if results.shows_alarms:
         body.append(section("Collapse detection by run", table(*run_rows(results.runs), set(range(1, 7))), ALARMS))
         body.append(section("Collapse detection by detector", table(*detector_rows(results.runs), set(range(1, 5)))))
-    note = _sources_note(results).replace("`", "")
+    note = _sources_note(results)
     body.append(section("Accuracy by evaluation set", table(*results.source_rows(), set()), note))
     return page(f"Quorum: {experiment.title}", "\n".join(part for part in body if part))
 
@@ -437,7 +479,7 @@ def write(results: Results, folder: Path, *, with_page: bool = True) -> list[Pat
     texts = {f"{name}.md": markdown(results)} | ({f"{name}.html": html(results)} if with_page else {})
     fits = len(results.runs) <= MAX_ARMS
     lines, plots = ([*results.runs], charts(results)) if fits else ([*_arm_curves(results)], arm_charts(results))
-    texts[f"{name}.svg"] = sheet(results.experiment.title, lines, plots)
+    texts[f"{name}.svg"] = sheet(results.experiment.title, lines, [*results.verdicts.charts(), *plots])
     folder.mkdir(parents=True, exist_ok=True)
     for file in texts:
         mark = ".s0 { stroke: " if file.endswith(".svg") else "Command: "
@@ -488,10 +530,6 @@ def _format_final_value(runs: Sequence[RunCurves], metric: str, shown: Callable[
     return shown(statistics.fmean(ends)) if ends else ""
 
 
-def _figure_rows(figures: Mapping[str, Any]) -> list[list[str]]:
-    return [[name, "not defined" if value is None else f"{value:.4f}"] for name, value in figures.items()]
-
-
 def _markdown_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
     lines = [head, ["---"] * len(head), *rows]
     return ["| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines]
@@ -505,8 +543,9 @@ SHEET_COLUMNS = 3
 TITLE, HEAD, GAP = 26, 64, 18
 COLORS = ("#2563c9", "#d9730d", "#16876a", "#9b4dca", "#7d8592", "#b8860b")
 _STYLE = """text { font-family: system-ui, sans-serif; } .grid { stroke: #e4e5e7; stroke-width: 1; }
-.tick { fill: #667085; font-size: 11px; } .line { fill: none; stroke-width: 1.8; stroke-linejoin: round; }
-.band { opacity: .16; } .target { fill: transparent; } """
+.tick { fill: #667085; font-size: 13px; } .line { fill: none; stroke-width: 1.8; stroke-linejoin: round; }
+.band { opacity: .16; } .target { fill: transparent; } .mark { stroke: #667085; stroke-dasharray: 4 3; }
+.interval { stroke: #1d2129; fill: #1d2129; stroke-width: 2; } """
 
 
 def sheet(title: str, arms: Sequence[str], charts: Sequence[tuple[str, str]]) -> str:
@@ -645,8 +684,11 @@ def gather(
     """
     held: dict[str, list[RunCurves]] = {}
     missing, earlier = set(), earlier or {}
+    outdated = _scored_by_earlier_rules(runs)
     for run in runs:
-        found = _read_done(experiment, run, machine, say, earlier) or earlier.get((run.arm, run.seed))
+        found = _read_done(
+            experiment, run, machine, say, earlier, regrade=run.path.absolute() in outdated
+        ) or earlier.get((run.arm, run.seed))
         if found is None:
             missing.add(run.arm)
         else:
@@ -664,6 +706,14 @@ def gather(
     return Results(experiment, held, decide(experiment.figures, held, missing), cells, origin)
 
 
+def _scored_by_earlier_rules(runs: Sequence[ArmRun]) -> set[Path]:
+    """Return the directories of the finished runs that must be graded again before a comparison with the others."""
+    readers = [RunReader(run.path) for run in runs if run.status() == "done"]
+    scored = [reader for reader in readers if reader.evaluations]
+    outdated = {reader.path for reader in scored if has_earlier_tie_rule(reader)}
+    return outdated if len(outdated) < len(scored) else set()
+
+
 def _parent_id(run: ArmRun, earlier: Stored) -> str:
     """Return the ID of the finished run that `run` starts from, or an empty string.
 
@@ -679,7 +729,13 @@ def _parent_id(run: ArmRun, earlier: Stored) -> str:
 
 
 def _read_done(
-    experiment: ExperimentConfig, run: ArmRun, machine: str, say: Callable[[str], None], earlier: Stored
+    experiment: ExperimentConfig,
+    run: ArmRun,
+    machine: str,
+    say: Callable[[str], None],
+    earlier: Stored,
+    *,
+    regrade: bool,
 ) -> RunCurves | None:
     if run.is_model_only or run.status() != "done":
         return None
@@ -689,7 +745,7 @@ def _read_done(
     info = read_info(run.path)
     is_parent = any(arm.starts_from == run.arm for arm in experiment.arms.values())
     found = replace(
-        read_run(run.arm, run.seed, run.path),
+        read_run(run.arm, run.seed, run.path, regrade=regrade),
         settings=result_fields(run.config),
         commit=info.commit or "unknown",
         machine=machine,
@@ -701,4 +757,6 @@ def _read_done(
     if experiment.arms[run.arm].distill is None:
         return found
     offline = measured_row(run.path)
-    return None if offline is None else found.ending(run.config.run.num_steps, offline)
+    if offline is None:
+        return None
+    return found.ending(run.config.run.num_steps, offline).with_last(read_evaluation(RunReader(run.path / FOLDER), 0))

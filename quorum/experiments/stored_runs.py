@@ -29,7 +29,7 @@ NOTE = b"quorum.runs"
 """The key in the Parquet file's metadata under which the runs' settings and other details are stored as JSON."""
 _METADATA_FIELDS = (
     *("arm", "seed", "model", "last_scores", "best_scores", "seconds", "settings", "commit", "machine"),
-    *("prompt_sources", "caveat", "run_id", "parent_id"),
+    *("prompt_sources", "caveat", "run_id", "parent_id", "last_greedy_scores", "counts_ties_as_wrong"),
 )
 Stored = dict[tuple[str, int], RunCurves]
 """Stored run curves, keyed by (name of the experiment's configuration, seed)."""

@@ -62,7 +62,7 @@ class MajorityCheck:
     num_completions: int
     """The number of sampled completions that voted on each prompt."""
     over_sampled: Change
-    """The step from the accuracy of one sampled answer to that of the majority. A tied vote counts as wrong."""
+    """The step from the accuracy of one sampled answer to that of the majority. A tie is decided at random."""
     over_greedy: Change | None
     """The step from the accuracy of greedy decoding to that of the majority, or None without greedy completions."""
     num_undecided: int = 0
@@ -98,7 +98,9 @@ class MajorityCheck:
                 difference = format_difference(lead.difference)
                 lines.append(f"  {name:18} {lead.before:6.1%}   lead of the majority: {difference}")
         if self.num_undecided:
-            lines.append(f"Prompts with a tied vote or no answer, which count as wrong: {self.num_undecided:,}")
+            lines.append(
+                f"Prompts with a tied vote or no answer: {self.num_undecided:,}. A tie counts as its expected accuracy."
+            )
         lines.append(self._conclusion())
         if self.over_sampled.num_prompts < FEW_PROMPTS:
             lines.append("These figures come from very few prompts. Add ground-truth answers for a few dozen.")

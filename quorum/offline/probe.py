@@ -1,14 +1,15 @@
-"""A short training trial that predicts whether a long self-training run on the same prompts is worthwhile."""
+"""A short training trial that looks for early signs of a gain or a collapse, with the settings of a full run."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from quorum.configs.choices import with_choices
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
@@ -21,6 +22,7 @@ from quorum.orchestration.records.input_record import with_recorded_commit
 from quorum.orchestration.records.jsonl import is_evaluation
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import resolve_run
+from quorum.orchestration.setup.resolve import resolve
 from quorum.orchestration.setup.resume import with_defaults_of_run
 
 from ..analysis.evaluation import (
@@ -48,7 +50,7 @@ _LOG = logging.getLogger(__name__)
 # greedy decoding.
 
 MIN_ANSWERED = 0.5
-"""The trial advises against a full run if less than this fraction of completions has an extractable answer."""
+"""The trial objects if less than this fraction of completions has an extractable answer."""
 MIN_GAIN = 0.03
 """The smallest rise in estimated accuracy (`eval/health`) that counts as learning.
 
@@ -56,7 +58,11 @@ It is about twice the estimate's sampling noise when 100 prompts are evaluated w
 """
 
 NOTHING_LEFT = 0.97
-"""The trial advises against a full run if the model's single-sample accuracy is already at least this high."""
+"""The trial objects if the model's single-sample accuracy is already at least this high."""
+NO_PREDICTION = (
+    "This does not predict that a full run fails. On a toy task, nine configurations with an inconclusive trial ended "
+    "between -49 and +48 points. To measure the effect of a full run, use `quorum controls`."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +112,7 @@ class TrialResult:
 
     @property
     def objections(self) -> list[str]:
-        """Reasons against a full run, each with a suggested fix. An empty list means that the verdict is "go"."""
+        """The findings that leave the trial inconclusive, each with a suggested fix. Without any, it is promising."""
         found = [] if self.has_signal else [f"{NO_SIGNAL.capitalize()}. {NO_SIGNAL_ADVICE}"]
         if self.answered < MIN_ANSWERED:
             found.append(
@@ -150,7 +156,8 @@ class TrialResult:
         if majority <= average:
             return [
                 f"Majority-vote accuracy ({majority:.1%}) does not exceed single-sample accuracy ({average:.1%}), so "
-                "the vote has nothing to teach. Use easier prompts (quorum data subset) or some ground-truth labels."
+                "the vote may have nothing to teach. Use easier prompts (quorum data subset) or some ground-truth "
+                "labels."
             ]
         has_improved = self.greedy is not None and self.greedy.direction > 0  # A measured gain outweighs a prediction.
         if check is None or check.over_greedy is None or majority > check.over_greedy.before or has_improved:
@@ -158,7 +165,7 @@ class TrialResult:
         return [
             f"Majority-vote accuracy ({majority:.1%}) does not exceed the accuracy of greedy decoding "
             f"({check.over_greedy.before:.1%}), which needs no training. Raise rollout.completions_per_prompt or use "
-            "some ground-truth labels. To measure whether training helps anyway, run `quorum controls`."
+            "some ground-truth labels."
         ]
 
     def _free_text_objections(self) -> list[str]:
@@ -172,7 +179,7 @@ class TrialResult:
         ended = "" if self.collapse_step is None else ", and the guard raised an alarm"
         return [
             f"Similarity to the ground truth changed by {100 * gain:+.1f} points in "
-            f"{counted(self.num_steps, 'step')}{ended}. A full run needs a gain of {100 * MIN_GAIN:.0f} points without "
+            f"{counted(self.num_steps, 'step')}{ended}. A promising trial gains {100 * MIN_GAIN:.0f} points without "
             "an alarm. Try another learner.learning_rate."
         ]
 
@@ -227,12 +234,15 @@ class TrialResult:
                 "ground-truth answers for a few dozen prompts."
             )
         caveat = self.caveat and f", but {self.caveat}. {TRUNCATION_ADVICE}"
-        lines += [f"Accuracy rose{caveat}"] if caveat and self.objections else []
-        return "\n".join(lines + ([f"no go: {why}" for why in self.objections] or [f"go{caveat}"]))
+        lines.append("The evaluated prompts may also have been trained on, so a gain may not hold for new prompts.")
+        if not self.objections:
+            return "\n".join([*lines, f"promising{caveat}"])
+        lines += [f"Accuracy rose{caveat}"] if caveat else []
+        return "\n".join([*lines, *(f"inconclusive: {why}" for why in self.objections), NO_PREDICTION])
 
 
 def outlook(run: Path) -> TrialResult:
-    """Read a short run's evaluations and judge whether a full run is worthwhile.
+    """Read a short run's evaluations and judge whether the trial is promising.
 
     Raises:
         StageError: the run was not evaluated before its first step.
@@ -289,13 +299,52 @@ MAX_GENERATED = 100_000
 Each prompt is generated from a random seed. The seeds of the evaluation prompts start at this number, so no seed is
 used for both training and evaluation.
 """
+DEFAULT_STEPS = 40
+"""The length of a trial, before Quorum merges steps into one rollout. A shorter full run limits it."""
+_PLANNED_PROMPTS = 4096
+"""The size that stands for an endless reasoning-gym task while the full run's settings are chosen."""
+_LENGTH_DEPENDENT = (
+    "rollout.prompts_per_step",
+    "rollout.completions_per_prompt",
+    "learner.updates_per_step",
+    "guard.detectors",
+    "guard.patience_steps",
+)
+"""The automatic settings that the trial's own length, evaluations and export would change."""
+
+
+def trial_config(full_run: Callable[[Sequence[str]], RunConfig], num_steps: int | None) -> RunConfig:
+    """Return the configuration of a trial, which trains as `quorum train` would.
+
+    `full_run` loads the full run's configuration with further overrides, over which those of the user prevail.
+    """
+    given = full_run([])
+    source = given.data.train[0]
+    is_endless = source_format(source) == "reasoning_gym" and source.size is None
+    planned = resolve(full_run([f"data.train.0.size={_PLANNED_PROMPTS}"]) if is_endless else given, with_pilot=True)
+    full = planned.config
+    if num_steps is None:
+        num_merged = full.learner.updates_per_step // given.learner.updates_per_step
+        num_steps = min(DEFAULT_STEPS // num_merged, full.run.num_steps)
+    words = [
+        f"run.num_steps={num_steps}",
+        f"run.max_empty_steps={num_steps + 1}",  # Reach a verdict even if no step has anything to train on.
+        f"evaluation.every_steps={max(1, num_steps // NUM_EVALUATIONS)}",
+        "evaluation.max_prompts=0",
+        "guard.on_alarm=[stop]",
+        "checkpoint.export=last",  # A trial reports where training leads.
+    ]
+    if is_endless:
+        wanted = num_steps * full.rollout.prompts_per_step * full.voting.batch.max_rounds
+        words.append(f"data.train.0.size={min(wanted, MAX_GENERATED)}")
+    return with_choices(full_run(words), [choice for choice in planned.choices if choice.setting in _LENGTH_DEPENDENT])
 
 
 def run_trial(
     model: str,
     data: str,
     *,
-    num_steps: int,
+    num_steps: int | None,
     num_prompts: int,
     out: str | Path,
     preset: str,
@@ -308,7 +357,7 @@ def run_trial(
         model: a Hugging Face model directory or Hub name.
         data: a dataset, as a CSV, JSONL or Parquet file, a `datasets` directory or a Hub name. Ground-truth answers are
             optional.
-        num_steps: the maximum number of training steps.
+        num_steps: the maximum number of training steps, or None for `DEFAULT_STEPS`.
         num_prompts: the number of prompts to evaluate on, taken from the start of `data`. The majority is checked on
             up to this many prompts with ground truth, wherever they are in `data`.
         out: the run directory to create.
@@ -320,18 +369,9 @@ def run_trial(
         ConfigError, DataError, ResourceError: a check failed before anything started.
         StageError: generation, voting or training failed.
     """
-    is_generated = data.startswith("reasoning_gym:")
-    words = [f"run.num_steps={num_steps}", f"evaluation.data.0.size={num_prompts}"]
-    words += [f"evaluation.data.0.seed={MAX_GENERATED}"] if is_generated else []
-    words += [f"evaluation.every_steps={max(1, num_steps // NUM_EVALUATIONS)}", "guard.on_alarm=[stop]"]
-    words += [f"run.max_empty_steps={num_steps + 1}"]  # Reach a verdict even if no step has anything to train on.
-    words += ["checkpoint.export=last", "evaluation.max_prompts=0"]  # A trial reports where training leads.
-    words.append("evaluation.skip_prompts=0")
-    config = config_for(model, data, out, preset, [*words, *overrides])
-    if is_generated and config.data.train[0].size is None:
-        wanted = num_steps * config.rollout.prompts_per_step * config.voting.batch.max_rounds
-        words.append(f"data.train.0.size={min(wanted, MAX_GENERATED)}")
-        config = config_for(model, data, out, preset, [*words, *overrides])
+    words = [f"evaluation.data.0.size={num_prompts}", "evaluation.skip_prompts=0"]
+    words += [f"evaluation.data.0.seed={MAX_GENERATED}"] if data.startswith("reasoning_gym:") else []
+    config = trial_config(lambda more: config_for(model, data, out, preset, [*words, *more, *overrides]), num_steps)
     with suppress(StoppedByGuard):  # A collapse is a valid result of the trial.
         train(config, live=live)
     path = resolve_run(config.run.dir)

@@ -2,7 +2,7 @@
 
     python -m scripts.benchmarks.probe_verdicts ARM_DIR... [--steps 20] [--out runs/probes]
 
-`quorum probe` trains briefly and predicts whether a full run will help ("go") or not ("no go"). Each ARM_DIR holds the
+`quorum probe` calls a short trial promising ("go") or inconclusive ("no go"). Each ARM_DIR holds the
 full `seed-N` runs that `quorum experiment` wrote for one configuration. The script probes each configuration once, on
 its training prompts, with a new seed and without ground truth.
 

@@ -11,8 +11,9 @@ import pytest
 from quorum.analysis.inspect.server import InspectServer
 from quorum.analysis.report.report import write_report
 from quorum.types import Role
-from tests.support.integration.browser import chromium, picture
-from tests.support.run_builder import audited_run
+from tests.support.integration.browser import chromium, open_tab, picture
+from tests.support.review_builder import running
+from tests.support.run_builder import audit, audited_run, close_step, make_run
 
 EVIL = "</pre><script>document.title='taken'</script><img src=x onerror=\"document.title='taken'\">"
 
@@ -61,3 +62,30 @@ def test_screenshots_of_all_pages_and_the_report_are_distinct_and_not_blank(
     assert all(image.startswith(b"\x89PNG") for image in seen.values())
     assert len(set(seen.values())) == len(seen)
     assert min(len(image) for name, image in seen.items() if name != "nothing") > 2 * len(seen["nothing"])
+
+
+@pytest.mark.all
+@pytest.mark.timeout(300)
+def test_viewer_follows_a_run_that_is_still_written(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    config = make_run(run)
+    count = "document.querySelector('#count').textContent"
+    with running(InspectServer(run)) as live, open_tab(tmp_path, live.url) as tab:
+        tab.wait_for_heading("run")
+        assert tab.evaluate(count) == "0 of 0 groups in 0 steps"
+        close_step(run, config, 0, {0: ["7", "7"], 1: ["1", "1"]}, Role.TRAIN)
+        (run / "groups" / "step-000001.b00.i00.running.arrow").touch()
+        tab.reload()
+        assert tab.evaluate(count) == "2 of 2 groups in 1 step" and not tab.evaluate(
+            "!!document.querySelector('.wrong')"
+        )
+        assert "Step 2 has not finished" in tab.evaluate("document.body.innerText")
+        close_step(run, config, 1, {0: ["3", "3"], 1: ["8", "8"]}, Role.TRAIN)
+        audit(run, config)
+        tab.evaluate("document.forms[0].verdict.value = 'wrong'; document.forms[0].steps.value = '1..2'")
+        tab.click("button")
+        tab.wait_until(f"{count} === '2 of 4 groups in 2 steps'")
+        tab.click("tbody a")
+        tab.wait_for_heading("Step 2, group 0")
+        tab.evaluate("[...document.links].find(link => link.text === 'next prompt').click()")
+        tab.wait_for_heading("Step 1, group 1")

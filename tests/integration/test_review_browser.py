@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+import quorum
 from tests.support.integration.browser import Tab, open_tab
 from tests.support.integration.run_helpers import finish, start
-from tests.support.review_builder import RIGHT, greedy_run
+from tests.support.review_builder import RIGHT, changes, greedy_run, serving
 
 HOSTILE = [
     "</code></label><script>window.taken = 1</script>",
@@ -57,3 +58,43 @@ def test_judging_with_the_keyboard_leads_to_the_verdict(tmp_path: Path) -> None:
         process.kill()
     assert sorted(seen) == sorted(text.replace("\u202e", "\\u202e") for text in HOSTILE)
     assert done.code == 0 and (done.result["verdict"], done.result["change"]) == ("better", total / (total + 1))
+
+
+@pytest.mark.all
+@pytest.mark.timeout(300)
+def test_back_reload_and_double_click_store_only_what_the_user_saw(tmp_path: Path) -> None:
+    opened = quorum.review(greedy_run(tmp_path, changes(gained=5)))
+    num_ticks = "document.querySelectorAll(':checked').length"
+    stored = "document.querySelector('#stored').textContent"
+    with serving(opened) as server, open_tab(tmp_path, server.url) as tab:
+        tab.wait_for_heading("Prompt 1 of 5")
+        tab.click(".choice")
+        tab.click("[value=save]")
+        tab.wait_for_heading("Prompt 2 of 5")
+        tab.evaluate("history.back()")
+        tab.wait_for_heading("Prompt 1 of 5")
+        assert tab.evaluate(num_ticks) == 1 and tab.evaluate(stored) == "Stored: the ticked answers are correct."
+        tab.press("2")
+        tab.press("ArrowRight")  # Leaving would drop the new tick.
+        assert tab.evaluate("!document.querySelector('#unsaved').hidden")
+        tab.reload()
+        tab.wait_for_heading("Prompt 1 of 5")
+        assert tab.evaluate(num_ticks) == 1
+        tab.press("Enter")
+        tab.wait_for_heading("Prompt 2 of 5")
+        assert tab.evaluate(num_ticks) == 0 and len(opened.pending) == 4
+
+        for number, action, delay in ((2, "none", 0.2), (3, "skip", 1.5)):
+            tab.click(f"[value={action}]", delays=(0.0, delay))
+            time.sleep(1)  # A second judgement would be stored by now.
+            assert len(opened.pending) == 5 - number
+            tab.wait_for_heading(f"Prompt {number + 1} of 5")
+        tab.reload()
+        tab.wait_for_heading("Prompt 4 of 5")
+        assert len(opened.pending) == 2
+        tab.click("#skipped a")
+        tab.wait_for_heading("Prompt 3 of 5")
+        assert tab.evaluate(stored) == "Stored: cannot tell."
+        tab.press("ArrowLeft")
+        tab.wait_for_heading("Prompt 2 of 5")
+        assert tab.evaluate(stored) == "Stored: none is correct."

@@ -16,6 +16,7 @@ from quorum.orchestration.monitoring.audit.audit_scores import PromptScore
 from quorum.orchestration.monitoring.audit.auditor import Auditor
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
+from quorum.orchestration.records.jsonl import read_rows
 from quorum.types import EndState, Outcome, Role, RolloutGroup, Tally, prompt_id_of
 from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
 from tests.support.votes import decide
@@ -131,6 +132,16 @@ def audit(path: Path, config: RunConfig) -> None:
     auditor = Auditor(path, config)
     auditor.poll()
     auditor.close()
+
+
+def store_ties_as_wrong(path: Path) -> None:
+    """Rewrite the scores of a run whose evaluated votes are all tied, as release 0.8 stored them."""
+    prompts = read_rows(path / "audit/prompts.jsonl")
+    for row in prompts:
+        del row["majority_accuracy"]
+    evaluations = [row | {"eval/majority_accuracy": 0.0} for row in read_rows(path / "audit/eval.jsonl")]
+    for name, rows in (("prompts", prompts), ("eval", evaluations)):
+        (path / f"audit/{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def audited_run(path: Path, steps: Mapping[int, Mapping[int, Answers]], role: Role = Role.EVAL) -> RunConfig:

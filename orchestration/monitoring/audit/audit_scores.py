@@ -24,7 +24,7 @@ from quorum.utils.terminal import counted
 
 from ...records.group_table import read_file, row_groups
 from ..source_metrics import source_metrics
-from ..vote_metrics import majority_of
+from ..vote_metrics import majority_of, tied_chances
 from .grader import Grader
 
 _COLUMNS = [
@@ -69,6 +69,13 @@ class PromptScore:
     """How much the prompt counts in a training step's means. It differs from 1 only with adaptive sampling."""
     question: str | None = None
     """A key that all copies of the prompt share. None means that the prompt has no copies."""
+    tie_accuracy: float = 0.0
+    """The chance that a random choice among the tied answers is correct. It is 0 without a tie."""
+
+    @property
+    def majority_accuracy(self) -> float:
+        """The expected accuracy of the majority answer if ties are decided at random (maj@n)."""
+        return 1.0 if self.majority_correct else self.tie_accuracy
 
     @property
     def accuracy(self) -> float:
@@ -91,7 +98,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
         (
             row["prompt_id"],
             references.accepted(row["prompt_id"]),
-            [*row["answers"], majority_of(row), row["pseudo_label"]],
+            [*row["answers"], *tied_chances(row), majority_of(row), row["pseudo_label"]],
         )
         for _, row in known
     ]
@@ -102,6 +109,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
         if verdicts is None:
             continue
         majority, label = answers[-2:]
+        tied = zip(tied_chances(row).values(), verdicts[len(row["answers"]) : -2], strict=True)
         is_finished = [outcome != Outcome.STOPPED for outcome in row["outcomes"]]
         scores.append(
             PromptScore(
@@ -121,6 +129,7 @@ def score_rows(rows: pa.Table, references: References, grader: Grader) -> list[P
                 similarity=grader.similarity(name, accepted, [*compress(row["answers"], is_finished)]),
                 weight=1.0 if row.get("loss_weight") is None else row["loss_weight"],
                 question=question_key(row.get("prompt_text"), row["prompt_id"]),
+                tie_accuracy=math.fsum(chance for chance, is_correct in tied if is_correct),
             )
         )
     return scores
@@ -166,7 +175,8 @@ def _questions(scores: Sequence[PromptScore]) -> list[str]:
 def _statistics(scores: Sequence[PromptScore]) -> dict[str, Any]:
     n, sources = min(len(score.correct) for score in scores), [score.data_source for score in scores]
     ks = [*(1 << bit for bit in range(n.bit_length()) if 1 << bit < n), n]
-    average, majority = [score.accuracy for score in scores], [float(score.majority_correct) for score in scores]
+    average = [score.accuracy for score in scores]
+    majority = [score.majority_accuracy for score in scores]
     passes = {str(k): [pass_at_k(len(score.correct), sum(score.correct), k) for score in scores] for k in ks}
     questions = _questions(scores)
     return {
@@ -357,7 +367,7 @@ def label_metrics(scores: Sequence[PromptScore]) -> dict[str, float | None]:
         return {}
     labelled = [score for score in scores if score.label is not None]
     average = _weighted_mean((score, score.accuracy) for score in scores) or 0.0
-    majority = _weighted_mean((score, score.majority_correct) for score in scores) or 0.0
+    majority = _weighted_mean((score, score.majority_accuracy) for score in scores) or 0.0
     bins = [(score, 5 if all(score.correct) else math.ceil(4 * score.accuracy)) for score in scores]
     return {
         "audit/label_accuracy": _weighted_mean((score, score.label_correct) for score in labelled),
@@ -444,6 +454,7 @@ class PromptHistory:
                 "reference": score.reference,
                 "answer": score.majority_answer,
                 "is_correct": score.majority_correct,
+                "majority_accuracy": score.majority_accuracy,
                 "average_accuracy": score.accuracy,
                 "majority_ratio": score.majority_ratio,
                 "change": self._record_occurrence(role.value, score.prompt_id, place["step"], score.majority_correct),
@@ -482,7 +493,7 @@ def threshold_curve(scores: Sequence[PromptScore]) -> dict[str, Any]:
         "num_prompts": len(scores),
         "threshold": list(THRESHOLDS),
         "kept_share": [_weighted_mean((one, one.majority_ratio >= least) for one in scores) for least in THRESHOLDS],
-        "majority_accuracy": [_weighted_mean((score, score.majority_correct) for score in held) for held in kept],
+        "majority_accuracy": [_weighted_mean((score, score.majority_accuracy) for score in held) for held in kept],
         "average_accuracy": [_weighted_mean((score, score.accuracy) for score in held) for held in kept],
     }
 

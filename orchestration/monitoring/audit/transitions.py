@@ -19,6 +19,7 @@ from ...records.evaluation_identity import attempts_with_other_scores
 from ...records.group_table import read_file
 from ...records.run_reader import RunReader
 
+TIES = "Unlike in maj@n, a tied vote counts as wrong here."
 _NUM_RESAMPLES = 2000
 _MANY_UNANSWERED = 0.25
 """If at least this fraction of the completions has no answer, the estimate of sampling noise is flagged as too low."""
@@ -91,6 +92,7 @@ class Transitions:
         lines.append(f"{'':12}  {'right after':>{width}}  {'wrong after':>{width}}")
         for title, parts in zip(("right before", "wrong before"), self.matrix, strict=True):
             lines.append(f"{title}  " + "  ".join(f"{len(part):>{width},}" for part in parts))
+        lines.append(TIES)
         if self.num_unpaired:
             lines.append(f"Prompts scored at only one of the two points: {self.num_unpaired:,}")
         return [*lines, *self.noise_lines()]

@@ -134,18 +134,20 @@ def share(value: float | None) -> str:
     return "" if value is None else f"{100 * value:.1f}%"
 
 
-def group_url(role: Role, row: Mapping[str, Any], **more: int) -> str:
+def group_url(role: Role, row: Mapping[str, Any], **more: int | str) -> str:
     """Return the URL of the page that shows one prompt's completions, such as `/group?role=train&step=3&group=17`.
 
-    `row` supplies the `step` and `group_id`. Keyword arguments become additional query parameters.
+    `row` supplies the `step` and `group_id`. Keyword arguments become query parameters, unless they are empty.
     """
+    more = {name: value for name, value in more.items() if value}
     return "group?" + urlencode({"role": role.value, "step": row["step"], "group": row["group_id"], **more})
 
 
-def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tuple[str, str]:
-    """Render one prompt with its vote counts and one page of its completions. Return (HTML, prompt ID).
+def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0, listed: str = "") -> str:
+    """Render one prompt with its vote counts and one page of its completions.
 
     Identical completions are merged into one entry. `first` is the number of entries to skip before the page starts.
+    `listed` is the query of the list that led here, which the links keep.
 
     Raises:
         DataError: `step` has no group with the ID `group_id`.
@@ -163,9 +165,9 @@ def group_part(index: RoleIndex, step: int, group_id: int, first: int = 0) -> tu
         links.append((max(0, first - SHOWN_COMPLETIONS), "previous completions"))
     if left:
         links.append((first + SHOWN_COMPLETIONS, f"{left:,} more distinct completions"))
-    pages = " ".join(f'<a href="{escape(group_url(index.role, view.row, first=at))}">{text}</a>' for at, text in links)
-    body = f"<pre>{prompt}</pre><table>{lines}</table>{view.votes()}{shown}<p>{pages}</p>"
-    return body, view.row["prompt_id"]
+    urls = {text: escape(group_url(index.role, view.row, first=at, list=listed)) for at, text in links}
+    pages = " ".join(f'<a href="{url}">{text}</a>' for text, url in urls.items())
+    return f"<pre>{prompt}</pre><table>{lines}</table>{view.votes()}{shown}<p>{pages}</p>"
 
 
 def group_json(index: RoleIndex, step: int, group_id: int) -> str:
@@ -227,6 +229,7 @@ class _Group:
         self.clusters = by_cluster(self.columns["cluster"] or [-1] * len(self._completions))
         self._has_formulas = index.has_short_answers
         audit = index.audited(self.row)
+        majority = {True: "right", False: "wrong", None: "not audited"}[audit.get("is_correct")]
         self.facts = {
             "pseudo-label": self.columns["pseudo_label"],
             "agreement": share(self.row["agreement"]),
@@ -237,7 +240,7 @@ class _Group:
             "ineligible external votes": _describe_ineligible(self.columns["jury_ineligible"]),
             "jury": self.columns["jury_provenance"] or None,
             "reference": audit.get("reference"),
-            "majority": {True: "right", False: "wrong", None: "not audited"}[audit.get("is_correct")],
+            "majority": "tie" if self.row["is_tied"] else majority,
             "completions right": share(audit.get("average_accuracy")),
             "change": audit.get("change"),
         }

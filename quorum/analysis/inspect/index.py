@@ -6,8 +6,10 @@ per group and no completion texts, so long completions do not make it larger.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, lru_cache
+from itertools import islice
 from os.path import commonprefix
 from pathlib import Path
 from string import ascii_letters, digits
@@ -21,7 +23,15 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from quorum.configs.validation import describe
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
-from quorum.orchestration.records.group_table import GroupFile, closed_files, list_group_files, read_file, row_groups
+from quorum.orchestration.monitoring.vote_metrics import is_revealed, own_lead, tied_chances
+from quorum.orchestration.records.group_table import (
+    GroupFile,
+    closed_files,
+    count_groups,
+    list_group_files,
+    read_file,
+    row_groups,
+)
 from quorum.orchestration.records.jsonl import Row, RowTail, stream_rows, supersession
 from quorum.orchestration.records.label_history import LabelHistory
 from quorum.orchestration.records.run_config import stored_config
@@ -31,15 +41,33 @@ from quorum.voting.resolve import winning_answers
 
 from ...errors import DataError, QuorumError
 from ...types import Role
+from ..review.prompt_text import readable_prompt
 
 MAX_LABEL_CHARACTERS = 200
 """Pseudo-labels are truncated to this length in the index. A prompt's detail page shows the full label."""
 PROMPT_CHARACTERS = 90
+PAGE_SIZE = 50
+STEPS_AT_ONCE = 20
+AUDIT_ROWS_AT_ONCE = 20_000
+"""The most steps and scores that one part of the indexing reads."""
+QUICK_STEPS = 200
+QUICK_GROUPS = 30_000
+"""A run with more steps or groups than this shows its newest steps while the others are indexed."""
+VERDICTS = {"right": 1, "wrong": 0, "tie": 2, "none": -1}
 # One cache entry records which prompts of one file contain one search text. It takes one byte per prompt.
 _SEARCH_CACHE_SIZE = 1 << 14
 _SOURCE_COLUMNS = (
     *("group_id", "prompt_id", "data_source", "answers", "cluster", "sizes", "representatives", "ineligible"),
-    *("label_cluster", "pseudo_label", "agreement", "margin", "end_state"),
+    *(
+        "label_cluster",
+        "pseudo_label",
+        "agreement",
+        "margin",
+        "end_state",
+        "provenance",
+        "jury_provenance",
+        "prompt_text",
+    ),
 )
 SCHEMA = pa.schema(
     [
@@ -54,12 +82,16 @@ SCHEMA = pa.schema(
         ("label", pa.string()),
         ("end_state", pa.string()),
         ("flipped", pa.bool_()),
+        ("is_tied", pa.bool_()),
+        ("text_hash", pa.int64()),
     ]
 )
 """The columns of the index, which has one row per group.
 
 Evaluation groups have no stored vote result, so their agreement, margin and label are computed from their most common
-answer.
+answer. So are the agreement and margin of a tied vote and of a group with a given label.
+
+`text_hash` identifies a prompt's text without the tokens of its chat template, within this process.
 
 The column `flipped` says whether a prompt's label has changed since the prompt last occurred. The column is null if
 either occurrence has no label.
@@ -69,8 +101,9 @@ either occurrence has no label.
 class RunIndex:
     """Holds a run's indexes: one for its training completions, one for its evaluations, and so on. Not thread-safe."""
 
-    def __init__(self, run: Path) -> None:
+    def __init__(self, run: Path, name: str = "") -> None:
         self.run = run
+        self.name = name or run.name
         self._roles: dict[Role, RoleIndex] = {}
 
     @property
@@ -84,6 +117,22 @@ class RunIndex:
         index = self._roles.setdefault(role, RoleIndex(self.run, role))
         index.refresh()
         return index
+
+    def newest(self, role: Role) -> RoleIndex | None:
+        """Return an index of enough of the newest steps to fill a page, or None if the whole index is nearly ready."""
+        files = closed_files(self.run, role)
+        num_indexed = len(self._roles[role].files) if role in self._roles else 0
+        num_left = len(files) - num_indexed
+        if num_left <= STEPS_AT_ONCE:
+            return None
+        index = RoleIndex(self.run, role)
+        index.add_newest(files)
+        groups_per_step = len(index.table) / max(1, len(index.files))
+        return index if num_left > QUICK_STEPS or num_left * groups_per_step > QUICK_GROUPS else None
+
+    def index_part(self, role: Role) -> bool:
+        """Index a limited number of steps and scores, and return whether there may be more."""
+        return self._roles.setdefault(role, RoleIndex(self.run, role)).refresh(is_limited=True)
 
 
 class RoleIndex:
@@ -124,14 +173,13 @@ class RoleIndex:
         sources = (*config.data.train, *config.evaluation.data)
         return all(answer_kind(config.voting, source.extractor) is AnswerKind.SHORT for source in sources)
 
-    def refresh(self) -> None:
+    def refresh(self, *, is_limited: bool = False) -> bool:
         """Add the steps and ground-truth scores that the run has saved since the last call to the index.
 
-        The index is rebuilt from scratch if a step was repeated or arrived out of order.
+        The index is rebuilt from scratch if a step was repeated or arrived out of order. With `is_limited`, only a part
+        is read. Return whether there may be more to read.
         """
-        for row in self._tail.new():
-            if row["role"] == self.role.value:
-                self._verdicts.setdefault((row["step"], *supersession(row)), {})[row["group_id"]] = row["is_correct"]
+        num_scores = self._add_scores(islice(self._tail.new(), AUDIT_ROWS_AT_ONCE if is_limited else None))
         files = closed_files(self.run, self.role)
         new = [file for step, file in files.items() if self.files.get(step) != file and file.path not in self.problems]
         if any(files.get(step) != file for step, file in self.files.items()) or (
@@ -139,8 +187,41 @@ class RoleIndex:
         ):
             self._reset()
             new = [*files.values()]
+        self._add_files(new[:STEPS_AT_ONCE] if is_limited else new)
+        return is_limited and (len(new) > STEPS_AT_ONCE or num_scores == AUDIT_ROWS_AT_ONCE)
+
+    def add_newest(self, files: Mapping[int, GroupFile]) -> None:
+        """Fill a new index with the last of `files` that fill a page. It cannot show label flips from earlier steps."""
+        newest: list[GroupFile] = []
+        num_groups = 0
+        for file in reversed([*files.values()]):
+            if num_groups >= PAGE_SIZE:
+                break
+            newest.insert(0, file)
+            with suppress(DataError):  # `_add_files` reports the file.
+                num_groups += count_groups(file.path)
+            self._add_scores(stream_rows(self._audit, f'"step": {file.step},'))
+        self._add_files(newest)
+
+    def _add_scores(self, rows: Iterable[Row]) -> int:
+        """Remember the verdicts among these rows of `audit/prompts.jsonl`, and return the number of rows."""
+        count = 0
+        for row in rows:
+            count += 1
+            if own := self._own_scores(row):
+                self._verdicts.setdefault((row["step"], *supersession(row)), {})[row["group_id"]] = own["is_correct"]
+        return count
+
+    def _own_scores(self, row: Row) -> Row:
+        """Return the scores of this role in a row of the audit, or {}. Greedy scores are in the evaluation's row."""
+        if self.role is Role.GREEDY and "greedy_correct" in row:
+            is_correct = row["greedy_correct"]
+            return {"reference": row["reference"], "is_correct": is_correct, "average_accuracy": float(is_correct)}
+        return row if row["role"] == self.role.value else {}
+
+    def _add_files(self, files: Sequence[GroupFile]) -> None:
         parts = [self.table]
-        for file in new:
+        for file in files:
             try:
                 read = read_file(file.path, _SOURCE_COLUMNS).to_pylist()
             except DataError as error:
@@ -156,11 +237,14 @@ class RoleIndex:
         sizes, answers = values["sizes"] or [], values["answers"] or []
         cluster, label = values["label_cluster"], values["pseudo_label"]
         agreement, margin = values["agreement"], values["margin"]
-        if agreement is None and sizes and answers:
-            first, second = (*sorted(sizes, reverse=True), 0)[:2]
-            agreement, margin = first / len(answers), (first - second) / len(answers)
-            cluster = majority_cluster(sizes, values["representatives"], values["ineligible"])
-            label = None if cluster is None else values["representatives"][cluster]
+        is_tied = bool(sizes and tied_chances(values))
+        if sizes and answers:
+            if agreement is None:
+                cluster = majority_cluster(sizes, values["representatives"], values["ineligible"])
+                label = None if cluster is None else values["representatives"][cluster]
+            is_given = is_revealed(values["provenance"], values["jury_provenance"])
+            if agreement is None or is_given or (is_tied and label is None):
+                agreement, margin = own_lead(sizes, len(answers))
         winners = winning_answers(answers, values["cluster"] or [], -1 if cluster is None else cluster)
         return {
             **{name: values[name] for name in ("group_id", "prompt_id", "data_source", "end_state")},
@@ -169,26 +253,32 @@ class RoleIndex:
             "margin": margin,
             "label": None if label is None else label[:MAX_LABEL_CHARACTERS],
             "flipped": self._history.visit(values["prompt_id"], winners, label),
+            "is_tied": is_tied,
+            "text_hash": hash(readable_prompt(values["prompt_text"] or values["prompt_id"])),
         }
 
     def verdict(self, row: Row) -> int:
-        """Return 1 if a prompt's majority answer is correct, 0 if it is wrong, and -1 if it has not been scored.
-
-        `row` is the prompt's row in `self.table`.
-        """
+        """Return the value in `VERDICTS` for a prompt's majority answer. `row` is the prompt's row in `self.table`."""
+        if row["is_tied"]:
+            return VERDICTS["tie"]
         file = self.files[row["step"]]
         return int(self._verdicts.get((file.step, file.branch, file.incarnation), {}).get(row["group_id"], -1))
 
     def audited(self, row: Row) -> Row:
         """Return how a prompt's completions scored against the ground truth, or {} if they have not been scored.
 
-        `row` is the prompt's row in `self.table`. The result is the matching line of `audit/prompts.jsonl`.
+        `row` is the prompt's row in `self.table`. The result is from the matching line of `audit/prompts.jsonl`.
         """
         file = self.files[row["step"]]
-        place = {"role": file.role.value, "step": file.step, "branch": file.branch, "incarnation": file.incarnation}
-        wanted = place | {"group_id": row["group_id"]}
-        rows = [one for one in stream_rows(self._audit, row["prompt_id"]) if wanted.items() <= one.items()]
-        return rows[-1] if rows else {}
+        wanted = {
+            "step": file.step,
+            "branch": file.branch,
+            "incarnation": file.incarnation,
+            "group_id": row["group_id"],
+        }
+        rows = (one for one in stream_rows(self._audit, row["prompt_id"]) if wanted.items() <= one.items())
+        scores = [own for own in map(self._own_scores, rows) if own]
+        return scores[-1] if scores else {}
 
     def tokens(self, row: Row) -> float:
         """Return the mean length in tokens of a prompt's completions, or NaN if there are none.
@@ -255,10 +345,8 @@ def prompts_with(path: Path, text: str) -> np.ndarray:
 
 # ---- The filters and the sort order of the group list, as given in the query string
 
-PAGE_SIZE = 50
 Order = Literal["step", "agreement", "margin", "distinct", "tokens", "group_id"]
 ORDERS: tuple[str, ...] = get_args(Order)
-VERDICTS = {"right": 1, "wrong": 0, "none": -1}
 
 
 def _validate_steps(text: str) -> str:
@@ -280,8 +368,8 @@ class Selection(BaseModel):
     low: Percent = None
     """Show only prompts whose completions reach at least this agreement, in percent."""
     high: Percent = None
-    verdict: Literal["", "right", "wrong", "none"] = ""
-    """Show only prompts whose majority answer is `right` or `wrong`. `none` shows those that were not scored."""
+    verdict: Literal["", "right", "wrong", "tie", "none"] = ""
+    """Show only prompts whose majority answer is `right`, `wrong` or a `tie`. `none` shows the unscored ones."""
     flipped: Literal["", "yes", "no"] = ""
     state: str = ""
     source: str = ""
@@ -310,8 +398,13 @@ class Selection(BaseModel):
 
         Fields with default values are omitted from the URL.
         """
-        query = urlencode(self.model_copy(update=changes).model_dump(mode="json", exclude_defaults=True))
+        query = self.model_copy(update=changes).query
         return f"./?{query}" if query else "./"
+
+    @property
+    def query(self) -> str:
+        """The query string of the fields that differ from their defaults."""
+        return urlencode(self.model_dump(mode="json", exclude_defaults=True))
 
     def places(self, index: RoleIndex) -> np.ndarray:
         """Apply the filters and the sort order to `index.table`, and return the numbers of the matching rows.
@@ -332,7 +425,7 @@ class Selection(BaseModel):
         if self.high is not None:
             mask &= agreement <= self.high / 100 + 1e-6
         if self.verdict:
-            verdicts = [index.verdict(row) for row in table.select(["step", "group_id"]).to_pylist()]
+            verdicts = [index.verdict(row) for row in table.select(["step", "group_id", "is_tied"]).to_pylist()]
             mask &= np.array(verdicts, dtype=np.int8) == VERDICTS[self.verdict]
         for name, value in {"end_state": self.state, "data_source": self.source, "flipped": self.flipped}.items():
             if value:

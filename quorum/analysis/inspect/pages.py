@@ -6,11 +6,12 @@ contain no scripts, and all text from a run is escaped.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode
 
 import numpy as np
 
@@ -26,13 +27,14 @@ from .index import ORDERS, PAGE_SIZE, VERDICTS, RoleIndex, RunIndex, Selection
 from .step_numbers import FORM_MARK, shown_steps
 
 STYLE_URL = "style.css"
-_VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', -1: ""}
+_VERDICT_HTML = {1: '<b class="right">right</b>', 0: '<b class="wrong">wrong</b>', 2: "tie", -1: ""}
 _LIST_COLUMNS = (
     *("step", "group", "prompt", "source", "agreement", "margin", "label", "final state", "majority", "label flip"),
     *("answers", "tokens"),
 )
 _COMPARE_COLUMNS = ("prompt", "label", "agreement", "mean tokens", "majority", "")
 _ALL_GROUPS_LINK = '<a href="./">All groups</a>'
+_STILL_READING = "The earlier steps are still being read. Filters and links wait for them. Reload to see label flips."
 _FIELD_LABELS = {
     "low": "min. agreement (%)",
     "high": "max. agreement (%)",
@@ -97,25 +99,29 @@ def _tokens(index: RoleIndex, row: Row) -> str:
 
 def list_page(run: RunIndex, selection: Selection) -> str:
     """Render one page of the list of a run's prompts, filtered and sorted according to `selection`."""
-    index = run.of(selection.role)
+    newest = run.newest(selection.role) if selection == Selection(role=selection.role) else None
+    index = newest or run.of(selection.role)
     places = selection.places(index)
     start = (selection.page - 1) * PAGE_SIZE
     notes = "".join(f'<p class="warning">{escape(text)}</p>' for text in index.problems.values())
+    count = f"{len(places):,} of {len(index.table):,} groups in {counted(len(index.files), 'step')}"
+    if newest is not None:
+        count = f"The newest {len(places):,} groups, from {counted(len(index.files), 'step')}"
+        notes += f'<p class="note">{_STILL_READING}</p>'
     if index.open_steps:
         step = shown_steps(index.open_steps[-1], index.role)
         notes += f'<p class="note">Step {step} has not finished. Reload later to see its groups.</p>'
     body = (
-        f'<h1>{escape(run.run.name)}</h1><p class="sub" id="count">{len(places):,} of {len(index.table):,} groups '
-        f"in {counted(len(index.files), 'step')}</p>{notes}"
+        f'<h1>{escape(run.name)}</h1><p class="sub" id="count">{count}</p>{notes}'
         f'<p><a href="compare?role={selection.role.value}">Compare two steps or runs</a></p>'
         f"{_filters(run, selection, index)}"
-        f"{html_table(_LIST_COLUMNS, _group_rows(index, places[start : start + PAGE_SIZE]))}"
-        f"{_pagination_links(selection.page, len(places), lambda number: selection.url(page=number))}"
+        f"{html_table(_LIST_COLUMNS, _group_rows(index, places[start : start + PAGE_SIZE], selection))}"
+        f"{_pagination_links(selection.page, len(places) + bool(newest), lambda number: selection.url(page=number))}"
     )
-    return document(f"{run.run.name}: groups", body)
+    return document(f"{run.name}: groups", body)
 
 
-def _group_rows(index: RoleIndex, places: np.ndarray) -> Iterable[tuple[str, ...]]:
+def _group_rows(index: RoleIndex, places: np.ndarray, selection: Selection) -> Iterable[tuple[str, ...]]:
     rows = index.table.take(places).to_pylist()
     prompts: dict[tuple[int, int], str] = {}
     for step in {row["step"] for row in rows}:
@@ -124,7 +130,7 @@ def _group_rows(index: RoleIndex, places: np.ndarray) -> Iterable[tuple[str, ...
     for row in rows:
         yield (
             shown_steps(row["step"], index.role),
-            _link(group_url(index.role, row), row["group_id"]),
+            _link(group_url(index.role, row, list=selection.query), row["group_id"]),
             escape(prompts[row["step"], row["row"]]),
             escape(row["data_source"] or ""),
             share(row["agreement"]),
@@ -161,38 +167,43 @@ def _filters(run: RunIndex, chosen: Selection, index: RoleIndex) -> str:
 # ---- One group, and two groups side by side
 
 
-def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, first: int = 0) -> str:
+def group_page(runs: Sequence[RunIndex], role: Role, step: int, group_id: int, first: int = 0, listed: str = "") -> str:
     """Render the page that shows one prompt's completions and votes at one step.
 
-    `runs` holds the main run and, optionally, a comparison run. The page links to the previous and next prompts, and to
-    the same prompt at other steps of either run. `first` is the number of distinct completions to skip.
+    `runs` holds the main run and, optionally, a comparison run. The page links to the same prompt at other steps of
+    either run, and to its neighbors in the list whose query is `listed`. `first` is the number of distinct completions
+    to skip.
     """
-    index, here = runs[0].of(role), {"step": step, "group_id": group_id}
-    part, prompt_id = group_part(index, step, group_id, first)
-    links, place = [_ALL_GROUPS_LINK], index.find(step, group_id) or 0
-    for name, beside in (("previous prompt", place - 1), ("next prompt", place + 1)):
-        if 0 <= beside < len(index.table):
-            links.append(_link(group_url(role, index.table.slice(beside, 1).to_pylist()[0]), name))
+    index = runs[0].of(role)
+    part = group_part(index, step, group_id, first, listed)
+    place = index.find(step, group_id)
+    here = index.table.slice(place, 1).to_pylist()[0]
+    selection = Selection.parse(dict(parse_qsl(listed)) | {"role": role.value})
+    places = selection.places(index)
+    links = [_link(selection.url(), "Back to the list")]
+    for position in np.flatnonzero(places == place):
+        for name, beside in (("previous prompt", position - 1), ("next prompt", position + 1)):
+            if 0 <= beside < len(places):
+                row = index.table.slice(places[beside], 1).to_pylist()[0]
+                links.append(_link(group_url(role, row, list=listed), name))
     links.append(_link(group_url(role, here).replace("group?", "group.json?"), "JSON"))
-    visits = "".join(
-        _render_occurrences(run.of(role), number, prompt_id, _group_identifier(0, role, here))
-        for number, run in enumerate(runs)
-    )
+    visits = "".join(_render_occurrences(run, number, role, here) for number, run in enumerate(runs))
     title = f"Step {shown_steps(step, role)}, group {group_id}"
     body = f"<p>{' &middot; '.join(links)}</p><h1>{title}</h1>{part}<h2>Other occurrences</h2><ul>{visits}</ul>"
     return document(title, body)
 
 
-def _render_occurrences(index: RoleIndex, number: int, prompt_id: str, here: str) -> str:
-    ids = index.table["prompt_id"].to_numpy()
+def _render_occurrences(run: RunIndex, number: int, role: Role, group: Row) -> str:
+    table = run.of(role).table
+    here = _group_identifier(0, role, group)
     made = ""
-    for row in index.table.take(np.flatnonzero(ids == prompt_id)).to_pylist():
-        if (other := _group_identifier(number, index.role, row)) != here:
+    for row in table.take(np.flatnonzero(table["text_hash"].to_numpy() == group["text_hash"])).to_pylist():
+        if (other := _group_identifier(number, role, row)) != here:
             label = escape(row["label"] or "no label")
-            step = shown_steps(row["step"], index.role)
-            made += f"<li>{escape(index.run.name)}, step {step}: {label}, agreement {share(row['agreement'])} "
+            step = shown_steps(row["step"], role)
+            made += f"<li>{escape(run.name)}, step {step}: {label}, agreement {share(row['agreement'])} "
             made += f"{_side_by_side_link(here, other)}</li>"
-    return made or f"<li>{escape(index.run.name)}: none</li>"
+    return made or f"<li>{escape(run.name)}: none</li>"
 
 
 def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
@@ -205,10 +216,10 @@ def pair_page(runs: Sequence[RunIndex], a: str, b: str) -> str:
         try:
             number, role, step, group = name.split(":")
             run = runs[int(number)]
-            part, _ = group_part(run.of(Role(role)), int(step), int(group))
+            part = group_part(run.of(Role(role)), int(step), int(group))
         except (ValueError, IndexError) as error:
             raise DataError(f"Expected a group as RUN:ROLE:STEP:GROUP, such as 0:train:3:17, got {name!r}.") from error
-        sides += f"<div><h2>{escape(run.run.name)}, step {shown_steps(int(step), Role(role))}</h2>{part}</div>"
+        sides += f"<div><h2>{escape(run.name)}, step {shown_steps(int(step), Role(role))}</h2>{part}</div>"
     return document("Side by side", f'<p>{_ALL_GROUPS_LINK}</p><div class="sides">{sides}</div>')
 
 
@@ -222,13 +233,15 @@ class _Side:
     number: int
     """The run's number: 0 for the main run and 1 for the comparison run."""
     name: str
+    typed: str
+    """The side as the form shows it."""
     index: RoleIndex
-    rows: dict[str, dict[str, Any]]
-    """Maps each prompt ID to its row in the index."""
+    rows: dict[int, dict[str, Any]]
+    """Maps the hash of each prompt's text to its row in the index."""
 
 
 def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
-    """Compare two runs, or two step ranges of one run, on the prompts that occur in both.
+    """Compare two runs, or two step ranges of one run, on the prompts whose text occurs in both.
 
     Prompts whose label changed are listed first, followed by all others. Within each of these two parts, the prompts
     with the largest change in agreement come first.
@@ -242,34 +255,43 @@ def compare_page(runs: Sequence[RunIndex], query: Mapping[str, str]) -> str:
         ConfigError, DataError: a parameter is invalid.
     """
     chosen = Selection.parse({name: query[name] for name in ("role", "page") if name in query})
-    named = {"a": query.get("a", "0:"), "b": query.get("b", f"{len(runs) - 1}:")}
+    named = {name: query.get(name, default) for name, default in _default_sides(runs, chosen.role).items()}
     left, right = (_side(runs, chosen.role, name) for name in named.values())
 
-    def change(prompt_id: str) -> tuple[bool, float]:
-        before, after = left.rows[prompt_id], right.rows[prompt_id]
+    def change(prompt: int) -> tuple[bool, float]:
+        before, after = left.rows[prompt], right.rows[prompt]
         return before["label"] == after["label"], -abs((after["agreement"] or 0) - (before["agreement"] or 0))
 
     def url(number: int) -> str:
         return "compare?" + urlencode({"role": chosen.role.value, **named, "page": number})
 
-    both = sorted((prompt_id for prompt_id in left.rows if prompt_id in right.rows), key=change)
+    both = sorted((prompt for prompt in left.rows if prompt in right.rows), key=change)
     start = (chosen.page - 1) * PAGE_SIZE
     roles = [role.value for role in Role if role is chosen.role or any(role in run.roles for run in runs)]
-    fields = "".join(
-        _field(name, 10, shown_steps(side, chosen.role) if ":" in side else side) for name, side in named.items()
-    )
-    runs_named = "; ".join(f"{number} is {escape(run.run.name)}" for number, run in enumerate(runs))
+    fields = _field("a", 10, left.typed) + _field("b", 10, right.typed)
+    runs_named = "; ".join(f"{number} is {escape(run.name)}" for number, run in enumerate(runs))
     body = (
         f"<p>{_ALL_GROUPS_LINK}</p><h1>{escape(left.name)} &rarr; {escape(right.name)}</h1>"
         f"{_summary(left, right, both)}"
         f'<form method="get" action="compare">{FORM_MARK}{fields}'
         f"{_select('role', roles, chosen.role.value)}<button>Compare</button></form>"
-        '<p class="note">Enter each side as RUN:STEPS, such as 0:7 or 0:10..20 (steps 10 to 19). '
+        '<p class="note">Enter each side as RUN or RUN:STEPS, such as 0, 0:7 or 0:10..20. '
         f"Run numbers: {runs_named}.</p>"
         f"{html_table(_COMPARE_COLUMNS, (_compare_row(left, right, one) for one in both[start : start + PAGE_SIZE]))}"
         f"{_pagination_links(chosen.page, len(both), url)}"
     )
     return document("Comparison", body)
+
+
+def _default_sides(runs: Sequence[RunIndex], role: Role) -> dict[str, str]:
+    """Return both runs, or else one run's first and last evaluation, or the two halves of its other steps."""
+    steps = [*runs[0].of(role).files]
+    if len(runs) > 1 or len(steps) < 2:
+        return {"a": "0:", "b": f"{len(runs) - 1}:"}
+    if role in (Role.EVAL, Role.GREEDY):
+        return {"a": f"0:{steps[0]}", "b": f"0:{steps[-1]}"}
+    middle = steps[len(steps) // 2]
+    return {"a": f"0:{steps[0]}..{middle}", "b": f"0:{middle}.."}
 
 
 def _side(runs: Sequence[RunIndex], role: Role, name: str) -> _Side:
@@ -282,29 +304,30 @@ def _side(runs: Sequence[RunIndex], role: Role, name: str) -> _Side:
     index, wanted = runs[int(number)].of(role), parse_steps(steps or "0..")
     numbers = index.table["step"].to_numpy()
     visits = np.flatnonzero((numbers >= wanted.start) & (numbers < wanted.stop))
-    last = dict(zip(index.table["prompt_id"].take(visits).to_pylist(), visits.tolist(), strict=True))
+    last = dict(zip(index.table["text_hash"].take(visits).to_pylist(), visits.tolist(), strict=True))
     rows = index.table.take(np.array([*last.values()], dtype=np.int64)).to_pylist()
-    shown = f"{'step' if steps.isdigit() else 'steps'} {shown_steps(steps, role)}" if steps else "all steps"
-    return _Side(int(number), f"{index.run.name}, {shown}", index, dict(zip(last, rows, strict=True)))
+    shown = shown_steps(steps, role)
+    span = f"{'step' if shown.isdigit() else 'steps'} {shown}" if steps else "all steps"
+    typed = f"{number}:{shown}" if steps else number
+    return _Side(int(number), f"{runs[int(number)].name}, {span}", typed, index, dict(zip(last, rows, strict=True)))
 
 
-def _summary(left: _Side, right: _Side, both: list[str]) -> str:
+def _summary(left: _Side, right: _Side, both: list[int]) -> str:
     if not both:
         return '<p class="warning">The two sides have no prompt in common.</p>'
     rows = []
     for side in (left, right):
-        visits = [side.rows[prompt_id] for prompt_id in both]
+        visits = [side.rows[prompt] for prompt in both]
         agreements = [row["agreement"] for row in visits if row["agreement"] is not None]
-        audited = [verdict for row in visits if (verdict := side.index.verdict(row)) >= 0]
+        verdicts = Counter(map(side.index.verdict, visits))
         mean = sum(agreements) / len(agreements) if agreements else None
-        majorities = share(sum(audited) / len(audited)) if audited else "not audited"
-        rows.append((escape(side.name), share(mean), majorities))
+        rows.append((escape(side.name), share(mean), *(share(verdicts[one] / len(both)) for one in VERDICTS.values())))
     count = f'<p class="sub" id="count">{len(both):,} prompts in both, compared at their last occurrence</p>'
-    return count + html_table(("", "mean agreement", "majority accuracy"), rows)
+    return count + html_table(("", "mean agreement", "majority right", "majority wrong", "tie", "not audited"), rows)
 
 
-def _compare_row(left: _Side, right: _Side, prompt_id: str) -> Iterable[str]:
-    before, after = left.rows[prompt_id], right.rows[prompt_id]
+def _compare_row(left: _Side, right: _Side, text_hash: int) -> Iterable[str]:
+    before, after = left.rows[text_hash], right.rows[text_hash]
     prompt = left.index.prompts(before["step"], [before["row"]])[0]
     columns = [
         (

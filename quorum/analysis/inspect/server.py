@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import sys
 import threading
@@ -25,6 +26,7 @@ from .step_numbers import with_stored_steps
 
 _WAIT_SECONDS = 120.0
 """The longest time that a request waits while another page is being rendered."""
+_POLL_SECONDS = 0.05
 _TOKEN_BYTES = 16
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; "
@@ -93,7 +95,7 @@ def serve(server: LocalServer, *, open_browser: bool) -> None:
         print_escaped(f"{server.url} (press Ctrl-C to stop)", flush=True)
         if open_browser:
             webbrowser.open(server.single_use_url())
-        server.serve_forever()
+        server.serve_forever(_POLL_SECONDS)
     except KeyboardInterrupt:
         print_escaped("Server stopped.")
     finally:
@@ -104,8 +106,26 @@ class InspectServer(LocalServer):
     """Serves the pages of a run, and optionally of a comparison run. It accepts only GET requests."""
 
     def __init__(self, run: Path, against: Path | None = None, port: int = 0) -> None:
-        self.runs = [RunIndex(path) for path in (run, against) if path is not None]
+        paths = [Path(os.path.abspath(path)) for path in (run, against) if path is not None]
+        shared = os.path.commonpath([path.parent for path in paths])
+        self.runs = [RunIndex(path, str(path.relative_to(shared))) for path in paths]
+        self._has_answered = False
+        self._is_indexed = False
         super().__init__(port, LocalHandler)
+
+    def service_actions(self) -> None:
+        """Index a further part of the run between two requests, once the first page has been rendered."""
+        if self._has_answered and not self._is_indexed and self.render_lock.acquire(blocking=False):
+            try:
+                self._is_indexed = not self.runs[0].index_part(self._first_role)
+            except DataError:  # The next page shows the error.
+                self._is_indexed = True
+            finally:
+                self.render_lock.release()
+
+    @property
+    def _first_role(self) -> Role:
+        return next(iter(self.runs[0].roles), Role.TRAIN)
 
     def answer(self, target: str) -> str | None:
         """Render the page for a request target (path and query), or return None if the path is unknown.
@@ -119,8 +139,8 @@ class InspectServer(LocalServer):
             raise DataError(f"Expected a URL path with an optional query, got {target!r}.") from error
         query = with_stored_steps(dict(parse_qsl(parts.query, keep_blank_values=True)))
         if parts.path == "/":
-            roles = self.runs[0].roles or [Role.TRAIN]
-            return list_page(self.runs[0], Selection.parse({"role": roles[0].value, **query}))
+            self._has_answered = True
+            return list_page(self.runs[0], Selection.parse({"role": self._first_role.value, **query}))
         if parts.path == "/compare":
             return compare_page(self.runs, query)
         if parts.path == "/pair":
@@ -133,7 +153,7 @@ class InspectServer(LocalServer):
                 raise DataError("Select a group by role, step and group, as in ?role=train&step=3&group=17.") from error
             if parts.path == "/group.json":
                 return group_json(self.runs[0].of(role), step, group)
-            return group_page(self.runs, role, step, group, first)
+            return group_page(self.runs, role, step, group, first, query.get("list", ""))
         return None
 
 

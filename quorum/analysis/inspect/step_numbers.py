@@ -1,6 +1,7 @@
 """Converts between the step numbers of stored files and those that the viewer shows.
 
-Pages and their forms count training steps from 1, as the terminal does. Links and JSON use the stored numbers.
+Pages and their forms count training steps from 1, as the terminal does, and their ranges include the end. Links and
+JSON use the stored numbers, and ranges that exclude the end.
 """
 
 from __future__ import annotations
@@ -8,27 +9,61 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from quorum.orchestration.records.step_ranges import END, parse_steps
+
+from ...errors import DataError
 from ...types import Role
 
 FORM_MARK = '<input type="hidden" name="numbers" value="shown">'
 """Marks a query whose steps were typed into a form."""
 _COUNTED_FROM_ONE = (Role.TRAIN, Role.TEACHER)
-_STEP = re.compile(r"\b\d{1,9}\b(?!:)")
-"""Matches the steps in `7`, `10..20` and `RUN:10..20`."""
+_TYPED = re.compile(r"(\d{1,8})(\.\.(\d{1,8})?)?")
 
 
 def shown_steps(steps: int | str, role: Role) -> str:
-    """Return a stored step or range of steps as the pages show it."""
-    return _shifted(str(steps), int(role in _COUNTED_FROM_ONE))
+    """Return a stored step or range of steps as the pages show it.
+
+    Example:
+        >>> shown_steps("0..16", Role.TRAIN), shown_steps("0..17", Role.EVAL)
+        ('1..16', '0..16')
+    """
+    if steps == "":
+        return ""
+    stored = parse_steps(str(steps))
+    offset = int(role in _COUNTED_FROM_ONE)
+    first = stored.start + offset
+    if len(stored) == 1:
+        return str(first)
+    return f"{first}.." if stored.stop == END else f"{first}..{stored[-1] + offset}"
 
 
 def with_stored_steps(query: Mapping[str, str]) -> dict[str, str]:
-    """Return a query in which the steps of a form are replaced by their stored numbers."""
+    """Return a query in which the steps of a form are replaced by their stored numbers.
+
+    Raises:
+        DataError: the form has invalid steps.
+    """
     stored = dict(query)
-    if stored.pop("numbers", "") == "shown" and query.get("role") in _COUNTED_FROM_ONE:
-        stored |= {name: _shifted(query[name], -1) for name in ("steps", "a", "b") if name in query}
+    if stored.pop("numbers", "") != "shown":
+        return stored
+    offset = int(query.get("role") in _COUNTED_FROM_ONE)
+    if "steps" in query:
+        stored["steps"] = _stored_steps(query["steps"].strip(), offset)
+    for side in query.keys() & {"a", "b"}:
+        run, _, steps = query[side].partition(":")
+        stored[side] = f"{run.strip()}:{_stored_steps(steps.strip(), offset)}"
     return stored
 
 
-def _shifted(text: str, offset: int) -> str:
-    return _STEP.sub(lambda step: str(max(0, int(step[0]) + offset)), text)
+def _stored_steps(typed: str, offset: int) -> str:
+    if not typed:
+        return ""
+    if match := _TYPED.fullmatch(typed):
+        first = int(match[1]) - offset
+        last = int(match[3] or match[1]) - offset
+        if 0 <= first <= last:
+            return f"{first}..{last + 1}" if match[3] else f"{first}{match[2] or ''}"
+    raise DataError(
+        f"Invalid steps {typed!r}. Give one step (12), a range (10..20) or an open range (10..). The first step is "
+        f"{offset}."
+    )

@@ -18,6 +18,7 @@ from quorum.data.prompts.preview import describe_requested_format, format_stop_c
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.migration import BASELINE_METRICS, migrated_interval
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
+from quorum.orchestration.monitoring.audit.transitions import TIES
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, find_metric, format_value
 from quorum.orchestration.planning.measured_steps import run_tradeoffs
 from quorum.orchestration.records.jsonl import Row
@@ -30,7 +31,7 @@ from ...utils.outputs import has_text, require_replaceable
 from ...utils.storage import write_atomic
 from ..charts import Series, Shown, line_chart, number, share, stacked_chart
 from ..evaluation import Between
-from .report_page import answer_html, card, cut, page, section, table, tile, tradeoff_section
+from .report_page import answer_html, card, cut, page, prose, section, table, tile, tradeoff_section
 from .rewards import reward_plots
 from .run_view import RunView, SampleGroup, SamplePrompt
 from .summary import clock, ending, list_outputs, sentences, story
@@ -165,7 +166,7 @@ def _paragraph(texts: Iterable[str], css: str = "lead") -> str:
     parts = []
     for sentence in texts:
         kind = ' class="warning"' if sentence.startswith(WARNINGS) else ""
-        parts.append(f"<span{kind}>{escape(sentence)}</span>")
+        parts.append(f"<span{kind}>{prose(sentence)}</span>")
     return f'<p class="{css}">{" ".join(parts)}</p>' if parts else ""
 
 
@@ -178,9 +179,10 @@ def _tiles(view: RunView) -> str:
         for kind, title in (("greedy", "greedy accuracy"), ("average", f"avg@{n}"), ("majority", f"maj@{n}")):
             if (name := f"eval/{kind}_accuracy") in first and name in last:
                 tiles.append(tile(f"Held-out {title}", share(last[name]), f"from {share(first[name])}"))
-    elif health := [*view.health.values()]:
-        tiles.append(tile("Label-free estimate (eval/health)", share(health[-1]), f"from {share(health[0])}"))
-    if ends := view.ends("vote/agreement_mean"):
+    elif view.health:
+        before, after = (share(view.health[step]) for step in view.compared_steps([*view.health]))
+        tiles.append(tile("Label-free estimate (eval/health)", after, f"from {before}"))
+    if ends := view.agreement():
         tiles.append(tile("Agreement", share(ends[1]), f"from {share(ends[0])}"))
     if labels := view.label_accuracy():
         value, _, prompts = labels[1].partition(" ")
@@ -387,7 +389,9 @@ def _changed_sections(view: RunView, between: Between) -> list[str]:
         for name, is_right in view.other_regressions(found).items()
     }
     return [
-        section("Right and wrong, before and after", matrix, f"Majority answers, evaluated {old} and {new}. {noise}"),
+        section(
+            "Right and wrong, before and after", matrix, f"Majority answers, evaluated {old} and {new}. {TIES} {noise}"
+        ),
         _prompt_list_section(
             view,
             "Prompts that went from right to wrong",

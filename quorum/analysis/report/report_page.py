@@ -6,6 +6,7 @@ The pages contain no scripts and load no external resources. All colors come fro
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable
 from functools import cache
 from html import escape
@@ -41,6 +42,16 @@ def cut(text: str, limit: int) -> str:
     return text if len(text) <= limit else text[:limit] + f" ... ({len(text) - limit:,} more characters)"
 
 
+def prose(text: str) -> str:
+    """Escape a sentence as HTML, and show its parts in backticks as code.
+
+    Example:
+        >>> prose("Run `a < b`.")
+        'Run <code>a &lt; b</code>.'
+    """
+    return re.sub("`([^`]+)`", r"<code>\1</code>", escape(text))
+
+
 def indented_record(answer: str) -> str | None:
     r"""Pretty-print an answer that is a JSON object or a list starting with an object. Otherwise return None.
 
@@ -65,7 +76,7 @@ def answer_html(answer: str) -> str:
 
 def section(title: str, content: str, note: str = "") -> str:
     """Render a page section with a heading, or return "" if it has no content."""
-    lead = f'<p class="note">{escape(note)}</p>' if note else ""
+    lead = f'<p class="note">{prose(note)}</p>' if note else ""
     return f"<h2>{escape(title)}</h2>{lead}{content}" if content else ""
 
 
@@ -73,7 +84,7 @@ def tradeoff_section(tradeoffs: Iterable[Tradeoff]) -> str:
     """Render the advice on faster settings that change training, or return "" if there is none."""
     parts = (
         f"<h3>{escape(one['title'])}</h3><p><b>Saving:</b> {escape(describe_saving(one))}<br>"
-        f"<b>Price:</b> {escape(one['price'])}</p><pre>{escape(' '.join(one['overrides']))}</pre>"
+        f"<b>Price:</b> {prose(one['price'])}</p><pre>{escape(' '.join(one['overrides']))}</pre>"
         for one in tradeoffs
     )
     return section(HEADING, "".join(parts), CAUTION)

@@ -138,6 +138,11 @@ class RunView(RunReader):
         values, (first, last) = self.series(name), self.end_steps(name)
         return (fmean(values[step] for step in first), fmean(values[step] for step in last)) if values else None
 
+    def agreement(self) -> tuple[float, float] | None:
+        """Return the policy's agreement with its own majority in the first and the last steps, whatever the labels."""
+        has_own_vote = self.config.voting.uses_own_vote and not any(self.series("vote/num_revealed_labels").values())
+        return self.ends("vote/agreement_mean" if has_own_vote else "vote/majority_ratio_mean")
+
     def label_accuracy(self) -> list[str]:
         """Format the pseudo-label accuracy of the first and the last steps with its number of prompts, if known."""
         name = "audit/label_accuracy"

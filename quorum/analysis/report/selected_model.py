@@ -1,33 +1,68 @@
-"""Says which model a run has selected for `model/`, why it did so, and what the selection can miss."""
+"""Says which model a run's `model/` holds, why the run selected it, and whether it is verified."""
 
 from __future__ import annotations
 
 from quorum.orchestration.guard.guard import HEALTH
+from quorum.orchestration.guard.selection import SAMPLED
+from quorum.orchestration.records.export_evidence import UNVERIFIED, is_verified, review_command
 from quorum.orchestration.records.jsonl import needs_reference
+from quorum.orchestration.records.model_folder import has_model
 from quorum.orchestration.records.run_reader import RunReader
-from quorum.orchestration.records.selection_record import ACCURACY
+from quorum.orchestration.records.selection_record import ACCURACY, Selection, read_selection
 
 from ...utils.terminal import counted, shell_quote
 from ..evaluation import model_name
 
-_MEASURES = {ACCURACY: "accuracy on the held-out answers", HEALTH: "label-free estimate of accuracy"}
+_MEASURES = {
+    ACCURACY: "accuracy on the held-out answers",
+    SAMPLED: "sampled accuracy on the held-out answers",
+    HEALTH: "label-free estimate of accuracy",
+}
 
 
-def selection_outcome(run: RunReader) -> list[str]:
-    """Say briefly which model the run has exported, and whether it ended early."""
+def export_outcome(run: RunReader) -> list[str]:
+    """Say briefly which model the run has exported, whether it is unverified, and whether the run ended early."""
     if (selection := run.selection) is None:
-        return []
+        return [*_describe_unselected(run), *_describe_unverified(run)[:1]]
     reason = "" if selection.step == selection.candidates[-1] else ", because no later model was judged better"
-    said = [f"model/ holds {model_name(selection.step)}{reason}."]
+    said = [f"model/ holds {model_name(selection.step)}{reason}.", *_describe_unverified(run)[:1]]
     if selection.stop_reason:
         said.append(f"A sign of collapse ended training after {counted(selection.candidates[-1], 'step')}.")
     return said
 
 
-def describe_selection(run: RunReader) -> list[str]:
-    """Return the opening sentences of the summary, or none if the run did not select a model."""
-    if (selection := run.selection) is None:
+def describe_export(run: RunReader) -> list[str]:
+    """Return the opening sentences of the summary, or none if the run does not train."""
+    said = _describe_selection(run, run.selection) if run.selection else _describe_unselected(run)
+    return [*said[:1], *_describe_unverified(run), *said[1:]]
+
+
+def _has_final_export(run: RunReader) -> bool:
+    return run.info.get("state") == "done" and run.config.run.mode != "rollout_only"
+
+
+def _describe_unverified(run: RunReader) -> list[str]:
+    step = run.steps_done if run.selection is None else run.selection.step
+    if not _has_final_export(run) or is_verified(run, step):
         return []
+    return [UNVERIFIED, f"To check it, run `{review_command(run, shell_quote(run.path))}`."]
+
+
+def _describe_unselected(run: RunReader) -> list[str]:
+    """Say what `model/` holds if the run has not finished with a selection."""
+    if run.config.run.mode == "rollout_only":
+        return []
+    if _has_final_export(run):
+        reason = ", because no evaluation could rank the models" if run.config.selects_model else ""
+        return [f"model/ holds the last model, after {counted(run.steps_done, 'step')}{reason}."]
+    if not has_model(run.path):
+        return ["The run has not exported a model."]
+    earlier = read_selection(run.path)
+    name = "the last model" if earlier is None else model_name(earlier.step)
+    return [f"model/ still holds {name} from before the run was resumed."]
+
+
+def _describe_selection(run: RunReader, selection: Selection) -> list[str]:
     first, last = selection.candidates[0], selection.candidates[-1]
     num_left = len(selection.candidates) - len(selection.ruled_out)
     measure = _MEASURES.get(selection.basis, selection.basis)

@@ -22,8 +22,8 @@ from ..charts import number, share
 from ..evaluation import Between
 from .rewards import describe_rewards, label_warnings
 from .run_view import RunView, SamplePrompt
-from .selected_model import describe_selection, selection_outcome
-from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, WARNINGS, Verdict, describe_change, verdict
+from .selected_model import describe_export, export_outcome
+from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, WARNINGS, Verdict, describe_change, describe_wrong_labels, verdict
 
 WIDTH = 100
 MAX_CLOSING_LINES = 19
@@ -47,9 +47,9 @@ def sentences(view: RunView) -> list[str]:
 
     The run does not need to have evaluations or ground-truth scores.
     """
-    parts = [*describe_selection(view), _describe_training(view), *describe_rewards(view)]
+    parts = [*describe_export(view), _describe_training(view), *describe_rewards(view)]
     parts += [sentence for _, sentence in view.changes]
-    if agreement := view.ends("vote/agreement_mean"):
+    if agreement := view.agreement():
         parts.append(f"Agreement with the majority answer {describe_change(*agreement)} during training.")
     if similarities := [*view.series("eval/reference_similarity").values()]:
         change = describe_change(similarities[0], similarities[-1])
@@ -240,10 +240,12 @@ def closing(run_dir: str | Path) -> str:
     table = _table_lines([row for row in found.rows if row[3] and not row[0].startswith(" ")])
     below = ["", *table, "", *footer] if table else ["", *footer]
 
-    outcome = [_describe_training(view)] if view.config.run.mode == "rollout_only" else selection_outcome(view)
+    outcome = [_describe_training(view)] if view.config.run.mode == "rollout_only" else export_outcome(view)
     warnings = [one for one in (*sentences(view), *found.notes) if one.startswith("Warning")]
     # The last sentences may be dropped, so only the verdict and its first figure come before the warnings.
-    said = [*outcome, *found.sentences[:2], *warnings, *found.sentences[2:]]
+    opening = describe_wrong_labels(view)
+    conclusion = found.sentences[len(opening) :]
+    said = [*opening, *outcome, *conclusion[:2], *warnings, *conclusion[2:]]
     return "\n".join([TITLE, *_shortened(said, MAX_CLOSING_LINES - 1 - len(below)), *below])
 
 

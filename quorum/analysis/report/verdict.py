@@ -8,8 +8,8 @@ from typing import NamedTuple
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.orchestration.monitoring.audit.audit_scores import left_out_notes
 from quorum.orchestration.records.checkpoint import checkpoint_steps
+from quorum.orchestration.records.export_evidence import review_command
 
-from ...registry import built_in_name
 from ...utils.terminal import counted, shell_quote
 from ..charts import share
 from ..evaluation import (
@@ -22,7 +22,10 @@ from ..evaluation import (
     EvaluationPair,
     Measure,
     compare_evaluations,
+    has_earlier_tie_rule,
+    is_control,
     lacks_signal,
+    wrong_labels_caveat,
 )
 from .review_record import describe_review
 from .run_view import RunView
@@ -31,8 +34,6 @@ TITLE = "Did training help?"
 WORSE, CUT_OFF = "The model got worse", "Accuracy rose, but"
 WARNINGS = ("Warning", WORSE, CUT_OFF, NO_SIGNAL.capitalize())
 """The beginnings of the sentences that the report highlights."""
-CONTROLS = {"format-only": "format_only", "random": "random"}
-"""The two controls of `quorum controls`, as {name of the control: value of `voting.rule`}."""
 TABLE_HEAD = ("", "before", "after", "change in points [95% interval]")
 MAX_SOURCES_SHOWN = 6
 """The table has a row for each evaluation set if there are at most this many sets."""
@@ -69,6 +70,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
     rows, notes = ([], []) if found is None else (_table_rows(found), _comparison_notes(view, found))
     opening = [f"{NO_SIGNAL.capitalize()}.", NO_SIGNAL_ADVICE] if lacks_signal(view) else []
     is_trained &= not opening
+    opening = [*describe_wrong_labels(view), *opening]
     if found is not None and view.selection is not None and view.selection.step != found.last.step:
         opening.append(f"These figures describe {found.last.model_name}, which was not exported.")
     review = describe_review(view.path)
@@ -78,10 +80,13 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
         said += [] if found is None else _describe_gain_from_answering(view, found)
         if is_trained and not review:
             said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
-            prompts = "" if view.config.evaluation.data else " --prompts FILE"
-            command = f"quorum review {shell_quote(view.path)}{prompts}"
+            command = review_command(view, shell_quote(view.path))
             advice = f"To find out whether training helped, run `{command}`."
-            notes += [advice, "FILE must hold prompts that were not trained on."] if prompts else [advice]
+            notes += (
+                [advice]
+                if view.config.evaluation.data
+                else [advice, "FILE must hold prompts that were not trained on."]
+            )
         said += [] if found is None else [*_describe_changed_answers(found), *_describe_same_answer(found)]
         return Verdict(opening + said, rows, notes, command)
     if found is None or (average := found.change("average")) is None:
@@ -96,17 +101,26 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
             "Judge the run by the similarity to the ground truth (eval/reference_similarity)."
         )
     notes += left_out_notes(view.evaluations[-1].get("num_unusable_references", 0))
-    is_control = built_in_name("rule", view.config.voting.rule.name) in CONTROLS.values()
+    if has_earlier_tie_rule(view):
+        notes.append(
+            "An earlier release scored this run. Its maj@n counts a tied vote as wrong, which inflates a gain."
+        )
     newest = max(checkpoint_steps(view.path), default=0)
     if found is None and newest > view.evaluations[-1]["step"]:
         command = f"quorum export {shell_quote(view.path)} OUT --step {newest}"
         notes.append(f"To judge the last checkpoint, run `{command}` and then `quorum eval` on OUT.")
-    elif is_trained and view.config.run.mode == "train" and not is_control:
+    elif is_trained and view.config.run.mode == "train" and not is_control(view):
         command = f"quorum controls {shell_quote(view.path / 'config.yaml')}"
         notes.append(
             f"To see what training achieves without the vote, with format-only or random rewards, run `{command}`."
         )
     return Verdict(opening + said + review, rows, notes, command)
+
+
+def describe_wrong_labels(view: RunView) -> list[str]:
+    """Return the sentence that opens a verdict if most pseudo-labels were wrong."""
+    caveat = wrong_labels_caveat(view)
+    return [f"Warning: {caveat}."] if caveat else []
 
 
 def describe_change(before: float, after: float, *, is_clear: bool = True) -> str:

@@ -15,7 +15,7 @@ from ...utils.terminal import escape_control_characters
 from ..inspect.group_view import formula
 from ..inspect.pages import document
 from ..inspect.server import HEADERS, LocalHandler, LocalServer
-from ..report.report_page import html_table, indented_record
+from ..report.report_page import html_table, indented_record, prose
 from .items import Item, Reply, shared_ends
 from .judgements import Mark
 from .prompt_text import readable_prompt
@@ -43,7 +43,7 @@ class ReviewServer(LocalServer):
         """Render the page for a URL path, or return None if the path is unknown."""
         path, selected = target.partition("?")[0], self.review.selected
         self.review.judgements.refresh()
-        if path in ("/", "/closed"):
+        if path in ("/", "/result", "/closed"):
             # An interim result would reveal which model gave the answers that were just judged.
             if pending := self.review.pending:
                 return self._prompt_page(selected.index(pending[0]))
@@ -73,7 +73,16 @@ class ReviewServer(LocalServer):
             indices = [index for index in indices if not judgements.find(item, index)]
         marks = (Mark(item, i, None if action == "skip" else action == "save" and str(i) in ticked) for i in indices)
         judgements.add(marks)
-        return "./"
+        return self.next_url()
+
+    def next_url(self) -> str:
+        """Return the relative URL of the first pending prompt, or else of the result.
+
+        Each prompt has a separate URL, so that Back and a reload show the prompt that the user saw there.
+        """
+        self.review.judgements.refresh()
+        pending = self.review.pending
+        return f"prompt-{self.review.selected.index(pending[0]) + 1}" if pending else "result"
 
     def _prompt_page(self, index: int) -> str:
         review = self.review
@@ -87,6 +96,8 @@ class ReviewServer(LocalServer):
         form = _form(
             f'<input type="hidden" name="prompt" value="{item.key}">'
             f"<fieldset><legend>Tick every correct answer</legend>{self._choices(item)}</fieldset>"
+            f'<p class="note" id="stored">{self._describe_stored(item)}</p>'
+            '<p class="note warning" id="unsaved" hidden>Not stored yet. Save, or undo the change to leave.</p>'
             '<div class="actions"><button name="action" value="save" data-key="enter">Save <kbd>Enter</kbd></button>'
             '<button name="action" value="none" data-key="0">None is correct <kbd>0</kbd></button>'
             '<button name="action" value="skip" data-key="s">Cannot tell <kbd>S</kbd></button>'
@@ -97,9 +108,28 @@ class ReviewServer(LocalServer):
             f'</header><progress max="{total}" value="{done}" aria-label="Judged prompts"></progress>'
             f'<div class="card prompt"><span>{parts[0]}</span>{parts[1]}<span>{parts[2]}</span></div>{form}'
             '<p class="note">The answers come from the base model and from checkpoints, in random order. Each '
-            "judgement is saved immediately, so you can stop and continue later.</p>"
+            f"button stores its judgement immediately, so you can stop and continue later.</p>{self._skipped_links()}"
         )
         return document(f"Review: prompt {index + 1} of {total}", body)
+
+    def _describe_stored(self, item: Item) -> str:
+        judgements = self.review.judgements
+        if not judgements.has_all(item):
+            return ""
+        verdicts = {judgements.is_correct(item, index) for index in range(len(item.answers))}
+        if True in verdicts:
+            return "Stored: the ticked answers are correct."
+        return "Stored: cannot tell." if None in verdicts else "Stored: none is correct."
+
+    def _skipped_links(self) -> str:
+        judgements = self.review.judgements
+        links = [
+            f'<a href="prompt-{number}">{number}</a>'
+            for number, item in enumerate(self.review.selected, 1)
+            if judgements.has_all(item)
+            and any(judgements.is_correct(item, i) is None for i in range(len(item.answers)))
+        ]
+        return f'<p class="note" id="skipped">Prompts marked "Cannot tell": {", ".join(links)}</p>' if links else ""
 
     def _choices(self, item: Item) -> str:
         # Ticks on a partly judged prompt would reveal that the other answer comes from a newer checkpoint.
@@ -128,17 +158,18 @@ class ReviewServer(LocalServer):
             f'{_ASSET_TAGS}<p class="sub">Review of {escape(self.review.path.name)}</p>'
             f'<h1 class="verdict {css}">{title.capitalize()}</h1>'
             f'<p class="lead">{escape(result.headline())}</p>'
-            f'<p class="card recommended">{escape(self.review.recommendation(result))}</p>'
+            f'<p class="card recommended">{prose(self.review.recommendation(result))}</p>'
             f"{html_table(TABLE_HEAD, rows, range(2, len(TABLE_HEAD)))}"
             '<ul class="note"><li>A gained prompt became right, and a lost prompt '
             f"became wrong.</li>{notes}</ul>"
+            f"{'' if is_closed else self._skipped_links()}"
             f"{'<p>The review is closed. The result is also in your terminal.</p>' if is_closed else actions}"
         )
         return document(f"Review: {title}", body)
 
 
 def _form(content: str) -> str:
-    return f'<form method="post" action="./">{content}</form>'
+    return f'<form method="post" action="./" autocomplete="off">{content}</form>'
 
 
 def _visible(text: str) -> str:
@@ -160,6 +191,8 @@ class _Handler(LocalHandler):
     def do_GET(self) -> None:
         if self.path in _ASSETS:
             self.send(200, Path(__file__).with_name(self.path[1:]).read_text(encoding="utf-8"), _ASSETS[self.path])
+        elif self.path == "/":
+            self._redirect(*self.locked(self.server.next_url))
         else:
             super().do_GET()
 
@@ -171,6 +204,10 @@ class _Handler(LocalHandler):
             code, text = self.locked(lambda: self.server.submit(form))
         except StorageError as error:
             code, text = 500, document("Not saved", f'<p class="warning">{escape(str(error))}</p>')
+        self._redirect(code, text)
+
+    def _redirect(self, code: int, text: str) -> None:
+        """Send the browser to the URL `text` after a success, and otherwise send `text` as the error page."""
         if code == 200:
             self.send(303, "", location=text)
         else:

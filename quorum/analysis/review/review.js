@@ -1,11 +1,28 @@
-// Keyboard shortcuts for the review page. The page also works without this script.
+// Keyboard shortcuts for the review page, and guards against unintended input. The page also works without this script.
 "use strict";
 
+const form = document.querySelector("form");
+const boxes = [...document.querySelectorAll("input[name=correct]")];
 const save = document.querySelector("button[value=save]");
-const update = () => { if (save) save.disabled = !document.querySelector("input[name=correct]:checked"); };
+const hasUnsavedTicks = () => boxes.some((box) => box.checked !== box.defaultChecked);
+const update = () => {
+  if (!save) return;
+  save.disabled = !boxes.some((box) => box.checked);
+  document.querySelector("#unsaved").hidden = !hasUnsavedTicks();
+  document.querySelector("#stored").hidden = hasUnsavedTicks();
+};
 document.addEventListener("change", update);
-window.addEventListener("pageshow", update);
+// A page from the browser's cache may show an outdated judgement.
+window.addEventListener("pageshow", (event) => (event.persisted ? location.reload() : update()));
 update();
+
+let hasClicked = false;
+document.addEventListener("click", (event) => {
+  const beganOnPreviousPage = event.detail > 1 && !hasClicked;
+  const wouldDropTicks = event.target.closest("a") && hasUnsavedTicks();
+  if (beganOnPreviousPage || wouldDropTicks) event.preventDefault();
+  hasClicked ||= event.detail === 1;
+});
 
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey) return;
@@ -14,6 +31,7 @@ document.addEventListener("keydown", (event) => {
   const target = [...document.querySelectorAll("[data-key]")].find((one) => one.dataset.key === event.key.toLowerCase());
   if (!target) return;
   event.preventDefault();
-  // A key that is held down must not judge prompts that the user has not seen.
-  if (!event.repeat) target.click();
+  // A key that is held down or pressed twice must not judge a prompt that the user has not seen.
+  const isTooEarly = target.matches("[value=none], [value=skip]") && form.getAnimations().length > 0;
+  if (!event.repeat && !isTooEarly) target.click();
 });

@@ -8,7 +8,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -81,12 +81,31 @@ class Tab:
         for kind in ("keyDown", "keyUp"):
             self.call("Input.dispatchKeyEvent", type=kind, key=key)
 
-    def wait_for_heading(self, text: str) -> None:
-        """Wait until a page whose first heading is `text` has loaded."""
-        deadline, heading = time.monotonic() + _SECONDS, "document.querySelector('h1')?.textContent"
-        while (shown := self.evaluate(f"document.readyState === 'complete' && {heading}")) != text:
-            assert time.monotonic() < deadline, f"expected the heading {text!r}, got {shown!r}"
+    def click(self, selector: str, delays: Sequence[float] = (0.0,)) -> None:
+        """Click the middle of an element once per delay in seconds, as one multiple click without moving the mouse."""
+        box = self.evaluate(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().toJSON()")
+        place = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        for count, delay in enumerate(delays, 1):
+            time.sleep(delay)
+            for kind in ("mousePressed", "mouseReleased"):
+                self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=count, **place)
+
+    def reload(self) -> None:
+        """Reload the page, and wait until the old one is gone."""
+        self.evaluate("window.isOld = true; location.reload()")
+        self.wait_until("!window.isOld")
+
+    def wait_until(self, condition: str) -> None:
+        """Wait until the page has loaded and a JavaScript expression is true."""
+        deadline = time.monotonic() + _SECONDS
+        while not self.evaluate(f"document.readyState === 'complete' && ({condition})"):
+            assert time.monotonic() < deadline, f"{condition} is false in {self.evaluate('document.body.innerText')!r}"
             time.sleep(0.05)
+
+    def wait_for_heading(self, text: str) -> None:
+        """Wait until a page whose first heading is `text` has loaded and accepts input."""
+        heading = "document.querySelector('h1')?.textContent"
+        self.wait_until(f"{heading} === {json.dumps(text)} && !document.getAnimations().length")
 
 
 @contextmanager

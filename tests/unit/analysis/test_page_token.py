@@ -36,7 +36,9 @@ def ask(server: LocalServer, target: str, form: str | None = None) -> tuple[int,
 def test_every_linked_route_opens_with_the_token_and_with_nothing_else(server: LocalServer) -> None:
     targets = [urlsplit(server.url).path]
     for target in targets:  # The list grows with the links that are found.
-        code, page, _ = ask(server, target)
+        code, page, location = ask(server, target)
+        if location:  # The review's start page leads to the next prompt or the result.
+            code, page, _ = ask(server, urljoin(target, location))
         assert code == 200, target
         links = {urljoin(target, unescape(link)) for link in re.findall(r'(?:href|src|action)="([^"]*)"', page)}
         targets += sorted(links - set(targets))

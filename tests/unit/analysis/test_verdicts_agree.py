@@ -70,7 +70,9 @@ def first_sentences(config: RunConfig) -> dict[str, str]:
         "report": verdict(RunView(path)).sentences[0],
         "review": reviewed(config).headline(),
         "controls": with_controls(config).text().splitlines()[-1],
-        "probe": next(line for line in outlook(path).text().splitlines() if line.startswith(("go", "no go"))),
+        "probe": next(
+            line for line in outlook(path).text().splitlines() if line.startswith(("promising", "inconclusive"))
+        ),
         "experiment": read_run("vote", 0, path).caveat,
     }
     return {name: text.split(". ")[0].lower() for name, text in texts.items()}

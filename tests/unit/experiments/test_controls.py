@@ -112,11 +112,12 @@ def comparison(**correct: list[int]) -> ControlsResult:
     [
         ([88, 90], [70, 72], "helped", "the vote helped"),
         ([88, 90], [87, 89], "undecided", "did not clearly beat the format-only control."),
-        ([35, 40], [70, 72], "harmed", "training did harm"),
+        ([35, 37], [70, 72], "harmed", "training did harm"),
+        ([35, 55], [70, 72], "undecided", "The intervals cover the prompts and the seeds."),
         ([60, 100], [50, 50], "undecided", "changed greedy accuracy by -7.0 to +33.0 points"),
     ],
 )
-def test_verdict_needs_a_clear_lead_over_every_baseline_with_every_seed(vote, format_only, verdict, said) -> None:
+def test_verdict_needs_a_clear_lead_over_every_baseline(vote, format_only, verdict, said) -> None:
     found = comparison(base=[67, 67], vote=vote, format_only=format_only, random=[50, 50])
     figures = json.loads(json.dumps(found.figures()))
     assert figures["verdict"] == verdict and said in found.text()
@@ -140,7 +141,7 @@ def test_first_and_last_evaluations_are_compared(tmp_path: Path) -> None:
     config, runs = stored_runs(tmp_path, {"vote": "2", "format-only": "1", "random": "3"})
     found = compare(config, runs, required_references(config))
     assert found.figures()["models"]["base"] == {"greedy": [0.5], "sampled": [0.25], "answered": [0.5]}
-    assert found.lead_over("format-only").by_seed == [-0.5]
+    assert found.figures()["over_format_only"]["by_seed"] == [-0.5]
     assert "guard stopped vote seed 0" in found.text() and "from one seed" in found.text()
     without_samples = {arm: {0: replace(seeds[0], is_greedy=True)} for arm, seeds in found.scores.items()}
     assert "sampled" not in replace(found, scores=without_samples).text()

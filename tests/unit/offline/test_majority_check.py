@@ -50,8 +50,8 @@ def test_only_prompts_with_ground_truth_are_compared(tmp_path: Path) -> None:
     check = checked(tmp_path / "run", "712771")
     figures = check.figures()
     assert (figures["num_prompts"], check.num_completions, check.num_undecided, check.num_confident) == (5, 4, 1, 3)
-    assert [figures[f"{name}_accuracy"] for name in ("majority", "average", "greedy")] == [0.2, 0.25, 0.6]
-    assert (figures["majority_over_sample"][0], figures["majority_over_greedy"][0]) == (-0.05, -0.4)
+    assert [figures[f"{name}_accuracy"] for name in ("majority", "average", "greedy")] == [0.3, 0.25, 0.6]
+    assert (figures["majority_over_sample"][0], figures["majority_over_greedy"][0]) == (0.05, -0.3)
     assert check.confidently_wrong == [WrongMajority("q2", "2", "7", 4, 4), WrongMajority("q1", "1", "7", 3, 3)]
     text = "\n".join(check.lines())
     assert "does not beat greedy decoding" in text and "confidently wrong on 2 of the 3 prompts" in text
@@ -72,7 +72,12 @@ def test_examples_cannot_imitate_output_or_control_the_terminal() -> None:
 @pytest.mark.parametrize(
     ("greedy", "low", "is_go", "said"),
     [
-        (0.75, -0.1, False, "no go: Majority-vote accuracy (75.0%) does not exceed the accuracy of greedy decoding"),
+        (
+            0.75,
+            -0.1,
+            False,
+            "inconclusive: Majority-vote accuracy (75.0%) does not exceed the accuracy of greedy decoding",
+        ),
         (0.70, -0.1, True, "may be chance, so it is no evidence that training helps"),
         (0.50, 0.1, True, "The majority beats greedy decoding"),
     ],

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import http.client
 import json
+import re
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
+from html import unescape
 from pathlib import Path
 
 import pytest
@@ -16,8 +19,10 @@ from quorum.analysis.inspect.index import previews
 from quorum.analysis.inspect.server import InspectServer
 from quorum.analysis.report.report_page import page
 from quorum.errors import DataError
+from quorum.orchestration.records.group_log import GroupLogWriter
+from quorum.orchestration.records.group_table import StepRecord
 from quorum.types import Role, VersionSpan
-from tests.support.run_builder import audited_run, close_step, make_run
+from tests.support.run_builder import audited_run, close_step, evaluate, group_on, make_run, make_tally
 
 EVIL = "</pre><script>document.title='taken'</script>"
 
@@ -214,3 +219,58 @@ def test_pages_and_forms_count_training_steps_from_one(server: InspectServer) ->
     assert ask(server, "/?role=train&steps=1&numbers=shown")[1] == linked
     assert ask(server, "/compare?role=train&a=0:1&b=1:2..&numbers=shown") == ask(server, "/compare?a=0:0&b=1:1..")
     assert "<h1>Step 1, group 0" in ask(server, "/group?role=train&step=0&group=0")[1]
+
+
+def test_forms_take_run_numbers_and_inclusive_ranges_and_quote_what_was_typed(server: InspectServer) -> None:
+    assert ask(server, "/compare?role=train&a=0&b=1&numbers=shown") == ask(server, "/compare?a=0:&b=1:")
+    both = ask(server, "/?role=train&steps=1..2&numbers=shown")[1]
+    assert "4 of 4 groups" in both and 'value="1..2"' in both
+    for typed in ("1-3", "0", "3..2"):
+        code, text = ask(server, f"/?role=train&steps={typed}&numbers=shown")
+        assert code == 400 and f"Invalid steps '{typed}'" in unescape(text)
+
+
+def test_group_page_keeps_the_filter_of_its_list(server: InspectServer) -> None:
+    first = re.search(r'href="(group[^"]*)"', ask(server, "/?text=question+1")[1])[1]
+    text = ask(server, f"/{unescape(first)}")[1]
+    assert 'href="./?text=question+1">Back' in text and "previous prompt" not in text
+    assert 'step=0&amp;group=1&amp;list=text%3Dquestion%2B1">next prompt' in text
+
+
+def test_runs_are_compared_on_prompts_with_the_same_text(tmp_path: Path) -> None:
+    paths = [tmp_path / name / "run" for name in ("left", "right")]
+    for path, texts in zip(paths, (["1+1", "2+2", "3+3"], ["5+5", "6+6", "1+1"]), strict=True):
+        config = make_run(path)
+        groups = [replace(group_on(config, i, ["7"], Role.EVAL), prompt_text=text) for i, text in enumerate(texts)]
+        records = [StepRecord(group.key, make_tally(group.group_id, ["7"])) for group in groups]
+        GroupLogWriter(str(path), 0).close_step(0, 0, Role.EVAL, records, *groups)
+    with InspectServer(*paths) as made:
+        text = made.answer("/compare?role=eval")
+        assert "1 prompts in both" in text and "a=0%3Aeval%3A0%3A0&amp;b=1%3Aeval%3A0%3A2" in text
+        assert "0 is left/run; 1 is right/run" in text
+        assert "right/run: none" in made.answer("/group?role=eval&step=0&group=1")
+
+
+def test_greedy_answers_and_ties_have_their_own_verdicts(tmp_path: Path) -> None:
+    config = make_run(tmp_path / "run", ["7"] * 3)
+    for step in (0, 4):
+        evaluate(config, step, ["RRww", "RRRw", "RRRR"], "wwR")
+    with InspectServer(config.run_path) as made:
+        assert "4 of 6 groups" in made.answer("/?role=greedy&verdict=wrong")
+        assert "<td>wrong</td>" in made.answer("/group?role=greedy&step=0&group=1")
+        assert "0 of 6 groups" in made.answer("/?role=eval&verdict=wrong")
+        assert "2 of 6 groups" in made.answer("/?role=eval&verdict=tie")
+        assert "<td>tie</td>" in made.answer("/group?role=eval&step=0&group=0")
+        assert "run, step 0 &rarr; run, step 4" in made.answer("/compare?role=eval")
+
+
+def test_first_page_of_a_long_run_reads_only_its_newest_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"QUICK_STEPS": 2, "STEPS_AT_ONCE": 1, "PAGE_SIZE": 2}.items():
+        monkeypatch.setattr(f"quorum.analysis.inspect.index.{name}", value)
+    audited_run(tmp_path / "run", {step: {0: ["7"], 1: ["1"]} for step in range(5)}, Role.TRAIN)
+    with InspectServer(tmp_path / "run") as made:
+        first = made.answer("/")
+        assert "The newest 2 groups, from 1 step" in first and ">right</b>" in first and "<tr><td>5</td>" in first
+        for _ in range(5):
+            made.service_actions()
+        assert "10 of 10 groups in 5 steps" in made.answer("/")

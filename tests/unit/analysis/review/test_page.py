@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import urlencode
@@ -12,6 +13,7 @@ import quorum
 from quorum.analysis.report.report import story
 from quorum.analysis.review.page import ReviewServer
 from quorum.analysis.review.prompt_text import readable_prompt
+from quorum.cli.review import review as review_command
 from tests.support.review_builder import RIGHT, changes, greedy_run, serving
 
 
@@ -32,7 +34,7 @@ def test_foreign_and_invalid_forms_store_nothing(tmp_path: Path) -> None:
         for wrong in ({"correct": ""}, {"correct": 2}, {"prompt": "other"}, {"action": "other"}):
             assert request(server, "/", form | wrong)[0] == 400
         assert request(server, "/prompt-3")[0] == 404 and not (opened.path / "review").exists()
-        assert request(server, "/", form)[0] == 303 and "Prompt 2 of 2" in request(server, "/")[1]
+        assert request(server, "/", form)[0] == request(server, "/")[0] == 303 and server.next_url() == "prompt-2"
 
 
 def test_no_result_is_shown_while_prompts_are_left(tmp_path: Path) -> None:
@@ -85,3 +87,10 @@ def test_summary_repeats_the_conclusion_until_judgements_change(tmp_path: Path) 
     opened.judge_with_grader(lambda solution_str: {"score": RIGHT not in solution_str, "length": 9})
     assert "This run has judgements from a review" in story(opened.path)
     assert opened.compare().final.verdict == "worse"
+
+
+def test_interrupted_review_prints_no_interim_result(tmp_path: Path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("quorum.cli.review._serve_page", lambda *_: None)
+    review_command(str(greedy_run(tmp_path, changes(gained=2))))
+    result = json.loads(capsys.readouterr().out.splitlines()[-1].removeprefix("RESULT "))
+    assert result["verdict"] is None and result["num_pending"] == 2 and not {"change", "comparisons"} & result.keys()

@@ -143,7 +143,7 @@ GOOD = TrialResult(
 
 
 def test_trial_that_improves_without_collapse_has_no_objections() -> None:
-    assert GOOD.objections == [] and GOOD.text().endswith("\ngo")
+    assert GOOD.objections == [] and GOOD.text().endswith("\npromising")
     assert GOOD.figures()["estimated_gain"] == pytest.approx(0.3)
 
 

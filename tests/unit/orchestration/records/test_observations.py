@@ -102,7 +102,7 @@ def test_the_viewer_shows_each_turn_and_output_as_text(tmp_path):
     store(tmp_path / "run", GROUP)
     index = RoleIndex(tmp_path / "run", Role.TRAIN)
     index.refresh()
-    page, _ = group_part(index, 0, 1)
+    page = group_part(index, 0, 1)
     assert "timed_out</p><pre>&lt;script&gt;</pre>" in page and page.count("&lt;calc&gt;") == 4
     shown = json.loads(group_json(index, 0, 1))["answers"][0]["completions"]
     assert [len(one.get("tool_calls", ())) for one in shown] == [0, 2, 1, 1]

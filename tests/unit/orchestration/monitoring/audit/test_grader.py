@@ -117,7 +117,7 @@ def test_a_reference_query_runs_on_the_prompts_own_database(tmp_path: Path) -> N
     for text in (score_table(metrics), write_report(tmp_path / "run").read_text()):
         assert "leaves out 1 prompt with unusable ground truth" in text
     index = RunIndex(tmp_path / "run").of(Role.EVAL)
-    page, _ = group_part(index, 0, 1)
+    page = group_part(index, 0, 1)
     assert escape("1 row: '<b>' #") in page and "<b>" not in page and "<math" not in page
     assert json.loads(group_json(index, 0, 1))["answers"][0]["result"].startswith("1 row: '<b>' #")
 
@@ -125,7 +125,7 @@ def test_a_reference_query_runs_on_the_prompts_own_database(tmp_path: Path) -> N
 def test_pages_show_a_record_as_indented_inert_text(tmp_path: Path) -> None:
     record = {"first_name": "<script>alert(1)</script>", "price": "$a$"}
     evaluate(tmp_path, {"extractor": "json"}, [{"answer": record}], [json.dumps(record)] * 2)
-    inspected, _ = group_part(RunIndex(tmp_path / "run").of(Role.EVAL), 0, 0)
+    inspected = group_part(RunIndex(tmp_path / "run").of(Role.EVAL), 0, 0)
     assert needs_reference("eval/reference_similarity"), "the guard must not see this metric"
     assert "Similarity to ground truth" in write_report(tmp_path / "run").read_text()
     for page in (inspected, write_report(tmp_path / "run").read_text()):
@@ -138,4 +138,5 @@ def test_a_trial_on_free_text_is_judged_by_similarity() -> None:
     assert "without ground truth" in trial.objections[0]
     assert "+1.0 points" in replace(trial, similarity=(0.4, 0.41)).objections[0]
     assert replace(trial, similarity=(0.4, 0.5), collapse_step=10).objections
-    assert replace(trial, similarity=(0.4, 0.5)).text().endswith("from 40.0% to 50.0%.\ngo")
+    text = replace(trial, similarity=(0.4, 0.5)).text()
+    assert "from 40.0% to 50.0%." in text and text.endswith("\npromising")

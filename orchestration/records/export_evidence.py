@@ -1,0 +1,25 @@
+"""Reads what a run's records show about one of its models, for the summary and the model card."""
+
+from __future__ import annotations
+
+import math
+
+from .run_reader import RunReader
+
+UNVERIFIED = "This export is unverified, because no held-out answers have scored it."
+
+
+def had_no_gradient(run: RunReader, num_steps: float = math.inf) -> bool:
+    """Return whether the gradient was zero in each of the first `num_steps` steps. Without metrics, return False."""
+    signs = [*run.series("learn/grad_norm").items(), *run.series("learn/num_skipped_updates").items()]
+    return bool(run.series("learn/num_updates")) and not any(value for step, value in signs if step < num_steps)
+
+
+def is_verified(run: RunReader, step: int) -> bool:
+    """Return whether the model after `step` steps was scored against held-out answers."""
+    return any(row["step"] == step for row in run.evaluations)
+
+
+def review_command(run: RunReader, name: str) -> str:
+    """Return the command that reviews a run. `name` is the run's path, quoted for a shell."""
+    return f"quorum review {name}" if run.config.evaluation.data else f"quorum review {name} --prompts FILE"
