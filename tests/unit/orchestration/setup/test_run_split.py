@@ -70,7 +70,7 @@ def start(*overrides):
     """Create a run of today on the old run's data. Return its directory and the IDs of both parts."""
     sources = [f"data.train=[{{path: {DATA}, part: train}}]", f"evaluation.data=[{{path: {DATA}, part: held_out}}]"]
     words = ["run.dir=new", "model.path=base", "data.max_prompt_tokens=200", *sources, *overrides]
-    config = quorum.load_config("stable", words)
+    config = quorum.load_config("replication", words)
     RunDir.create(with_split_ids(config), parts(config)[0].content_hash()).close()
     return Path("new"), ids(config)
 
@@ -94,6 +94,22 @@ def test_old_run_keeps_its_split_although_its_questions_gain_a_passage():
     assert stored_ids(RUN) == evaluated
     (RUN / "groups/eval-step-000000.b00.i00.parquet").unlink()
     assert ids(resumed(RUN)) == [train, held_out]
+
+
+def test_old_run_resumes_with_its_split_once_its_file_is_saved_as_utf8():
+    text, evaluated = DATA.read_text(), set(stored_prompts(RUN, Role.EVAL))
+    DATA.write_text(text, "utf-16")
+    with pytest.raises(DataError, match="mine.csv: not UTF-8 text"):
+        resumed(RUN)
+    DATA.write_text(text, "utf-8-sig")
+    train, held_out = ids(resumed(RUN))
+    assert held_out == evaluated and len(train) == 45 and train.isdisjoint(evaluated)
+
+
+def test_question_is_recognized_in_a_prompt_that_was_decoded_wrongly():
+    question = "What is 12 × π?"
+    stored = question.encode("gbk").decode("cp1252")
+    assert has_words_of(stored, question) and not has_words_of(stored, question.replace("12", "13"))
 
 
 def test_readers_of_an_old_run_find_its_held_out_prompts():
@@ -189,8 +205,10 @@ def test_stored_prompt_is_recognized_by_its_words(prompt, question, is_same):
 @pytest.mark.ci
 def test_checked_run_carries_the_split_that_its_directory_stores():
     model = str(Path(__file__).parents[4] / "data/demo/base")
-    words = with_options("stable", ["run.dir=new", "cluster.device=cpu"], model=model, data=str(DATA), is_resumed=False)
-    run = check_run("stable", [*words, "rollout.max_completion_tokens=8", "data.max_prompt_tokens=24"])
+    words = with_options(
+        "replication", ["run.dir=new", "cluster.device=cpu"], model=model, data=str(DATA), is_resumed=False
+    )
+    run = check_run("replication", [*words, "rollout.max_completion_tokens=8", "data.max_prompt_tokens=24"])
     RunDir.create(run.config, run.checked.prompts_hash).close()
     assert stored_ids(Path("new")) == set(run.checked.evaluation.column("prompt_id"))
     assert check_run(None, [], "new").checked.prompts_hash == run.checked.prompts_hash
