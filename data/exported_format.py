@@ -79,7 +79,7 @@ def write_prompt_format(
     config: RunConfig,
     path: Path | None = None,
     extractor: str | None = None,
-    method: str = "",
+    method: str | None = "",
     *,
     sample: PromptSample | None = None,
     max_context: int | None = None,
@@ -93,6 +93,7 @@ def write_prompt_format(
         extractor: Name of the run's answer extractor. If given, the template avoids asking for a second answer format
             in a prompt that already asks for one.
         method: The words with which the model card says how the model was trained, such as "on ground-truth answers".
+            None means that the export is the base model.
         sample: The run's first training prompt, with the format that all share. None takes the settings' format alone.
         max_context: The longest context in tokens with which vLLM serves the trained model, if there is a limit.
 

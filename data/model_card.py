@@ -20,7 +20,7 @@ _CARD = """\
 ---
 {base_field}tags: [quorum, self-rewarded-training]
 ---
-Quorum trained this model from {base}{method}.
+{origin}
 Run the examples in the folder that contains this directory.
 {format}
 
@@ -73,13 +73,13 @@ def sampling_options(rollout: RolloutSection) -> dict[str, float]:
     return options | ({"min_p": rollout.min_p} if rollout.min_p else {})
 
 
-def build_card(config: RunConfig, name: str, method: str, example: str | None, max_context: int | None) -> str:
+def build_card(config: RunConfig, name: str, method: str | None, example: str | None, max_context: int | None) -> str:
     """Return the model card.
 
     Args:
         config: The configuration of the run.
         name: The name of the model's directory.
-        method: The words that say how the model was trained.
+        method: The words that say how the model was trained, or None if it is the base model.
         example: A training prompt to show, or None if the chat template turns a question into the run's prompt.
         max_context: The context length in tokens above which vLLM would serve another model, if there is one.
     """
@@ -95,10 +95,13 @@ def build_card(config: RunConfig, name: str, method: str, example: str | None, m
         serve += f" --max-model-len {max_context}"
     if len(rollout.stop) > _MAX_STOP_STRINGS:
         serve = f"VLLM_MAX_STOP_STRINGS={len(rollout.stop)} {serve}"
+    base = f"{model.path} (revision {model.revision})" if is_hub_name and model.revision else public_name(model.path)
+    origin = f"This is the base model, {base}. It has learned nothing in Quorum's run."
+    if method is not None:
+        origin = f"Quorum trained this model from {base} {method}".rstrip() + "."
     return _CARD.format(
         base_field=f"base_model: {model.path}\n" if is_hub_name else "",  # The Hub rejects a local path here.
-        base=f"{model.path} (revision {model.revision})" if is_hub_name and model.revision else public_name(model.path),
-        method=f" {method}".rstrip(),
+        origin=origin,
         format=_describe_sources(config.data) or (_SAME_FORMAT if example is None else _OWN_FORMAT),
         serve=serve + " --trust-remote-code" * model.trust_remote_code,
         request=shlex.quote(json.dumps(request, ensure_ascii=False)),

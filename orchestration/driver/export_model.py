@@ -31,11 +31,13 @@ from ..guard.selection import Candidates
 from ..planning.shape import read_model_config
 from ..records.checkpoint import LoopState, checkpoint_of_step, checkpoint_steps, latest_checkpoint
 from ..records.checkpoint_files import being_read
+from ..records.export_evidence import UNVERIFIED, had_no_gradient, is_verified, review_command
 from ..records.guard_record import GuardRecord
 from ..records.jsonl import needs_reference
 from ..records.model_folder import FOLDER, has_model, install_model
 from ..records.run_config import stored_config
 from ..records.run_dir import SAMPLE_FILE, resolve_run
+from ..records.run_reader import RunReader
 from ..records.selection_record import Selection, read_selection
 from ..setup.inputs import load_run_prompts
 from ..setup.model_versions import check_base_model
@@ -73,8 +75,10 @@ def exported_step(run_path: Path) -> int:
     return selection.step if all(target >= selection.step for target in targets) else 0
 
 
-def write_model(learner: LearnerRanks, run_path: Path, config: RunConfig, selection: Selection | None = None) -> None:
-    """Write the policy to the run's `model/`, in place of any earlier export.
+def write_model(
+    learner: LearnerRanks, run_path: Path, config: RunConfig, step: int, *, is_selected: bool = False
+) -> None:
+    """Write the policy, which `step` steps have trained, to the run's `model/`, in place of any earlier export.
 
     Raises:
         LearnerError, StorageError: the model could not be written.
@@ -82,15 +86,17 @@ def write_model(learner: LearnerRanks, run_path: Path, config: RunConfig, select
     final, staged = run_path / FOLDER, run_path / f".{FOLDER}.tmp"
     with storage_errors(final):
         remove_directory(staged)
-        _write_files(learner, staged, final, config, selection)
+        _write_files(learner, staged, final, config, step, is_selected=is_selected)
         install_model(staged, run_path)
 
 
-def _write_new_directory(learner: LearnerRanks, final: Path, config: RunConfig, selection: Selection | None) -> None:
-    """Write the policy to `final`. Raise ConfigError if another program has filled that path meanwhile."""
+def _write_new_directory(
+    learner: LearnerRanks, final: Path, config: RunConfig, step: int, *, is_selected: bool = False
+) -> None:
+    """Write the model of `step` to `final`. Raise ConfigError if another program has filled that path meanwhile."""
     with storage_errors(final), staging_beside(final) as staging:
         staged = staging / final.name
-        _write_files(learner, staged, final, config, selection)
+        _write_files(learner, staged, final, config, step, is_selected=is_selected)
         try:
             staged.rename(final)  # A rename replaces neither a file nor a directory that has entries.
         except OSError:
@@ -105,21 +111,25 @@ def _refuse_existing(final: Path) -> None:
 
 
 def _write_files(
-    learner: LearnerRanks, staged: Path, final: Path, config: RunConfig, selection: Selection | None
+    learner: LearnerRanks, staged: Path, final: Path, config: RunConfig, step: int, *, is_selected: bool
 ) -> None:
     """Write the weights, the prompt format and the model card to `staged`, for a model that will be at `final`."""
     learner.export(str(staged))
-    method = describe_run(config.run_path, config, name_of=public_name)
+    run = RunReader(config.run_path)
+    is_trained = step > 0 and not had_no_gradient(run, step)
+    method = describe_run(run.path, config, name_of=public_name) if is_trained else None
     extractor = config.voting.extractor.name
     sample = _training_sample(config)
     write_prompt_format(staged, config, final, extractor, method, sample=sample, max_context=_max_context(config))
     with open(staged / "README.md", "a", encoding="utf-8") as card:
-        card.write(describe_rewards(config.voting))
+        card.write(describe_rewards(config.voting) if is_trained else "")
         if changes := [f"- {describe_stretch(stretch)}\n" for stretch in stretches_in_force(config.run_path)]:
             card.write(f"\n## Changes during the run\n\n{''.join(changes)}")
-        if selection is not None:
-            weights = f"the weights of step {selection.step}" if selection.step else "the untrained base model"
-            card.write(f"\n## Selection\n\nThis directory holds {weights}, the best candidate of the run.\n")
+        weights = f"the weights of step {step}" if step else "the untrained base model"
+        rank = ", the best candidate of the run" if is_selected else ""
+        card.write(f"\n## Selection\n\nThis directory holds {weights}{rank}.\n")
+        if not is_verified(run, step):
+            card.write(f"{UNVERIFIED} To check it, run `{review_command(config, 'RUN')}` on the run's directory.\n")
 
 
 def _training_sample(config: RunConfig) -> PromptSample | None:
@@ -194,7 +204,9 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         with StopSignals(), reserve_learner_only(config, "export") as open_learner, open_learner() as learner:
             if not is_base:
                 learner.load(str(checkpoint))
-            _write_new_directory(learner, final, config, selection)
+            _write_new_directory(
+                learner, final, config, 0 if is_base else state.step, is_selected=selection is not None
+            )
     return replace(state, step=0, next_group_id=0, version=0, num_updates=0) if is_base else state
 
 

@@ -195,7 +195,8 @@ def _export(attempts: Attempts, loop: TrainingLoop) -> None:
     if selection is not None and selection.step != loop.state.step:
         attempts.load_for_export(loop, selection.step)
     assert loop.actors.learner is not None
+    step = loop.state.step if selection is None else selection.step
     with attempts.signals.ignored():
-        write_model(loop.actors.learner, path, loop.config, selection)
+        write_model(loop.actors.learner, path, loop.config, step, is_selected=selection is not None)
         write_selection(path, selection and replace(selection, stop_reason=loop.stop_reason))
         loop.evaluator.share(loop.state.step, path / "model")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+from quorum.configs.schema import RunConfig
+
 from .run_reader import RunReader
 
 UNVERIFIED = "This export is unverified, because no held-out answers have scored it."
@@ -20,6 +22,6 @@ def is_verified(run: RunReader, step: int) -> bool:
     return any(row["step"] == step for row in run.evaluations)
 
 
-def review_command(run: RunReader, name: str) -> str:
+def review_command(config: RunConfig, name: str) -> str:
     """Return the command that reviews a run. `name` is the run's path, quoted for a shell."""
-    return f"quorum review {name}" if run.config.evaluation.data else f"quorum review {name} --prompts FILE"
+    return f"quorum review {name}" if config.evaluation.data else f"quorum review {name} --prompts FILE"

@@ -73,7 +73,8 @@ def test_back_reload_and_double_click_store_only_what_the_user_saw(tmp_path: Pat
         tab.wait_for_heading("Prompt 2 of 5")
         tab.evaluate("history.back()")
         tab.wait_for_heading("Prompt 1 of 5")
-        assert tab.evaluate(num_ticks) == 1 and tab.evaluate(stored) == "Stored: the ticked answers are correct."
+        tab.wait_until(f"{stored} === 'Stored: the ticked answers are correct.'")
+        assert tab.evaluate(num_ticks) == 1
         tab.press("2")
         tab.press("ArrowRight")  # Leaving would drop the new tick.
         assert tab.evaluate("!document.querySelector('#unsaved').hidden")

@@ -45,7 +45,7 @@ def _describe_unverified(run: RunReader) -> list[str]:
     step = run.steps_done if run.selection is None else run.selection.step
     if not _has_final_export(run) or is_verified(run, step):
         return []
-    return [UNVERIFIED, f"To check it, run `{review_command(run, shell_quote(run.path))}`."]
+    return [UNVERIFIED, f"To check it, run `{review_command(run.config, shell_quote(run.path))}`."]
 
 
 def _describe_unselected(run: RunReader) -> list[str]:

@@ -80,7 +80,7 @@ def verdict(view: RunView, between: Between = None) -> Verdict:
         said += [] if found is None else _describe_gain_from_answering(view, found)
         if is_trained and not review:
             said.append("Rising agreement is not evidence of improvement, because it also rises on wrong answers.")
-            command = review_command(view, shell_quote(view.path))
+            command = review_command(view.config, shell_quote(view.path))
             advice = f"To find out whether training helped, run `{command}`."
             notes += (
                 [advice]

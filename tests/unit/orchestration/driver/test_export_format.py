@@ -30,7 +30,7 @@ def test_format_comes_from_the_run_or_else_from_its_data(tmp_path, is_recorded, 
     (tmp_path / SAMPLE_FILE).write_bytes(TypeAdapter(PromptSample).dump_json(sample, exclude=left_out))
     if not has_data:
         data.unlink()
-    write_model(SimpleNamespace(export=lambda folder: shutil.copytree(config.model.path, folder)), tmp_path, config)
+    write_model(SimpleNamespace(export=lambda folder: shutil.copytree(config.model.path, folder)), tmp_path, config, 1)
     is_known = is_recorded or has_data
     assert ("Calculate " in (tmp_path / "model/chat_template.jinja").read_text()) == is_known
     card = (tmp_path / "model/README.md").read_text()

@@ -137,7 +137,7 @@ def test_export_keeps_a_folder_that_appears_meanwhile(tmp_path):
         (out / "other.txt").write_text("mine")
 
     with pytest.raises(ConfigError, match="already exists"):
-        _write_new_directory(exporting(config, appear), out, config, None)
+        _write_new_directory(exporting(config, appear), out, config, 1)
     assert contents(tmp_path) == {"out/other.txt": "mine"}
 
 
@@ -148,6 +148,6 @@ def test_model_card_has_no_local_path(tmp_path, labels):
     base = shutil.copytree(load_config("demo").model.path, tmp_path / "base")
     words = [f"run.dir={tmp_path}", f"model.path={base}", f"voting.labels={labels.replace('HOME', str(tmp_path))}"]
     config = load_config("demo", words)
-    write_model(exporting(config), tmp_path, config)
+    write_model(exporting(config), tmp_path, config, 1)
     card = (tmp_path / "model/README.md").read_text()
     assert tmp_path.name not in card and "from base" in card and "vllm serve model " in card

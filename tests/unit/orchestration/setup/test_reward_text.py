@@ -32,6 +32,6 @@ def test_description_follows_the_labels_and_rewards(tmp_path, words, expected):
 def test_model_card_of_a_run_on_ground_truth_says_so(tmp_path):
     config = load_config("demo", ["voting.labels=ground_truth", f"run.dir={tmp_path}"])
     learner = SimpleNamespace(export=lambda folder: shutil.copytree(config.model.path, folder))
-    write_model(learner, tmp_path, config)
+    write_model(learner, tmp_path, config, 1)
     card = (tmp_path / "model/README.md").read_text()
     assert "on ground-truth answers" in card and "without labels" not in card
