@@ -198,10 +198,9 @@ def difference_over_seeds(
 ) -> Interval:
     """Return the difference between two sets of runs, with a 95% interval that covers both prompts and seeds.
 
-    `scores` and `baseline` have one row per run and one column per prompt. Welch's t-interval over the runs holds for
-    these prompts. The paired interval over the prompts holds for these runs. Their squared margins are added. The noise
-    of single answers is part of both, and is counted once. The result is never narrower than the paired interval. A
-    side with one run adds no variation between seeds.
+    `scores` and `baseline` have one row per run and one column per prompt. The variance between runs is added to that
+    of the paired difference over prompts. The noise of single answers is part of both, and counts once. The interval
+    is a t-interval with Satterthwaite's degrees of freedom. A side with one run adds no variation between seeds.
     """
     sides = [np.array(scores, dtype=float), np.array(baseline, dtype=float)]
     paired = paired_difference(sides[0].mean(axis=0).tolist(), sides[1].mean(axis=0).tolist(), sources, questions)
@@ -210,12 +209,13 @@ def difference_over_seeds(
     variances = [float(np.var(side @ weights, ddof=1)) / len(side) for side in repeated]
     if sum(variances) < 1e-18:
         return paired
-    inverse_degrees = sum(one**2 / (len(side) - 1) for one, side in zip(variances, repeated, strict=True))
-    degrees = max(1.0, sum(variances) ** 2 / inverse_degrees)
     noise = sum(_answer_noise(side, weights) for side in repeated)
-    extra = max(0.0, t_quantile(degrees) ** 2 * sum(variances) - _Z_95**2 * noise)
-    low = paired.value - math.sqrt((paired.value - paired.low) ** 2 + extra)
-    high = paired.value + math.sqrt((paired.high - paired.value) ** 2 + extra)
+    of_seeds = max(0.0, sum(variances) - noise)
+    of_prompts = ((paired.high - paired.low) / (2 * _Z_95)) ** 2
+    uncertainty = sum(one**2 / (len(side) - 1) for one, side in zip(variances, repeated, strict=True))
+    quantile = t_quantile(max(1.0, (of_prompts + of_seeds) ** 2 / uncertainty))
+    low = paired.value - quantile * math.sqrt(((paired.value - paired.low) / _Z_95) ** 2 + of_seeds)
+    high = paired.value + quantile * math.sqrt(((paired.high - paired.value) / _Z_95) ** 2 + of_seeds)
     return Interval(paired.value, max(-1.0, low), min(1.0, high))
 
 

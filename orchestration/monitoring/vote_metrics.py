@@ -52,10 +52,11 @@ def tied_chances(row: Mapping[str, Any]) -> dict[str, float]:
         >>> tied_chances({"sizes": [2, 2, 1], "representatives": ["7", "8", "9"], "ineligible": None})
         {'7': 0.5, '8': 0.5}
     """
-    votes = dict(zip(row["representatives"], row["sizes"], strict=True))
-    most = max(votes.values(), default=0)
-    if not most or majority_of(row) is not None:
+    most = max(row["sizes"], default=0)
+    has_rivals = row["sizes"].count(most) > 1 or row["ineligible"]
+    if not most or not has_rivals or majority_of(row) is not None:
         return {}
+    votes = dict(zip(row["representatives"], row["sizes"], strict=True))
     leaders = [answer for answer, size in votes.items() if size == most]
     ineligible = count_ineligible(row["ineligible"])
     totals = {answer: votes.get(answer, 0) + ineligible.get(answer, 0) for answer in (*leaders, *ineligible)}
