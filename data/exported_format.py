@@ -108,7 +108,7 @@ def write_prompt_format(
         for file in directory.glob("additional_chat_templates/*.jinja"):  # such as tool_use, for requests with tools
             named = _build_export_template(tokenizer, config.data, extractor, shared, file.read_text(encoding="utf-8"))
             file.write_text(named or template, encoding="utf-8")
-    example = sample.text if sample and not shared.is_complete else None
+    example = (sample.outline or "...") if sample and not shared.is_complete else None
     card = build_card(config, (path or directory).name, method, example, max_context)
     (directory / "README.md").write_text(card, encoding="utf-8")
     _write_generation_config(directory, config, tokenizer)

@@ -52,7 +52,7 @@ Then send the request:"""
 _EXAMPLE = """
 ## A training prompt
 
-The model received this text, which includes what the chat template adds:
+The model received texts of this form, which includes what the chat template adds. "..." replaces a row's own words.
 
 {}
 """
@@ -80,7 +80,7 @@ def build_card(config: RunConfig, name: str, method: str | None, example: str | 
         config: The configuration of the run.
         name: The name of the model's directory.
         method: The words that say how the model was trained, or None if it is the base model.
-        example: A training prompt to show, or None if the chat template turns a question into the run's prompt.
+        example: The outline of a training prompt, or None if the chat template turns a question into the run's prompt.
         max_context: The context length in tokens above which vLLM would serve another model, if there is one.
     """
     model, rollout = config.model, config.rollout

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,6 +15,11 @@ from .loading import PromptSet
 from .shared_format import SharedFormat
 
 TOKENS_SHOWN = 8
+OUTLINE_PROMPTS = 200
+"""The number of the first data set's prompts that are compared to find its format."""
+COMMON_FRACTION = 0.9
+MIN_SHARING_PROMPTS = 3
+_WORD = re.compile(r"\w+")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +48,8 @@ class PromptSample:
     """Name of the setting that selects the prompt's answer extractor."""
     shared_format: SharedFormat | None = None
     """What all prompts of the set have in common. None means unknown."""
+    outline: str = ""
+    """The first prompt with only the words that most prompts have. Unlike `text`, it is fit to be published."""
 
 
 def preview_first_prompt(
@@ -60,7 +69,22 @@ def preview_first_prompt(
         stop=tuple(text for text in stop if text not in map(tokenizer.decode, ends)),
         sources=tuple((source.path, count) for source, count in zip(sources, counts, strict=False)),
         shared_format=prompts.facts.shared_format if prompts.facts is not None else None,
+        outline=outline_of([prompts.prompts[index].text for index in range(min(counts[0] or 1, OUTLINE_PROMPTS))]),
     )
+
+
+def outline_of(texts: Sequence[str]) -> str:
+    """Return the first text with "..." in place of the words that most of the others lack.
+
+    Example:
+        >>> outline_of(["Is Ann Lee ill? A. yes", "Is Bo old? A. no", "Is Cy in? A. maybe"])
+        'Is ...? A. ...'
+    """
+    distinct = set(texts)
+    counts = Counter(word for text in distinct for word in set(_WORD.findall(text)))
+    least = max(MIN_SHARING_PROMPTS, COMMON_FRACTION * len(distinct))
+    masked = _WORD.sub(lambda word: word[0] if counts[word[0]] >= least else "\0", texts[0])
+    return re.sub(r"\0(?: \0)*", "...", masked)
 
 
 def model_eos_ids(model: ModelSection, tokenizer: Any) -> list[int]:

@@ -69,13 +69,14 @@ def read_table(
 
 
 def csv_rows(
-    lines: Iterator[str], path: Path, required: Collection[str]
+    lines: Iterator[str], path: Path, required: Collection[str], keys: Collection[str] = ()
 ) -> tuple[tuple[str, ...], Iterator[tuple[str, dict[str, str | None]]]]:
     """Return the column names of a data file, and (location, cells by name) for each row. Empty cells are None.
 
-    The columns in `required` keep their spaces. Raises DataError if a row has another width than the header.
+    The columns in `required` keep their spaces. A name in `keys` marks the header too, as in a file of answers alone.
+    Raises DataError if a row has another width than the header.
     """
-    names, records = read_table(lines, path, required, exact=required)
+    names, records = read_table(lines, path, {*required, *keys}, exact=required)
     width = max((place + 1 for place, name in enumerate(names) if name), default=0)
 
     def rows() -> Iterator[tuple[str, dict[str, str | None]]]:

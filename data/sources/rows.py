@@ -360,7 +360,8 @@ def _text_rows(source: DataSource, path: Path, wanted: frozenset[str] | None) ->
         rows: Iterator[tuple[str, dict[str, Any]]]
         if kind == "csv":
             usual = (*PROMPT_COLUMNS, *RARE_PROMPT_COLUMNS) if source.columns.prompt == "prompt" else ()
-            header, rows = csv_rows(text, path, {*map(fold, named), *usual})
+            keys = [fold(source.columns.id)] if source.columns.id else []
+            header, rows = csv_rows(text, path, {*map(fold, named), *usual}, keys)
         else:
             rows = json_rows(text, path, source.split, named)
         columns: tuple[str, ...] = ()

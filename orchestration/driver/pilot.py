@@ -25,6 +25,7 @@ from ..monitoring.display import LASTING
 from ..records.choice_files import logged_choices
 from ..records.group_table import list_group_files
 from ..records.log_client import WriteAheadLog
+from ..setup.choosers.selection import CONTROL_RULES
 from ..setup.choosers.token_limits import EVALUATION_LIMIT, limits_after_pilot
 from ..setup.evaluation_passes import MIN_COMPLETIONS, evaluated_prompts
 from ..setup.sampling import train_sampling
@@ -150,7 +151,8 @@ def _stop_or_warn(config: RunConfig, problem: str) -> None:
     # The default of the setting exceeds the steps of a very short run, which must not count as an override.
     override = max(config.run.num_steps, RunSection.model_fields["max_empty_steps"].default) + 1
     is_watched = config.selects_model or not config.evaluation.data  # Without evaluations, only a pilot checks.
-    may_stop = is_watched and built_in_name("engine", config.rollout.engine.name) != "fake"
+    is_control = built_in_name("rule", config.voting.rule.name) in CONTROL_RULES
+    may_stop = is_watched and not is_control and built_in_name("engine", config.rollout.engine.name) != "fake"
     if may_stop and config.run.max_empty_steps < override and not _has_reward_without_label(config):
         raise NothingToLearn(
             f"The run stopped before training. {problem} To train anyway, set run.max_empty_steps={override}."

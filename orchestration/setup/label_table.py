@@ -24,7 +24,10 @@ def match_rows(path: str, prompts: PromptSet, config: RunConfig) -> dict[str, st
     """Return, by prompt ID, the ID of the table's row for the same question. A prompt without such a row is omitted.
 
     A question is recognized by its hash or by its rendered text. If the run renders every question differently, a
-    prompt keeps the row with its ID, provided that their texts overlap. Raises DataError if the table cannot be read.
+    prompt keeps the row with its ID, provided that all such texts overlap.
+
+    Raises:
+        DataError: The table cannot be read.
     """
     table_ids = {row["prompt_id"] for row in read_label_rows(path)}
     ids = list(prompts.column("prompt_id"))
@@ -70,14 +73,18 @@ def _equal_values(own: Mapping[str, str], table: Mapping[str, str]) -> dict[str,
 
 
 def _overlapping_texts(own: Mapping[str, str], table: Mapping[str, str]) -> dict[str, str]:
-    """Map an ID to itself if the question in one of its two texts occurs in the other text."""
+    """Map each shared ID to itself if, for all of them, the question in one of its two texts occurs in the other.
+
+    A single overlap proves nothing, because "2 + 3" also occurs in "12 + 35".
+    """
     questions = _without_common_ends(own)
     table_questions = _without_common_ends(table)
 
     def overlaps(one: str) -> bool:
         return questions[one] in table[one] or table_questions[one] in own[one]
 
-    return {one: one for one in own if one in table and overlaps(one)}
+    shared = [one for one in own if one in table]
+    return {one: one for one in shared} if all(map(overlaps, shared)) else {}
 
 
 def _without_common_ends(texts: Mapping[str, str]) -> dict[str, str]:

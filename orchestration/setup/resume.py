@@ -83,11 +83,17 @@ def with_defaults_of_run(config: RunConfig, run: RunConfig, choices: Iterable[Ch
     for name in names:
         if name not in given:
             config = changed(config, {name: attrgetter(name)(run)})
-    for index, (source, stored_source) in enumerate(zip(config.data.train, run.data.train, strict=False)):
-        if "part" not in source.model_fields_set:
-            config = changed(config, {f"data.train.{index}.part": stored_source.part})
+    config = with_parts_of_run(config, run)
     if problems := config.unfixable_problems():
         raise ConfigError(problems)
+    return config
+
+
+def with_parts_of_run(config: RunConfig, run: RunConfig) -> RunConfig:
+    """Give each training source without a `part` the one that it has in the existing run `run`."""
+    for index, (source, stored) in enumerate(zip(config.data.train, run.data.train, strict=False)):
+        if "part" not in source.model_fields_set:
+            config = changed(config, {f"data.train.{index}.part": stored.part})
     return config
 
 

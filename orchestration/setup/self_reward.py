@@ -5,15 +5,21 @@ These signs trust only answers that the base model also gave. They mistake any o
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
+from statistics import fmean
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from quorum.configs.reward_sections import SELF_CERTAINTY, VOTE
 from quorum.configs.schema import RunConfig
+from quorum.data.model_files import load_tokenizer
+from quorum.errors import QuorumError
 from quorum.voting.rewards.reward_functions import load_functions
 from quorum.voting.sources import GroundTruthOptions, TableOptions, TeacherOptions, make_source
+
+from .inputs import load_run_prompts
 
 MOST = 0.5
 """Ground truth for more than this fraction of the prompts makes it the run's main signal."""
@@ -35,12 +41,23 @@ def label_terms(config: RunConfig) -> set[str]:
 def _has_own_labels(config: RunConfig) -> bool:
     _, options = make_source(config.voting.labels)
     if isinstance(options, GroundTruthOptions):
-        return options.share.greatest <= MOST or bool(options.data_sources)
+        return options.share.greatest * _fraction_from(options.data_sources, config) <= MOST
     if isinstance(options, TeacherOptions):
         return options.model is None or _is_base_model(options.model, config)
     if isinstance(options, TableOptions):
         return _is_base_model(_labeling_model(options.path), config)
     return True
+
+
+def _fraction_from(data_sources: Collection[str], config: RunConfig) -> float:
+    """Return the fraction of the training prompts that come from `data_sources`. An empty list stands for all."""
+    if not data_sources:
+        return 1.0
+    try:
+        prompts = load_run_prompts(config, config.data.train, load_tokenizer(config.model))
+    except QuorumError:  # The checks report unreadable data.
+        return 1.0
+    return fmean(name in data_sources for name in prompts.column("data_source"))
 
 
 def _has_own_reward(config: RunConfig) -> bool:

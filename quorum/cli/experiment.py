@@ -166,17 +166,16 @@ def controls(
     Ctrl-C. The last line of output is RESULT followed by the results as JSON.
     """
     from quorum.orchestration.config_loader import load_run_config
-    from quorum.orchestration.setup.choosers.holdout import with_holdout
 
     from ..experiments.controls import compare, controls_experiment, required_references, reset_settings
     from ..experiments.runner import arm_runs, run_all
 
     words = [*([] if out is None else [f"run.dir={json.dumps(str(out))}"]), *(overrides or ())]
-    resolved = with_holdout(load_run_config(config, words))
+    resolved = load_run_config(config, words)
     loaded = controls_experiment(config, words, resolved, seeds)
-    required_references(resolved)  # This is only a check. The answers are not kept, because this process trains.
     root = out or Path(f"{resolved.run_path}-controls")
     runs = arm_runs(root.name, loaded, root)
+    required_references(runs[0].config)  # This only checks. A process that trains must not keep the answers.
     if names := reset_settings(resolved):
         print_status(f"The controls use the defaults of these settings, to exclude the vote: {', '.join(names)}.")
     if resolved.run.copy_to:

@@ -45,6 +45,8 @@ from .runner import ArmRun
 VOTE = "vote"
 """The name of the arm that trains with the user's unchanged configuration."""
 
+EXPORT_LAST = "checkpoint.export=last"
+"""The arms are compared by their last weights, so Quorum must not choose to stop or select."""
 _KEPT_VOTING = ("extractor", "truncated", "ineligible", "equivalence", "columns", "train", "service", "alarms")
 """The `voting` settings that a control keeps, because they do not decide which completions are reinforced.
 
@@ -109,6 +111,7 @@ def controls_experiment(source: str, overrides: Sequence[str], config: RunConfig
     resets = [f"{name}={json.dumps(value)}" for name, value in reset_settings(config).items()]
     # A format-only control has nothing left to learn once every completion has an answer, which is not an error.
     resets.append(f"run.max_empty_steps={config.run.num_steps + 1}")
+    resets.append(EXPORT_LAST)
     experiment = ExperimentConfig.model_validate(
         {
             "title": f"{source} and its format-only and random controls",
@@ -125,8 +128,11 @@ def controls_experiment(source: str, overrides: Sequence[str], config: RunConfig
         }
     )
     # The overrides are added after validation, because an experiment file may not override evaluation settings. Uploads
-    # are turned off, because all runs would write to one URL. The arms are compared by their last weights.
-    base = BaseSection(preset=source, overrides=(*overrides, "run.copy_to=", "checkpoint.export=last"))
+    # are turned off, because all runs would write to one URL.
+    words = [*overrides, "run.copy_to="]
+    if "export" not in config.checkpoint.model_fields_set:
+        words.append(EXPORT_LAST)
+    base = BaseSection(preset=source, overrides=tuple(words))
     return experiment.model_copy(update={"base": base})
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -40,7 +41,7 @@ from quorum.orchestration.records.run_dir import is_locked, read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 from quorum.orchestration.setup.choosers.holdout import with_holdout
 from quorum.orchestration.setup.labels import check_label_table
-from quorum.orchestration.setup.resume import with_defaults_of_run
+from quorum.orchestration.setup.resume import with_defaults_of_run, with_parts_of_run
 
 from ..api import train
 from ..errors import ConfigError, DataError, Interrupted, QuorumError, ResourceError, StageError, StoppedByGuard
@@ -76,6 +77,15 @@ class ArmRun:
     def trained_config(self) -> RunConfig:
         """The configuration with which the run is trained on this machine."""
         return changed(self.config, {"evaluation.data": ()}) if self.is_model_only else self.config
+
+    @property
+    def measured_config(self) -> RunConfig:
+        """The configuration for further evaluations, which have the token limits with which the run has evaluated."""
+        if not (self.path / "run.json").is_file():
+            return self.config
+        stored = stored_config(self.path)
+        limits = ("data.max_prompt_tokens", "rollout.max_completion_tokens", "evaluation.max_completion_tokens")
+        return changed(self.config, {name: attrgetter(name)(stored) for name in limits})
 
     @property
     def path(self) -> Path:
@@ -132,7 +142,7 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
         path, parent_dir = arm_dir(root, arm, seed), experiment.parent_dir(arm, seed, root)
         parent = next((run for run in runs if run.path == parent_dir), None)
         try:
-            config = with_holdout(experiment.config_of(arm, seed, path, known))
+            config = _with_evaluation_data(experiment.config_of(arm, seed, path, known))
             runs.append(ArmRun(arm, seed, config, tuple(experiment.overrides_of(arm, seed, path)), parent))
         except ConfigError as error:
             if seed == experiment.first_seed:
@@ -140,6 +150,14 @@ def arm_runs(name: str, experiment: ExperimentConfig, out: Path | None = None) -
     if problems:
         raise ConfigError(problems)
     return runs
+
+
+def _with_evaluation_data(config: RunConfig) -> RunConfig:
+    """Fill an unset `evaluation.data` as the run has stored it, or as it would choose it."""
+    if "data" in config.evaluation.model_fields_set or not (config.run_path / "run.json").is_file():
+        return with_holdout(config)
+    stored = stored_config(config.run_path)
+    return changed(with_parts_of_run(config, stored), {"evaluation.data": stored.evaluation.data})
 
 
 def check_inputs_exist(runs: Sequence[ArmRun]) -> None:
@@ -454,9 +472,11 @@ def evaluate_other_temperatures(
         return []
     cells, shown = [], [f"{value:g}" for value in others]
     of_base = {run.seed: run for run in reversed(runs) if run.parent is None}
-    wanted = [(BASE, seed, run.config, Path(run.config.model.path)) for seed, run in sorted(of_base.items())]
+    wanted = [(BASE, seed, run.measured_config, Path(run.config.model.path)) for seed, run in sorted(of_base.items())]
     # A run that the guard stopped has no final model.
-    wanted += [(run.arm, run.seed, run.config, model) for run in runs if (model := run.path / "model").is_dir()]
+    wanted += [
+        (run.arm, run.seed, run.measured_config, model) for run in runs if (model := run.path / "model").is_dir()
+    ]
     for arm, seed, config, model in track(wanted, "models"):
         manifest = f"n{experiment.evaluation.completions}-t{'-'.join(shown)}"
         section = experiment.arms[arm].distill if arm in experiment.arms else None
@@ -578,7 +598,7 @@ def _finish(run: ArmRun, section: DistillSection, manifest: ManifestSection, say
         options = DistillOptions(method=section.method, learning_rate=section.learning_rate, seed=run.seed)
         distill(run.path, model, options, say=lambda text: say(f"{run.name}: {text}"))
     if not is_measured(measured):
-        measure(config_for(run.config, model, measured), manifest.temperatures[:1], manifest.completions)
+        measure(config_for(run.measured_config, model, measured), manifest.temperatures[:1], manifest.completions)
 
 
 def measured_row(run_path: Path) -> Mapping[str, Any] | None:

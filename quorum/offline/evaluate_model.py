@@ -18,7 +18,7 @@ from quorum.configs.choices import describe_choices
 from quorum.configs.load import ONE_VIEW, load_config, source_like
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import find_secrets
-from quorum.configs.sections import changed, given_settings
+from quorum.configs.sections import changed
 from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.data.ground_truth.references import load_references
 from quorum.orchestration.cluster.actors import ActorsRequest, open_run_actors
@@ -187,6 +187,8 @@ def evaluate(
     """
     out = out or Path("runs") / unique_name("eval")
     config = config_for(model, data, out, preset, overrides, is_evaluated=True)
+    if "on_long_prompt" not in config.data.model_fields_set:  # A score must cover all prompts.
+        config = changed(config, {"data.on_long_prompt": "error"})
     section = config.evaluation
     count = num_completions or section.completions_per_prompt
     return measure(config, temperatures or (section.temperature,), count, live)
@@ -214,9 +216,7 @@ def measure(
         )
     if (limit := config.evaluation.max_completion_tokens) is not None:  # No context is needed for training.
         config = changed(config, {"rollout.max_completion_tokens": limit})
-    given = given_settings(config)
-    if "data.on_long_prompt" not in given:  # A score must cover all prompts.
-        config = changed(config, {"data.on_long_prompt": "error"})
+    is_limit_chosen = "max_completion_tokens" not in config.rollout.model_fields_set
     # The audit treats all completions as greedy if the stored temperature is 0.
     greedy = "never" if config.evaluation.greedy == "never" else "always"
     config = changed(config, {"evaluation.temperature": max(temperatures), "evaluation.greedy": greedy})
@@ -237,7 +237,7 @@ def measure(
             session.display.phase("evaluate", f"temperature {temperature:g}")
             evaluator = Evaluator(at, session.rollout, session.log, prompts, branch=0)
             values = evaluator.run(index, version=0, with_greedy=True)
-            if "rollout.max_completion_tokens" not in given:
+            if is_limit_chosen:
                 _refuse_truncated(session, index)
             tool_use = {name: value for name, value in values.items() if name in TOOL_METRICS}
             session.display.phase("score", "comparing the answers with the ground truth")

@@ -9,6 +9,7 @@ import pytest
 from quorum.configs.experiment import load_experiment
 from quorum.configs.identity import result_fields
 from quorum.configs.load import write_yaml
+from quorum.configs.sections import changed
 from quorum.errors import ConfigError, StageError
 from quorum.experiments.figures import FIGURES, RunCurves
 from quorum.experiments.report import Provenance, Results, gather
@@ -213,3 +214,17 @@ def test_report_warns_if_a_starting_model_was_trained_again(load):
     lines = Results(load()[0], runs, {}, [], Provenance("", "", "", "", "")).lines()
     [warning] = [line for line in lines if line.startswith("Warning")]
     assert "medium seed 0" in warning
+
+
+def test_stored_arm_keeps_its_held_out_prompts_and_its_limits(tmp_path):
+    (tmp_path / "p.csv").write_text("prompt\n" + "".join(f"{n}+1\n" for n in range(300)))
+    base = {"preset": "auto", "overrides": ["model.path=m", f"data.train.0.path={tmp_path}/p.csv"]}
+    (tmp_path / "e.yaml").write_text(write_yaml({"title": "Plain", "base": base, "arms": {"a": []}}))
+    name, experiment = load_experiment(tmp_path / "e.yaml", FIGURES)
+    [new] = arm_runs(name, experiment, tmp_path)
+    assert new.config.evaluation.data[0].part == "held_out"
+    earlier = {"data.train.0.part": "all", "evaluation.data": (), "learner.dither": False}
+    leave(replace(new, config=changed(new.config, earlier | {"rollout.max_completion_tokens": 77})), "done")
+    [stored] = arm_runs(name, experiment, tmp_path)
+    assert (stored.status(), stored.config.evaluation.data) == ("done", ())
+    assert stored.measured_config.evaluation_completion_tokens == 77

@@ -1,5 +1,7 @@
 """Tests of the settings that `quorum eval` takes from the run of an exported model."""
 
+import pytest
+
 from quorum.configs.load import load_config
 from quorum.offline.evaluate_model import DEFAULT_PRESET, config_for
 from quorum.orchestration.records.run_dir import RunDir
@@ -10,6 +12,8 @@ RUN = [
     "voting.extractor=last_number",
     "data.chat_template_kwargs.enable_thinking=false",
     "evaluation.data=[{path: test.csv, prompt_template: '{a} plus {b}', size: 5}]",
+    "data.train=[{path: train.csv, prompt_template: '{a} plus {b}'}]",
+    "voting.columns=[topic]",
 ]
 
 
@@ -18,8 +22,9 @@ def exported_model(tmp_path):
     return str(tmp_path / "run/model")
 
 
-def test_exported_model_is_evaluated_with_the_format_stops_and_limit_of_its_run(tmp_path):
-    config = config_for(exported_model(tmp_path), "test.csv", "out", DEFAULT_PRESET, [])
+@pytest.mark.parametrize("data", ["test.csv", "./test.csv", "other.csv"])
+def test_exported_model_is_evaluated_with_the_format_stops_and_limit_of_its_run(tmp_path, data):
+    config = config_for(exported_model(tmp_path), data, "out", DEFAULT_PRESET, [])
     assert (config.rollout.stop, config.evaluation_completion_tokens) == (("\n", "."), 40)
     assert config.voting.extractor.name == "last_number"
     assert config.data.chat_template_kwargs == {"enable_thinking": False}

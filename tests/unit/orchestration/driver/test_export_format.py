@@ -34,4 +34,14 @@ def test_format_comes_from_the_run_or_else_from_its_data(tmp_path, is_recorded, 
     is_known = is_recorded or has_data
     assert ("Calculate " in (tmp_path / "model/chat_template.jinja").read_text()) == is_known
     card = (tmp_path / "model/README.md").read_text()
-    assert ("send only the question" in card) == is_known and ("    Calculate " in card) != is_known
+    assert ("send only the question" in card) == is_known and ("## A training prompt" in card) != is_known
+
+
+def test_card_shows_the_form_of_the_prompts_without_a_rows_own_words(tmp_path):
+    rows = [{"question": f"Does {name} cough?", "choices": [name, "no"]} for name in ("Ann", "Bo", "Cy", "Di")]
+    data = write_jsonl(tmp_path / "a.jsonl", rows)
+    words = [f"run.dir={tmp_path}", f"data.train=[{{path: {data}}}]", "data.max_prompt_tokens=200"]
+    config = load_config("demo", words)
+    write_model(SimpleNamespace(export=lambda folder: shutil.copytree(config.model.path, folder)), tmp_path, config, 1)
+    card = (tmp_path / "model/README.md").read_text()
+    assert "Does ... cough?" in card and "Ann" not in card

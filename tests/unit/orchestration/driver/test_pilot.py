@@ -19,7 +19,9 @@ def auto(*overrides):
     return load_config("auto", ["model.path=m", "data.train.0.path=p.csv", *selection, *overrides])
 
 
-@pytest.mark.parametrize("override", ["rollout.engine=fake", "run.mode=rollout_only", "checkpoint.export=last"])
+@pytest.mark.parametrize(
+    "override", ["rollout.engine=fake", "run.mode=rollout_only", "checkpoint.export=last", "voting.rule=random"]
+)
 def test_fake_engine_and_runs_that_do_not_select_are_never_stopped(override):
     tallies = [make_tally(0, ["1", "2", "3", "4"])] * 100
     with pytest.raises(NothingToLearn):

@@ -107,6 +107,8 @@ def test_data_set_with_one_prompt_is_trained_on_beside_a_divided_one(resolved, t
         (["voting.rewards=['rewards.py:matches']"], SELF_REWARD),
         (["voting.labels=ground_truth"], OTHER_SIGNAL),
         (["voting.labels=ground_truth", "voting.labels.options.share=0.9"], OTHER_SIGNAL),
+        (["voting.labels=ground_truth", "voting.labels.options.data_sources=['300']"], OTHER_SIGNAL),
+        (["voting.labels=ground_truth", "voting.labels.options.data_sources=[other]"], SELF_REWARD),
         (["voting.labels=teacher", "voting.labels.options.model=org/stronger"], OTHER_SIGNAL),
         (["voting.rewards=['rewards.py:is_short']"], OTHER_SIGNAL),
         (["voting.rewards=[{function: vote, weight: 0}, 'rewards.py:is_short']"], OTHER_SIGNAL),

@@ -66,12 +66,20 @@ def test_moved_question_keeps_its_label(numbers: list[int], column: str, overrid
     assert not caplog.text
 
 
-@pytest.mark.parametrize("overrides", [[], [OTHER_SUFFIX]])
-@pytest.mark.parametrize("column", ["question_hash", "prompt_text"])
+@pytest.mark.parametrize(
+    ("column", "overrides"), [("question_hash", []), ("question_hash", [OTHER_SUFFIX]), ("prompt_text", [])]
+)
 def test_edited_question_gets_no_label(column: str, overrides: list[str], caplog: Any) -> None:
     write_table(column)
     assert labels_of([11, 25, 33, 44], *overrides) == [11, None, 33, 44]
     assert "no row for 1 training prompts" in caplog.text
+
+
+def test_other_rendering_is_matched_by_row_only_if_every_row_fits() -> None:
+    write_table("prompt_text")
+    assert labels_of(NUMBERS, OTHER_SUFFIX) == NUMBERS
+    with pytest.raises(DataError, match="no label for any training prompt"):
+        labels_of([112, 25, 33, 44], OTHER_SUFFIX)  # The first question contains the table's "11".
 
 
 def test_table_of_other_questions_is_refused() -> None:
