@@ -14,6 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -36,6 +37,8 @@ from .model.sampler_parity import match_sampler
 from .sync.export import write_model
 
 Method = Literal["sft", "dpo", "scpo"]
+NO_LABEL = -100
+"""The label that transformers leaves out of the loss."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,8 +98,8 @@ def train_offline(
 
     Args:
         settings: the method and its hyperparameters.
-        columns: the training data, with token IDs as lists. SFT needs `prompt_ids` and `completion_ids`. DPO and ScPO
-            need `prompt_ids`, `chosen_ids` and `rejected_ids`. ScPO also needs `weight`.
+        columns: the training data, with token IDs as sequences. SFT needs `prompt_ids` and `completion_ids`. DPO and
+            ScPO need `prompt_ids`, `chosen_ids` and `rejected_ids`. ScPO also needs `weight`.
         out: the output directory, which must not exist yet.
         dtype: the data type in which the weights are saved.
         say: receives periodic progress messages.
@@ -229,7 +232,7 @@ def _trainer(settings: OfflineSettings, columns: Mapping[str, Sequence[Any]], to
         "log_level": "error",
     }
     if is_supervised:
-        config = SFTConfig(scratch, completion_only_loss=True, packing=False, **arguments)
+        config = SFTConfig(scratch, dataset_kwargs={"skip_prepare_dataset": True}, packing=False, **arguments)
     else:
         losses = {"loss_type": ["sigmoid", "sft"], "loss_weights": [1.0, settings.nll_weight]}
         config = DPOConfig(scratch, beta=settings.beta, **losses, **arguments)
@@ -237,20 +240,15 @@ def _trainer(settings: OfflineSettings, columns: Mapping[str, Sequence[Any]], to
     config._n_gpu = min(config.n_gpu, 1)
     common = {"args": config, "processing_class": tokenizer}
     model = _load(settings)
+    # The data set holds only indices. Each batch's tokens become lists when it is read, so that they are stored once.
+    indices = Dataset.from_dict({"index": range(len(columns["prompt_ids"]))})
+    data = indices.with_transform(partial(_supervised_batch if is_supervised else _batch, columns))
     if is_supervised:
-        pairs = list(zip(columns["prompt_ids"], columns["completion_ids"], strict=True))
-        data = Dataset.from_dict(
-            {
-                "input_ids": [[*prompt, *completion] for prompt, completion in pairs],
-                "completion_mask": [[0] * len(prompt) + [1] * len(completion) for prompt, completion in pairs],
-            }
-        )
         trainer: Any = SFTTrainer(model, train_dataset=data, **common)
     else:
         pad = tokenizer.pad_token_id if tokenizer.pad_token_id is not None else tokenizer.eos_token_id
         is_weighted = settings.method == "scpo"
         collator = (_WithWeights if is_weighted else DataCollatorForPreference)(pad_token_id=pad)
-        data = Dataset.from_dict({name: list(values) for name, values in columns.items()})
         reference = _load(settings, getattr(torch, settings.precision)).eval()
         trainer = (WeightedTrainer if is_weighted else PreferenceTrainer)(
             model, reference, data_collator=collator, train_dataset=data, **common
@@ -258,6 +256,22 @@ def _trainer(settings: OfflineSettings, columns: Mapping[str, Sequence[Any]], to
         trainer.nll_weight = settings.nll_weight
     trainer.remove_callback(PrinterCallback)
     return trainer
+
+
+def _batch(columns: Mapping[str, Sequence[Any]], batch: Mapping[str, list[int]]) -> dict[str, list[Any]]:
+    """Return the columns' values at the batch's indices, with token IDs as lists."""
+    picked = {name: [values[index] for index in batch["index"]] for name, values in columns.items()}
+    return {name: values if name == "weight" else list(map(list, values)) for name, values in picked.items()}
+
+
+def _supervised_batch(columns: Mapping[str, Sequence[Any]], batch: Mapping[str, list[int]]) -> dict[str, list[Any]]:
+    """Return the inputs of SFT for the batch's indices. Only the completions' tokens have labels."""
+    picked = _batch(columns, batch)
+    pairs = list(zip(picked["prompt_ids"], picked["completion_ids"], strict=True))
+    return {
+        "input_ids": [prompt + completion for prompt, completion in pairs],
+        "labels": [[NO_LABEL] * len(prompt) + completion for prompt, completion in pairs],
+    }
 
 
 def _load(settings: OfflineSettings, dtype: torch.dtype = torch.float32) -> Any:

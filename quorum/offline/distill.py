@@ -12,6 +12,7 @@ import os
 import random
 import shutil
 import time
+from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -136,7 +137,7 @@ def distill(
     found, selection = _examples(path, options)
     weights = [one.weight for one in found if isinstance(one, Pair)]
     columns: dict[str, list[Any]] = {
-        name: [list(getattr(one, name)) for one in found] for name in found[0]._fields if name != "weight"
+        name: [getattr(one, name) for one in found] for name in found[0]._fields if name != "weight"
     }
     if options.method == "scpo":
         columns["weight"] = weights
@@ -276,8 +277,8 @@ def _write_summary(made: Distilled, options: DistillOptions, path: Path, section
 class Example(NamedTuple):
     """An SFT example: the token IDs of a prompt and of a completion that matches its pseudo-label."""
 
-    prompt_ids: tuple[int, ...]
-    completion_ids: tuple[int, ...]
+    prompt_ids: Sequence[int]
+    completion_ids: Sequence[int]
 
 
 class Pair(NamedTuple):
@@ -286,9 +287,9 @@ class Pair(NamedTuple):
     The chosen completion gives the pseudo-label as its answer. The rejected completion gives the least common answer.
     """
 
-    prompt_ids: tuple[int, ...]
-    chosen_ids: tuple[int, ...]
-    rejected_ids: tuple[int, ...]
+    prompt_ids: Sequence[int]
+    chosen_ids: Sequence[int]
+    rejected_ids: Sequence[int]
     weight: float
     """The pair's loss weight: (votes for the chosen answer - votes for the rejected answer) / group size.
 
@@ -326,7 +327,10 @@ def read_voted(run_path: Path, steps: range | None = None) -> Iterator[dict[str,
                 f"Run {run_path} has completions that call tools (rollout.tools), which `quorum distill` does not "
                 "support. To train on them, use `quorum train` with run.mode=train_only."
             )
-        yield from (row for row in rows.to_pylist() if row["cluster"] is not None)
+        for place in range(len(rows)):  # As Python integers, the tokens of a whole table would take too much memory.
+            [row] = rows.slice(place, 1).to_pylist()
+            if row["cluster"] is not None:
+                yield row
 
 
 def majority_examples(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Example], Selection]:
@@ -347,7 +351,8 @@ def majority_examples(rows: Iterable[Mapping[str, Any]]) -> tuple[list[Example],
             selection.left_out["no whole completion with the label" if _has_label(row) else "no label"] += 1
             continue
         selection.provenances[row["provenance"]] += 1
-        examples += [Example(tuple(row["prompt_token_ids"]), completion) for completion in own]
+        prompt = _compact(row["prompt_token_ids"])
+        examples += [Example(prompt, completion) for completion in own]
     return examples, selection
 
 
@@ -391,17 +396,22 @@ def _pair(row: Mapping[str, Any], min_votes: int, rng: random.Random) -> Pair | 
     if not all(candidates):
         return "only cut completions"
     chosen, rejected = map(rng.choice, candidates)
-    return Pair(tuple(row["prompt_token_ids"]), chosen, rejected, (most - least) / len(row["completions"]))
+    return Pair(_compact(row["prompt_token_ids"]), chosen, rejected, (most - least) / len(row["completions"]))
+
+
+def _compact(token_ids: list[int]) -> Sequence[int]:
+    """Return the token IDs in four bytes each."""
+    return array("i", token_ids)
 
 
 def _has_label(row: Mapping[str, Any]) -> bool:
     return row["label_cluster"] is not None and row["label_cluster"] >= 0
 
 
-def _untruncated_completions(row: Mapping[str, Any], clusters: Sequence[int]) -> list[tuple[int, ...]]:
+def _untruncated_completions(row: Mapping[str, Any], clusters: Sequence[int]) -> list[Sequence[int]]:
     """Return the token IDs of each untruncated completion in `row` whose answer has one of the indices `clusters`."""
     return [
-        tuple(completion["token_ids"])
+        _compact(completion["token_ids"])
         for completion, cluster in zip(row["completions"], row["cluster"], strict=True)
         if cluster in clusters and completion["finish_reason"] == "stop"
     ]

@@ -70,7 +70,7 @@ def test_supervised_training_raises_the_log_probability_of_majority_completions(
     base, after = run.parent / "model", made(OPTIONS)
     examples, _ = majority_examples(read_voted(run))
     assert after.num_examples == len(examples) == 18 and after.last_loss < after.first_loss
-    unique = set(examples)
+    unique = {one._make(map(tuple, one)) for one in examples}
     before = sum(logprob(base, one.prompt_ids, one.completion_ids) for one in unique)
     assert sum(logprob(after.path, one.prompt_ids, one.completion_ids) for one in unique) > before + 1
     assert after.num_tokens == 3 * sum(len(one.prompt_ids) + len(one.completion_ids) for one in examples)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +16,6 @@ from quorum.offline import label_model
 from quorum.offline import probe as prospects
 from quorum.offline.distill import (
     DistillOptions,
-    Example,
     distill,
     majority_examples,
     preference_pairs,
@@ -45,7 +45,7 @@ def voted(clusters: Sequence[int], label: int, *, group_id: int = 0, cut: Sequen
 def test_sft_examples_are_the_untruncated_completions_with_the_pseudo_label() -> None:
     rows = [voted([0, 1, 0, -1, 0], 0, cut=[2]), voted([0, 1], -1, group_id=1)]
     examples, selection = majority_examples(rows)
-    assert examples == [Example((1, 2), (10,)), Example((1, 2), (14,))]
+    assert [list(map(list, one)) for one in examples] == [[[1, 2], [10]], [[1, 2], [14]]]
     assert selection.num_groups == 2 and selection.left_out == {"no label": 1}
     assert selection.provenances == {"majority": 1}
 
@@ -53,8 +53,8 @@ def test_sft_examples_are_the_untruncated_completions_with_the_pseudo_label() ->
 def test_pair_contrasts_the_most_and_least_common_answers_weighted_by_vote_margin() -> None:
     # The answers have 4, 2 and 1 votes among k = 8 completions, and one abstains. The weight is (4 - 1) / 8.
     [pair], _ = preference_pairs([voted([0, 0, 1, 0, 2, -1, 1, 0], 0)], min_votes=2, seed=0)
-    assert pair.rejected_ids == (14,), "this is the only completion with the rarest answer"
-    assert pair.chosen_ids in {(10,), (11,), (13,), (17,)}
+    assert list(pair.rejected_ids) == [14], "this is the only completion with the rarest answer"
+    assert tuple(pair.chosen_ids) in {(10,), (11,), (13,), (17,)}
     assert pair.weight == 0.375
 
 
@@ -80,9 +80,9 @@ def test_pairs_depend_only_on_seed_and_group() -> None:
     again, _ = preference_pairs(list(reversed(rows)), min_votes=2, seed=0)
     other, _ = preference_pairs(rows, min_votes=2, seed=1)
     assert first == list(reversed(again)) and first != other
-    assert len({pair.chosen_ids for pair in first}) > 4 and len({pair.rejected_ids for pair in first}) > 3, (
-        "chosen and rejected completions are both picked at random"
-    )
+    assert (
+        len({tuple(pair.chosen_ids) for pair in first}) > 4 and len({tuple(pair.rejected_ids) for pair in first}) > 3
+    ), "chosen and rejected completions are both picked at random"
 
 
 def test_stored_groups_are_read_with_their_tokens_and_votes(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_label_rejects_a_rule_that_needs_learner_scores(tmp_path: Path) -> None:
 
 
 def test_label_ignores_training_only_settings_of_a_preset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def opened(config: RunConfig, live: object) -> None:
+    def opened(config: RunConfig, live: object, *, can_continue: bool) -> None:
         assert config.rollout.adaptive is None
         raise LookupError
 
@@ -164,3 +164,16 @@ def test_probe_generates_only_as_many_prompts_as_it_needs(
     [config] = seen
     assert config.data.train[0].size == size and config.evaluation.data[0].size == 10
     assert config.evaluation.data[0].seed >= size, "no prompt is both trained on and evaluated on"
+
+
+def test_examples_take_at_most_eight_bytes_per_token():
+    def rows():
+        for number in range(20):
+            row = voted([0] * 8, 0, group_id=number)
+            yield row | {"completions": [one | {"token_ids": list(range(1000, 3000))} for one in row["completions"]]}
+
+    tracemalloc.start()
+    examples, _ = majority_examples(rows())
+    held, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert len(examples) == 160 and held < 8 * 160 * 2000
