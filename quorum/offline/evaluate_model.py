@@ -10,7 +10,7 @@ import json
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +33,7 @@ from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS
 from quorum.orchestration.records.group_table import closed_files, row_groups
 from quorum.orchestration.records.log_client import WriteAheadLog
 from quorum.orchestration.records.run_dir import RunDir
-from quorum.orchestration.setup.checked_run import check_run
+from quorum.orchestration.setup.checked_run import CheckedRun, check_run
 
 from ..errors import DataError, StageError
 from ..types import Outcome, Prompt, Role
@@ -41,6 +41,7 @@ from ..utils.hub import temporary_offline_mode
 from ..utils.progress import track
 from ..utils.run_names import unique_name
 from ..utils.signals import StopSignals
+from . import unfinished
 from .majority_check import MajorityCheck, check_majority
 from .model_settings import overrides_of_run
 
@@ -87,19 +88,20 @@ class ModelSession:
 
 
 @contextmanager
-def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]:
+def open_session(config: RunConfig, live: bool | None, *, can_continue: bool = False) -> Iterator[ModelSession]:
     """Validate the configuration, create its directory and start samplers and voting workers. Stop them on exit.
 
-    `live` turns the live display on or off. With None, it is shown if the output is a terminal.
+    `live` turns the live display on or off. With None, it is shown if the output is a terminal. With
+    `can_continue`, the directory records the request, and the same request can open it again until that record is
+    deleted.
 
     Raises:
         ConfigError, DataError, ResourceError: a check failed before anything started.
         StageError: generation or voting failed.
     """
     with StopSignals() as signals, temporary_offline_mode(), ExitStack() as cleanup:
-        run = check_run(_without_training_secrets(config), purpose="evaluate")
+        run, run_dir = _open_directory(_without_training_secrets(config), can_continue)
         config, checked = run.config, run.checked
-        run_dir = RunDir.create(config)
         cleanup.enter_context(run_dir.recording_end())
         cleanup.enter_context(signals.translate_errors())
         display = cleanup.enter_context(Display(config, run_dir.path, live=live))
@@ -110,10 +112,26 @@ def open_session(config: RunConfig, live: bool | None) -> Iterator[ModelSession]
         display.phase("start", "samplers and voting workers")
         request = ActorsRequest(effective_config(config, run_dir.path), checked.plan, run_dir.info.namespace)
         actors = cleanup.enter_context(open_run_actors(request, signals))
-        log = WriteAheadLog.start(run_dir.path, 0, config.deadlines.save_seconds)
+        log = WriteAheadLog.start(run_dir.path, run_dir.info.incarnation, config.deadlines.save_seconds)
         rollout = RolloutManager(config, actors, log, signals.check)
         assert checked.evaluation is not None
         yield ModelSession(run_dir.path, checked.evaluation.prompts, rollout, log, display, config)
+
+
+def _open_directory(config: RunConfig, can_continue: bool) -> tuple[CheckedRun, RunDir]:
+    """Check the configuration, and create its directory or lock the unfinished one."""
+    path = config.run_path
+    if can_continue and (path / unfinished.FILE_NAME).is_file():
+        # The checks and choices are those of a first start, which needs a vacant directory.
+        run = check_run(changed(config, {"run.dir": str(path / "vacant")}), purpose="evaluate")
+        run = replace(run, config=changed(run.config, {"run.dir": config.run.dir}))
+        unfinished.require_same_request(path, run)
+        return run, RunDir.resume(path, run.config)
+    run = check_run(config, purpose="evaluate")
+    run_dir = RunDir.create(run.config)
+    if can_continue:
+        unfinished.write_request(run_dir.path, run)
+    return run, run_dir
 
 
 def _without_training_secrets(config: RunConfig) -> RunConfig:

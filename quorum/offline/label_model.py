@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Sequence
+import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.data.prompts.loading import PromptSet
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
+from quorum.orchestration.records.log_client import RecoveredGroup
 from quorum.orchestration.setup.sampling import train_sampling
 from quorum.voting.balance import is_balanced
 from quorum.voting.resolve import needs_scores, resolve
@@ -23,11 +25,15 @@ from .. import __version__
 from ..errors import ConfigError
 from ..types import GroupKey, Prompt, Role
 from ..utils.progress import track
-from ..utils.storage import replacing
+from ..utils.storage import replacing, storage_errors
+from . import unfinished
 from .evaluate_model import ModelSession, config_for, open_session
 
+_LOG = logging.getLogger(__name__)
 GROUPS_AT_ONCE = 512
 """Number of prompts that are generated, voted on and saved as one batch."""
+GROWTH_BEFORE_REWRITE = 1.25
+"""The table is written again when it has grown by this factor, which keeps the time of all writes linear."""
 FILE_NAME = "labels.parquet"
 
 
@@ -68,7 +74,8 @@ def label(
         model: a Hugging Face model directory or Hub name.
         data: a dataset, as a JSONL or Parquet file, a `datasets` directory or a Hub name. Labels are matched to prompts
             by their questions.
-        out: the directory to create for the completions and the label table.
+        out: the directory to create for the completions and the label table. If it holds an unfinished call with the
+            same arguments, its completions are reused.
         preset: the preset or YAML file that supplies the prompt suffix, length limits, voting and sampler settings.
         overrides: settings to override, each as `section.field=value`.
         live: whether to show the live display. With None, it is shown if the output is a terminal.
@@ -93,20 +100,13 @@ def label(
             f"voting.rule={config.voting.rule.name} needs shuffled batches, but `quorum label` takes the prompts in "
             "file order. Set voting.rule=majority."
         )
-    rows: list[dict[str, Any]] = []
-    with open_session(config, live) as session:
+    with open_session(config, live, can_continue=True) as session:
         path = session.path / FILE_NAME
-        prompt_set = PromptSet(session.prompts)
-        hashes = dict(zip(prompt_set.column("prompt_id"), prompt_set.column("question_hash"), strict=True))
-        batches = [session.prompts[at : at + GROUPS_AT_ONCE] for at in range(0, len(session.prompts), GROUPS_AT_ONCE)]
-        for step, prompts in enumerate(track(batches, "batches", len)):
-            start = step * GROUPS_AT_ONCE
-            session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
-            labeled = _label_batch(session.config, session, prompts, step, start)
-            rows += [row | {"question_hash": hashes[row["prompt_id"]]} for row in labeled]
-            # Rewrite the table after each batch, so that an interruption keeps the labels so far.
-            write_labels(path, rows, _provenance(session.config))
+        _LOG.info(f"To continue after an interruption, repeat this command with --out {session.path}")
+        rows = _label_all(session, path)
     rated = write_pass_rates(path.parent, config) if config.report.audit else None
+    with storage_errors(path.parent):
+        (path.parent / unfinished.FILE_NAME).unlink()
     agreements = [row["agreement"] for row in rows if row["label"] is not None]
     return LabelResult(
         path=path,
@@ -118,20 +118,51 @@ def label(
     )
 
 
+def _label_all(session: ModelSession, path: Path) -> list[dict[str, Any]]:
+    """Label every prompt, and return the rows. The table at `path` holds the labels so far, even after an error."""
+    prompt_set = PromptSet(session.prompts)
+    hashes = dict(zip(prompt_set.column("prompt_id"), prompt_set.column("question_hash"), strict=True))
+    batches = [session.prompts[at : at + GROUPS_AT_ONCE] for at in range(0, len(session.prompts), GROUPS_AT_ONCE)]
+    stored = session.log.recover(0, [Role.LABEL], 0)
+    if stored:
+        _LOG.info(f"Reusing the stored completions of {len(stored):,} prompts.")
+    rows: list[dict[str, Any]] = []
+    with storage_errors(path):
+        num_written = pq.read_metadata(path).num_rows if path.exists() else 0
+    try:
+        for step, prompts in enumerate(track(batches, "batches", len)):
+            start = step * GROUPS_AT_ONCE
+            session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
+            labeled = _label_batch(session, prompts, step, start, stored)
+            rows += [row | {"question_hash": hashes[row["prompt_id"]]} for row in labeled]
+            if len(rows) >= GROWTH_BEFORE_REWRITE * num_written:
+                write_labels(path, rows, _provenance(session.config))
+                num_written = len(rows)
+    finally:
+        if len(rows) > num_written:
+            write_labels(path, rows, _provenance(session.config))
+    return rows
+
+
 def _label_batch(
-    config: RunConfig, session: ModelSession, prompts: Sequence[Prompt], step: int, first_id: int
+    session: ModelSession,
+    prompts: Sequence[Prompt],
+    step: int,
+    first_id: int,
+    stored: Mapping[GroupKey, RecoveredGroup | None],
 ) -> list[dict[str, Any]]:
     """Generate and save completions for `prompts`, vote on them, and return one row of the label table per prompt.
 
     `step` is the number of this batch, and `first_id` is the position of its first prompt in the data. A prompt gets no
-    row if its generation fails repeatedly or the samplers reject it.
+    row if its generation fails repeatedly or the samplers reject it. The `stored` groups are not generated again.
     """
+    config = session.config
     rollout, sampling = session.rollout, train_sampling(config)
     requests = [
         rollout.request(GroupKey(0, Role.LABEL, first_id + place), prompt, sampling, version=0)
         for place, prompt in enumerate(prompts)
     ]
-    groups, rows = rollout.run(requests, step), []
+    groups, rows = rollout.run(requests, step, stored), []
     for group, resolution in zip(groups, resolve([one.collected_tally for one in groups], config.voting), strict=True):
         group.set_label(resolution)
         rows.append(
