@@ -197,8 +197,13 @@ class SimilarityIndex:
 
     Two texts that are similar enough must share at least one of their rarest n-grams. The index compares only such
     pairs, which is fast and misses no match (prefix filtering, Bayardo et al. 2007).
+
+    Templated texts have no rare n-grams. If too many texts have an n-gram, they are therefore filed under a *path* of
+    it and a second one, and so on. The first k n-grams that two similar texts share lie early in both texts' orders.
     """
 
+    _MAX_TEXTS = 16  # A path with more texts is extended.
+    _MAX_PATHS = 64  # No text is filed under more paths of one length.
     # Number of hash buckets for counting n-gram frequencies. Collisions affect speed but not results.
     _BUCKETS = 1 << 22
 
@@ -212,12 +217,30 @@ class SimilarityIndex:
         for grams in sets:
             for gram in grams:
                 self._counts[gram % self._BUCKETS] += 1
-        self._having: dict[int, list[int]] = {}
+        self._having: dict[tuple[int, ...], list[int]] = {}
+        self._extended: set[tuple[int, ...]] = set()
 
     def add(self, number: int) -> None:
         """Make a text searchable. `number` is its position in the list `sets` that was passed to the constructor."""
-        for gram in self._rarest(self.sets[number]):
-            self._having.setdefault(gram, []).append(number)
+        self._file_below((), number, self._rarest_first(self.sets[number]))
+
+    def _file_below(self, parent: tuple[int, ...], number: int, ordered: list[int]) -> None:
+        """File a text under each of its paths that extends `parent`, or under `parent` if that is not possible."""
+        length = len(parent) + 1
+        num_spare = self._num_spare(ordered)
+        if parent and (length > len(ordered) - num_spare or math.comb(num_spare + length, length) > self._MAX_PATHS):
+            self._having.setdefault(parent, []).append(number)
+            return
+        for path in self._extensions(parent, ordered):
+            if path in self._extended:
+                self._file_below(path, number, ordered)
+                continue
+            numbers = self._having.setdefault(path, [])
+            numbers.append(number)
+            if len(numbers) > self._MAX_TEXTS:
+                self._extended.add(path)
+                for other in self._having.pop(path):
+                    self._file_below(path, other, self._rarest_first(self.sets[other]))
 
     def nearest(self, grams: array[int]) -> tuple[float, int] | None:
         """Find the indexed text that is most similar to a query text, which is given as its hashed n-grams.
@@ -231,14 +254,29 @@ class SimilarityIndex:
             shared = len(own.intersection(self.sets[number]))
             return shared / (len(own) + len(self.sets[number]) - shared)
 
-        candidates = {number for gram in self._rarest(grams) for number in self._having.get(gram, ())}
+        ordered = self._rarest_first(grams)
+        candidates: set[int] = set()
+        paths = self._extensions((), ordered)
+        while paths:
+            path = paths.pop()
+            candidates.update(self._having.get(path, ()))
+            if path in self._extended:
+                paths += self._extensions(path, ordered)
         highest, place = max(((similarity(number), -number) for number in candidates), default=(0.0, 0))
         return (highest, -place) if highest >= self._threshold else None
 
-    def _rarest(self, grams: array[int]) -> list[int]:
-        num_shared = math.ceil(self._threshold * len(grams) - 1e-9)  # tolerates float rounding, as in 0.9 * 10
-        ordered = sorted(grams, key=lambda gram: (self._counts[gram % self._BUCKETS], gram))
-        return ordered[: len(grams) - num_shared + 1]
+    def _rarest_first(self, grams: array[int]) -> list[int]:
+        return sorted(grams, key=lambda gram: (self._counts[gram % self._BUCKETS], gram))
+
+    def _num_spare(self, ordered: list[int]) -> int:
+        """Return how many of a text's n-grams a similar text may lack."""
+        return len(ordered) - math.ceil(self._threshold * len(ordered) - 1e-9)  # tolerates rounding, as in 0.9 * 10
+
+    def _extensions(self, path: tuple[int, ...], ordered: list[int]) -> list[tuple[int, ...]]:
+        """Return `path` with each n-gram that could be the next one that the text shares with a similar text."""
+        start = ordered.index(path[-1]) + 1 if path else 0
+        end = self._num_spare(ordered) + len(path) + 1
+        return [(*path, gram) for gram in ordered[start:end]]
 
 
 class _Contamination:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import random
 from array import array
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -69,4 +71,16 @@ def test_the_index_finds_the_most_similar_earlier_set(sets, threshold):
         every = [(len({*grams, *one}), len({*grams} & {*one}), -place) for place, one in enumerate(sets[:number])]
         highest, place = max(((shared / union, place) for union, shared, place in every), default=(0.0, 0))
         assert index.nearest(grams) == ((highest, -place) if highest >= threshold else None)
+        index.add(number)
+
+
+@pytest.mark.parametrize("threshold", [0.3, 0.6, 0.9, 1.0])
+def test_the_index_misses_no_match_among_texts_without_rare_n_grams(threshold):
+    rng = random.Random(0)
+    sets = [frozenset(rng.sample(range(14), rng.randint(1, 12))) for _ in range(400)]
+    index = SimilarityIndex([array("q", one) for one in sets], threshold)
+    for number, own in enumerate(sets):
+        scores = [(len(own & other) / len(own | other), -place) for place, other in enumerate(sets[:number])]
+        best, place = max(scores, default=(0, 0))
+        assert index.nearest(index.sets[number]) == ((best, -place) if best >= threshold else None)
         index.add(number)
