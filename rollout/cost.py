@@ -21,7 +21,9 @@ Floats = NDArray[np.float64]
 LENGTH_SIGMA = 0.7
 """The assumed standard deviation of the logarithm of a completion's length."""
 PROMPT_VARIANCE_SHARE = 0.4
-"""The assumed fraction of the variance of that logarithm that lies between prompts."""
+"""The fraction of the variance of that logarithm that lies between prompts, in the simulated samplers' workloads."""
+MEASURED_PROMPT_VARIANCE_SHARE = 0.75
+"""The same fraction in the planner. Published groups of Qwen3 have 67 to 81%."""
 SAMPLE_STEPS, SAMPLE_COMPLETIONS = 32, 16_384
 """An estimate averages over at most this many steps, and over fewer if they already have this many completions."""
 SPREAD_PARTS_PER_SAMPLER = 16
@@ -29,6 +31,12 @@ SPREAD_PARTS_PER_SAMPLER = 16
 
 Some prompts have much longer completions than others, so a sampler needs a mix of prompts. More parts would improve
 the mix little, and each part costs the driver a call.
+"""
+LONG_PART_TOKENS = 16_384
+"""With `split_groups: spread`, a group is also split into as many parts as it has multiples of this many tokens.
+
+A completion's cost grows with the square of its length, so a mix of whole long groups loads the samplers unevenly. A
+part of this size takes a sampler seconds, and the host about a millisecond.
 """
 MAX_PREFILL_SHARE = 0.25
 """With `split_groups: spread`, the most prompt tokens that a part may repeat per token that it generates."""
@@ -63,16 +71,23 @@ class RequestTiming(NamedTuple):
     seconds: float
 
 
-def spread_parts(num_groups: int, num_samplers: int, tokens_per_prompt_token: float) -> int:
-    """Return into how many parts `split_groups: spread` splits a group that has enough completions."""
-    affordable = int(MAX_PREFILL_SHARE * tokens_per_prompt_token)
-    for_mix = min(math.ceil(SPREAD_PARTS_PER_SAMPLER * num_samplers / num_groups), affordable)
+def spread_parts(num_groups: int, num_samplers: int, group_tokens: float, prompt_tokens: float) -> int:
+    """Return into how many parts `split_groups: spread` splits a group that has enough completions.
+
+    `group_tokens` is the expected number of tokens in all of the group's completions.
+    """
+    affordable = int(MAX_PREFILL_SHARE * group_tokens / prompt_tokens)
+    for_length = int(group_tokens / LONG_PART_TOKENS)
+    wanted = max(math.ceil(SPREAD_PARTS_PER_SAMPLER * num_samplers / num_groups), for_length)
+    for_mix = min(wanted, affordable)
     return min(max(for_mix, math.ceil(num_samplers / num_groups)), num_samplers)
 
 
-def log_length_noise(of_prompt: Floats | float, of_completion: Floats | float) -> Floats | float:
+def log_length_noise(
+    of_prompt: Floats | float, of_completion: Floats | float, prompt_share: float = PROMPT_VARIANCE_SHARE
+) -> Floats | float:
     """Combine the standard normal values of a prompt and of its completion into one standard normal value."""
-    return math.sqrt(PROMPT_VARIANCE_SHARE) * of_prompt + math.sqrt(1 - PROMPT_VARIANCE_SHARE) * of_completion
+    return math.sqrt(prompt_share) * of_prompt + math.sqrt(1 - prompt_share) * of_completion
 
 
 def sample_steps(completions_per_step: int) -> int:
@@ -82,11 +97,17 @@ def sample_steps(completions_per_step: int) -> int:
 
 @lru_cache(maxsize=4)
 def sample_lengths(
-    size: tuple[int, int, int], mean: float, limit: float, sigma: float = LENGTH_SIGMA, seed: int = 0
+    size: tuple[int, int, int],
+    mean: float,
+    limit: float,
+    sigma: float = LENGTH_SIGMA,
+    seed: int = 0,
+    prompt_share: float = PROMPT_VARIANCE_SHARE,
 ) -> Floats:
     """Return read-only log-normal lengths [steps, prompts, k] whose mean is `mean` after truncation at `limit`."""
     rng = np.random.default_rng(seed)
-    unscaled = np.exp(sigma * log_length_noise(rng.normal(size=(*size[:2], 1)), rng.normal(size=size)))
+    noise = log_length_noise(rng.normal(size=(*size[:2], 1)), rng.normal(size=size), prompt_share)
+    unscaled = np.exp(sigma * noise)
     ordered, limit = np.sort(unscaled, axis=None), max(limit, mean)
     # Each possible number of truncated completions gives a lower bound on the scale, and the true number attains it.
     scale = np.max((mean * ordered.size - limit * np.arange(ordered.size)[::-1]) / np.cumsum(ordered))
@@ -159,7 +180,7 @@ class RolloutModel:
         """Return the number of samplers that share one prompt's completions, if all samplers are idle."""
         _, prompts, k = map(int, self.lengths.shape)
         if self.split_groups == "spread":
-            return min(k, spread_parts(prompts, num_samplers, k * float(self.lengths.mean()) / self.prompt_tokens))
+            return min(k, spread_parts(prompts, num_samplers, k * float(self.lengths.mean()), self.prompt_tokens))
         return min(k, max(1, num_samplers // prompts)) if self.split_groups == "tail" else 1
 
     def _deal(self, num_samplers: int) -> tuple[Floats, int]:

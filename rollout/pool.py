@@ -705,8 +705,8 @@ def parts_for_spread(work: Work, num_groups: int, num_samplers: int) -> int:
     if request.voter is not None and request.vote_only:
         return 1  # A sampler can stop a decided vote only if it sees most of the group's completions.
     prompt_tokens = max(1, len(request.prompt.token_ids))
-    tokens_per_prompt_token = (work.expected_tokens - prompt_tokens) / prompt_tokens
-    return min(spread_parts(num_groups, num_samplers, tokens_per_prompt_token), work.num_completions)
+    group_tokens = work.expected_tokens - prompt_tokens
+    return min(spread_parts(num_groups, num_samplers, group_tokens, prompt_tokens), work.num_completions)
 
 
 def merge_parts(parts: Sequence[Work]) -> Work:

@@ -46,7 +46,7 @@ class Forecast:
         limit = (1 + MIN_GAIN) * self.seconds(most)
         return 1 + bisect_left(range(1, most), True, key=lambda count: self.seconds(count) <= limit)
 
-    def advice(self, num_samplers: int, *, on_gpus: bool) -> str | None:
+    def advice(self, num_samplers: int, *, on_gpus: bool, can_add_ranks: bool = True) -> str | None:
         """Say why more than `num_samplers` samplers cannot help and which settings can. Return None if they help."""
         model, seconds = self.model, self.seconds(num_samplers)
         if seconds > (1 + MIN_GAIN) * self.seconds(2 * num_samplers):
@@ -54,8 +54,9 @@ class Forecast:
         found = f"More samplers cannot help much: doubling them from {num_samplers} would gain under {MIN_GAIN:.0%}."
         learn = float(np.mean(self.learn_seconds))
         if seconds <= (1 + 2 * MIN_GAIN) * (learn + self.sync_seconds):
-            setting = "learner.num_ranks" if learn >= self.sync_seconds else "rollout.prompts_per_step"
-            return f"{found} The update and the weight sync take nearly the whole step. Raise {setting}."
+            more_ranks = "Raise learner.num_ranks." if can_add_ranks else "More learner ranks would need more GPUs."
+            fix = more_ranks if learn >= self.sync_seconds else "Raise rollout.prompts_per_step."
+            return f"{found} The update and the weight sync take nearly the whole step. {fix}"
         spread = replace(self, model=replace(model, split_groups="spread"))
         if seconds > (1 + MIN_GAIN) * spread.seconds(2 * num_samplers):
             found += " Set rollout.dispatch.split_groups=spread, so that all samplers share the work evenly."

@@ -12,13 +12,21 @@ from pathlib import Path
 from statistics import median
 from typing import Annotated, Any, NamedTuple
 
+import numpy as np
 from pydantic import Field, ValidationError
 
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import Section, changed
 from quorum.configs.validation import describe
 from quorum.errors import ConfigError
-from quorum.rollout.cost import DecodeCost, RolloutModel, sample_lengths, sample_steps
+from quorum.rollout.cost import (
+    MEASURED_PROMPT_VARIANCE_SHARE,
+    SAMPLE_COMPLETIONS,
+    DecodeCost,
+    RolloutModel,
+    sample_lengths,
+    sample_steps,
+)
 
 from ..cluster.forecast import MIN_GAIN, Forecast, rollout_model
 from ..monitoring.metrics import read_metrics
@@ -40,7 +48,7 @@ from .gpu_budget import (
     offloaded_bytes,
     sampler_memory,
 )
-from .kv_cache import KvCache
+from .kv_cache import KvCache, cache_element_bytes
 from .layout import WIDTH, Layout, cheapest_split, layouts, num_gpus, splits
 from .measured_steps import sample_run
 from .memory import FLOAT, HALF, Memory, learner_memory
@@ -59,7 +67,13 @@ from .tradeoffs import (
 from .traffic import step_traffic
 
 DECODE_EFFICIENCY = 0.6
-"""The fraction of the GPU's memory bandwidth that decoding is assumed to reach."""
+"""The fraction of the GPU's memory bandwidth at which decoding is assumed to read the weights."""
+CACHE_EFFICIENCY = 0.9
+"""The fraction at which it reads the KV cache, as vLLM's authors measured on an H100."""
+FP8_CACHE_EFFICIENCY = CACHE_EFFICIENCY / (2 * 0.54)
+"""The same for a cache of one byte per element, which they read in 54% of the time."""
+LENGTH_QUANTILES = 32
+"""The number of completion lengths over which the cost of reading the KV cache is averaged."""
 PREFILL_EFFICIENCY = 0.5
 """The fraction of the GPU's peak FLOPS that prefill is assumed to reach."""
 FP8_SPEEDUP = 2.0
@@ -147,7 +161,8 @@ def assumed_rollouts(config: RunConfig, cost: DecodeCost, mean: float, longest: 
     rollout = config.rollout
     prompts, k = rollout.prompts_per_step, rollout.completions_per_prompt
     limit = min(rollout.max_completion_tokens, longest or math.inf)
-    lengths = sample_lengths((sample_steps(prompts * k), prompts, k), mean, limit)
+    size = sample_steps(prompts * k), prompts, k
+    lengths = sample_lengths(size, mean, limit, prompt_share=MEASURED_PROMPT_VARIANCE_SHARE)
     if longest is not None:  # A measured tail can be longer than the assumed one.
         lengths = lengths.copy()
         by_step = lengths.reshape(len(lengths), -1)
@@ -176,7 +191,8 @@ def estimate_rates(
     running = max(1, min(sampler.concurrent_mean, -(-asked // rollout.num_started)))
     speedup = FP8_SPEEDUP if _is_fp8(config) else 1.0
     bandwidth, all_reduces = device.bandwidth * DECODE_EFFICIENCY, 2 * shape.layers * (workers > 1)
-    reading = KvCache.of(config, shape.mixers).sequence_bytes(prompt + mean / 2) / bandwidth
+    cache_efficiency = FP8_CACHE_EFFICIENCY if cache_element_bytes(config) == 1 else CACHE_EFFICIENCY
+    reading = _cache_bytes_per_token(config, shape, mean) / (device.bandwidth * cache_efficiency)
     computing = 2 * shape.num_active / (workers * device.flops * speedup * PREFILL_EFFICIENCY)
     sending = all_reduces * 2 * (1 - 1 / workers) * width * shape.hidden / device.link
     gathering = (1 - 1 / workers) * FLOAT * shape.vocabulary / device.link  # Each worker receives all logits.
@@ -200,9 +216,28 @@ def estimate_rates(
         learner_tokens_per_second=1 / learning,
         mean_completion_tokens=mean,
         source=f"estimated from the data sheet of {device.name}: decoding at {DECODE_EFFICIENCY:.0%} of memory "
-        f"bandwidth with up to {running:,} concurrent completions, "
+        f"bandwidth ({cache_efficiency:.0%} for the KV cache) with up to {running:,} concurrent completions, "
         f"updates at {fitted.learner_efficiency:.0%} of peak FLOPS",
     )
+
+
+def _cache_bytes_per_token(config: RunConfig, shape: ModelShape, mean: float) -> float:
+    """Return the mean bytes of KV cache that generating one token reads, for completions of `mean` tokens on average.
+
+    A token reads the cache of all earlier ones. Long completions have most of the tokens, so the typical token lies
+    beyond half of the mean length.
+    """
+    kv = KvCache.of(config, shape.mixers)
+    prompt = config.data.max_prompt_tokens / 2
+    lengths = _typical_lengths(mean, config.rollout.max_completion_tokens)
+    return sum(length * kv.sequence_bytes(prompt + length / 2) for length in lengths) / sum(lengths)
+
+
+@cache
+def _typical_lengths(mean: float, limit: int) -> tuple[float, ...]:
+    """Return the mean length in each of `LENGTH_QUANTILES` equally large classes of the assumed lengths."""
+    lengths = np.sort(sample_lengths((1, SAMPLE_COMPLETIONS, 1), mean, limit), axis=None)
+    return tuple(lengths.reshape(LENGTH_QUANTILES, -1).mean(axis=1).tolist())
 
 
 def zero_bytes(config: RunConfig, shape: ModelShape, mean: float) -> float:
@@ -494,7 +529,9 @@ class Planner:
             return None
         step = self.step(config)
         others = (step.learn_seconds, step.sync_seconds) if config.run.mode == "train" else (0.0, 0.0)
-        return Forecast(model, *others).advice(step.num_samplers, on_gpus=True)
+        best = self.best_split(config)
+        can_add_ranks = best is None or best.num_ranks > step.num_ranks
+        return Forecast(model, *others).advice(step.num_samplers, on_gpus=True, can_add_ranks=can_add_ranks)
 
 
 def faster_layout(config: RunConfig, shape: ModelShape, hardware: Hardware) -> str | None:

@@ -109,6 +109,8 @@ class ResolvedRun:
     """The completion limit for which the batch was chosen, if the pilot starts from a higher one. Otherwise None."""
     layout: LayoutRecord | None = None
     """The record that lets a resume notice other GPUs. None if the machine is unknown."""
+    has_read_prompts: bool = True
+    """Whether the prompts could be rendered. If not, the choices assume a model that does not think."""
 
     def require_complete(self) -> None:
         if self.error is not None:
@@ -166,7 +168,8 @@ def resolve(
     failure = _choose(draft, CHOOSERS)
     choices += [choice for choice in latest_choices(draft.choices) if not choice.holds_in(given)]
     layout = new_layout_record(given, machine)
-    return ResolvedRun(with_choices(given, choices), machine, choices, None, failure, draft.usual_limit, layout)
+    run = ResolvedRun(with_choices(given, choices), machine, choices, None, failure, draft.usual_limit, layout)
+    return run if failure else replace(run, has_read_prompts=draft.survey.num_prompts > 0)
 
 
 def _resolve_resume(layout: ResumedLayout) -> ResolvedRun:

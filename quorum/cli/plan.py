@@ -152,6 +152,7 @@ def _estimate(
     from quorum.orchestration.planning.estimate import Planner
     from quorum.orchestration.planning.layout import COUNT_SETTINGS, WIDTH
     from quorum.orchestration.planning.shape import read_shape
+    from quorum.orchestration.setup.choosers.draft import COMPLETION
     from quorum.orchestration.setup.machine import Machine
     from quorum.orchestration.setup.planned_run import plan_run
     from quorum.orchestration.setup.resolve import resolve
@@ -174,6 +175,13 @@ def _estimate(
         print_status(
             f"This plan assumes completions of {estimate.rates.mean_completion_tokens:,.0f} tokens on average. The "
             f"run's pilot would then choose a limit of {estimate.config.rollout.max_completion_tokens:,} tokens."
+        )
+    if not run.has_read_prompts and not rates and COMPLETION not in given_settings(config):
+        print_status(
+            "warning: The prompts or the tokenizer could not be read, so it is unknown whether the model thinks. This "
+            f"plan assumes that it does not, with a limit of {estimate.config.rollout.max_completion_tokens:,} "
+            "tokens. A thinking model takes many times longer. Give readable data and a tokenizer, or set "
+            f"{COMPLETION}."
         )
     config = estimate.config
     if measured_width not in (None, config.rollout.tensor_parallel_size):

@@ -183,3 +183,9 @@ def test_auto_is_planned_at_the_measured_tensor_parallel_size(auto: list[str], t
     assert "measured with rollout.tensor_parallel_size=2, but this plan uses 1" in printed
     (path := tmp_path / "rates.json").write_text(json.dumps(RATES))
     assert "tensor_parallel_size" not in str(json.loads(plan(*auto, "--rates", str(path), "--json"))["choices"])
+
+
+def test_plan_says_when_it_cannot_tell_whether_the_model_thinks(model: str) -> None:
+    words = [model, "data.train.0.path=missing.jsonl", "--gpus", "1"]
+    assert "unknown whether the model thinks" in " ".join(plan(*words).split())
+    assert "unknown whether" not in " ".join(plan(*words, "rollout.max_completion_tokens=512").split())

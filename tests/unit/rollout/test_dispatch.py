@@ -416,3 +416,13 @@ def test_joined_group_is_independent_of_part_order(tmp_path) -> None:
         whole, joined = GroupLogWriter(tmp_path, 0).join(receipts, *parts)
         assert joined.content_hash() == whole.content_hash == group.content_hash()
         assert (whole.num_prefilled_tokens, whole.seconds, whole.sampler_id.count("+")) == (9, 4.0, 2)
+
+
+@pytest.mark.parametrize(("tokens", "num_parts"), [(400, 1), (1024, 1), (4096, 4), (16_384, 4)])
+def test_a_large_batch_splits_only_long_groups_over_all_samplers(tokens: int, num_parts: int) -> None:
+    pool = spreading_pool(4)
+    requests = [make_request(i, k=16) for i in range(64)]
+    pool.submit(*(replace(one, sampling=replace(one.sampling, max_completion_tokens=tokens)) for one in requests))
+    groups = [{work.group_id for work in one.calls.values()} for one in pool.samplers]
+    assert [sum(i in own for own in groups) for i in range(64)] == [num_parts] * 64
+    assert [one.num_completions for one in pool.samplers] == [256] * 4
