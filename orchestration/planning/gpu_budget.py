@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from quorum.configs.schema import RunConfig
 from quorum.rollout.engines.vllm_options import DEVICE_DEFAULTS
 
+from .draft_model import draft_size
 from .kv_cache import BLOCK_TOKENS, KvCache
 from .memory import (
     FLOAT,
@@ -108,7 +109,8 @@ def sampler_memory(
     """
     rollout, options = config.rollout, {**DEVICE_DEFAULTS["cuda"], **config.rollout.engine.options}
     width, max_sequences = FLOAT if rollout.dtype == "float32" else HALF, int(options["max_num_seqs"])
-    kv, batch_tokens = KvCache.of(config, shape.mixers), int(options["max_num_batched_tokens"])
+    kv = KvCache.of(config, (*shape.mixers, *draft_size(config, shape).mixers))
+    batch_tokens = int(options["max_num_batched_tokens"])
     logit_bytes = 2 * FLOAT * shape.vocabulary  # Each tensor-parallel worker gathers all logits of a sequence.
     fixed = _fixed_parts(config, shape, width, batch_tokens)
     model_bytes = sum(part.num_bytes for part in fixed)
@@ -184,6 +186,7 @@ def _fixed_parts(config: RunConfig, shape: ModelShape, width: int, batch_tokens:
     workers = config.rollout.tensor_parallel_size
     return [
         Part("weights", width * shape.num_parameters / workers),
+        Part("draft model", width * draft_size(config, shape).num_parameters / workers),
         Part("activations of one pass", batch_tokens * width * (2 * shape.intermediate / workers + 4 * shape.hidden)),
         Part("runtime", RUNTIME_BYTES),
     ]

@@ -200,7 +200,12 @@ def _gpu_memory_arguments(settings: SamplerSettings) -> dict[str, Any]:
         "kv_cache_memory_bytes": settings.kv_cache_bytes,
         "max_num_seqs": settings.max_sequences,
     }
-    colocated = {"gpu_memory_utilization": UNPLANNED_COLOCATED_SHARE, "enable_sleep_mode": settings.sleeps}
+    colocated: dict[str, Any] = {
+        "gpu_memory_utilization": UNPLANNED_COLOCATED_SHARE,
+        "enable_sleep_mode": settings.sleeps,
+    }
+    if settings.engine_options.get("speculative_config"):
+        colocated["sleep_preserve_parameter_names"] = ["draft.*"]  # No weight sync would restore a draft model.
     return (colocated if settings.shares_device else {}) | {name: value for name, value in limits.items() if value}
 
 

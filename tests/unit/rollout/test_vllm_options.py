@@ -171,3 +171,9 @@ def test_vllm_speculative_config_is_rejected_only_on_cpu() -> None:
 def test_options_that_change_the_model_of_the_samplers_are_refused(options, name):
     [problem] = validate_engine_options(options)
     assert problem.startswith(f"rollout.engine.options.{name} would change the model") and "config.json" in problem
+
+
+def test_a_colocated_sampler_keeps_its_draft_model_through_sleep() -> None:
+    options = {"speculative_config": {"method": "mtp", "num_speculative_tokens": 1}}
+    arguments = engine_arguments(settings(device="cuda", shares_device=True, engine_options=options))
+    assert arguments["enable_sleep_mode"] and arguments["sleep_preserve_parameter_names"] == ["draft.*"]

@@ -90,3 +90,22 @@ def test_an_incomplete_configuration_is_refused_with_its_cause(tmp_path):
 def test_a_run_with_an_fp8_cache_is_told_about_the_mismatch(dtype, is_told):
     config = load_config("srt", [f"rollout.engine.options.kv_cache_dtype={dtype}"])
     assert any("differ from the learner's" in note for note in setting_notes(config, 1000)) == is_told
+
+
+def test_a_draft_model_takes_memory_for_its_weights_and_its_cache(tmp_path):
+    target = make_shape("target", model_sizes(1024, 4096, 20, 16, 4, 1000))
+    sizes = model_sizes(512, 1024, 10, 8, 4, 1000)
+    (tmp_path / "config.json").write_text(json.dumps(sizes))
+
+    def sampler(speculation):
+        config = load_config("srt", [f"rollout.engine.options.speculative_config={speculation}"])
+        return sampler_memory(config, target, device_bytes=80e9)
+
+    plain = sampler("{method: ngram}")
+    drafted = sampler(f"{{model: {tmp_path}}}")
+    head = sampler("{method: mtp}")
+    assert plain.memory.bytes_of_part("draft model") == 0
+    assert drafted.memory.bytes_of_part("draft model") == 2 * make_shape("draft", sizes).num_parameters
+    assert drafted.kv_bytes_per_token == pytest.approx(plain.kv_bytes_per_token * 30 / 20)
+    assert head.memory.bytes_of_part("draft model") > plain.memory.bytes_of_part("weights") / 20
+    assert head.kv_bytes_per_token == pytest.approx(plain.kv_bytes_per_token * 21 / 20)
