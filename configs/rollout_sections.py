@@ -194,12 +194,27 @@ class RolloutSection(Section):
         """Whether the engine quantizes the weights that it receives."""
         return any(self.engine.options.get(name) for name in ("quantization", "quantization_config"))
 
-    def off_policy_reasons(self) -> Iterator[str]:
+    @property
+    def has_quantized_cache(self) -> bool:
+        """Whether the engine rounds its KV cache to fewer than 16 bits."""
+        return self.engine.options.get("kv_cache_dtype") not in (None, "auto", "float16", "bfloat16")
+
+    @property
+    def quantizing_options(self) -> list[str]:
+        """The dotted names of the engine options that quantize the samplers' weights or KV cache."""
+        names = [name for name in ("quantization", "quantization_config") if self.engine.options.get(name)]
+        if self.has_quantized_cache:
+            names.append("kv_cache_dtype")
+        return [f"rollout.engine.options.{name}" for name in names]
+
+    def off_policy_reasons(self, *, with_cache: bool = True) -> Iterator[str]:
         """Yield a phrase for each setting that makes training off-policy, for use in error messages."""
         if self.max_off_policy_steps:
             yield f"rollout.max_off_policy_steps {self.max_off_policy_steps} trains on tokens of older policies"
         if self.has_quantized_weights:
             yield "rollout.engine.options.quantization trains on tokens sampled with quantized weights"
+        if self.has_quantized_cache and with_cache:
+            yield "rollout.engine.options.kv_cache_dtype trains on tokens sampled with a quantized KV cache"
 
     @property
     def num_started(self) -> int:

@@ -507,6 +507,7 @@ class RunConfig(Section):
             *self._dither_problems(is_final),
             *rollout.problems(is_final=is_final),
             *self._tool_problems(),
+            *self._correction_problems(),
             *self._overlap_problems(),
             *self._checkpoint_problems(is_final),
             *self._guard_problems(is_final),
@@ -622,16 +623,28 @@ class RunConfig(Section):
                     "run, because only the functions in rollout.tools are executed; remove one of the two settings"
                 )
 
-    def _overlap_problems(self) -> Iterator[str]:
+    def _correction_problems(self) -> Iterator[str]:
         rollout, learner = self.rollout, self.learner
-        # A ratio to the sampling policy is itself a correction.
+        if self.run.mode != "train" or learner.importance.mode != "off":
+            return
+        # A ratio to the sampling policy is itself a correction. It would clip a quantized sampler's rounding noise,
+        # so such a run relies on it only at the user's request.
         has_ratio = built_in_name("loss", learner.loss.name) != "policy_gradient"
-        is_corrected = learner.importance.mode != "off" or (has_ratio and learner.old_source == "rollout")
-        for why in rollout.off_policy_reasons() if self.run.mode == "train" and not is_corrected else ():
+        is_turned_off = "mode" in learner.importance.model_fields_set
+        needs_request = bool(rollout.quantizing_options) and not is_turned_off
+        old_source = learner.old_logprobs if needs_request else learner.old_source
+        if has_ratio and old_source == "rollout":
+            return
+        can_be_off = not any(rollout.off_policy_reasons(with_cache=False))
+        waiver = ". To train without a correction, set learner.importance.mode=off" if can_be_off else ""
+        for why in rollout.off_policy_reasons(with_cache=not is_turned_off):
             yield (
                 f"{why}, but no off-policy correction is enabled; set learner.importance.mode=truncate (or mask), or "
-                "learner.old_logprobs=rollout with a loss that uses a probability ratio"
+                f"learner.old_logprobs=rollout with a loss that uses a probability ratio{waiver}"
             )
+
+    def _overlap_problems(self) -> Iterator[str]:
+        rollout = self.rollout
         if rollout.max_off_policy_steps and self.run.mode != "train":
             yield (
                 f"run.mode={self.run.mode} does not support asynchronous training; set rollout.max_off_policy_steps=0"

@@ -97,7 +97,7 @@ _LIKE_A_REAL_RUN = (
 )
 
 
-def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
+def run_of_demo(root: Path, device: str, is_tiny: bool, *overrides: str) -> Figures:
     """Train the demo's model, and return measurements that show whether the sampler gets the learner's weights.
 
     On a GPU, the sampler and the learner are colocated. With `is_tiny`, the run has 2 small steps instead of 16.
@@ -105,6 +105,7 @@ def run_of_demo(root: Path, device: str, is_tiny: bool) -> Figures:
     words = [f"cluster.device={device}", "sync.verify_every=1", "rollout.num_samplers=1", "learner.num_ranks=1"]
     words += ["evaluation.data=[]", "report.tensorboard=false", "report.audit=false", f"run.dir={root / 'run'}"]
     words += ["run.safe_mode=never", *(_LIKE_A_REAL_RUN if device == "cuda" else ())]  # A check must not hide a fault.
+    words += overrides
     small = ["run.num_steps=2", "rollout.prompts_per_step=8", "rollout.completions_per_prompt=4"]
     train("demo", words + (small if is_tiny else ["run.num_steps=16"]), live=False)
     return step_figures(read_metrics(root / "run").to_pylist())
@@ -283,6 +284,27 @@ def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figur
     return {"over_vllm": ours / theirs, "tokens_per_second": ours, "vllm_tokens_per_second": theirs}
 
 
+def fp8_cache(root: Path, device: str, is_tiny: bool) -> Figures:
+    """Measure the speedup of long completions from an FP8 KV cache, and the gap of the demo's run with that cache."""
+    prompts, k, prompt_tokens, tokens = (4, 2, 16, 16) if is_tiny else (12, 16, 256, 6144)
+    requests = [make_request(number, k, 0, tokens, prompt_tokens) for number in range(prompts)]
+    shape = SHAPES["tiny" if is_tiny else "qwen2.5-1.5b"]
+    settings = SamplerSettings(
+        sampler_id="rate",
+        model=str(save_model(root / "model", shape, dtype="bfloat16", device=device)),
+        dtype="bfloat16",
+        max_model_len=prompt_tokens + tokens,
+        device="cuda" if device == "cuda" else "cpu",
+        num_threads=usable_cores(),
+        weight_backend="nccl" if device == "cuda" else "gloo",
+    )
+    rates = {}
+    for dtype in ("auto", "fp8"):
+        rates[dtype] = _rate(replace(settings, engine_options={"kv_cache_dtype": dtype}), serve_sampler, requests)
+    run = run_of_demo(root, device, is_tiny, "rollout.engine.options.kv_cache_dtype=fp8")
+    return {"fp8_speedup": rates["fp8"] / rates["auto"], "tokens_per_second": rates["fp8"], **run}
+
+
 def _rate(settings: Any, function: Callable[..., None], requests: Sequence[Any]) -> float:
     environment: dict[str, str] = {}
     set_environment(settings, environment)
@@ -411,6 +433,13 @@ STAGES = {
     "invariant-rate": Stage(
         "sampler throughput in batch-invariant mode, relative to the default mode",
         partial(engine_rate, beside="invariant"),
+        min_gpu_gib=70,
+    ),
+    "fp8-cache": Stage(
+        "the speedup of long completions from an FP8 KV cache, and the demo's gap with that cache",
+        fp8_cache,
+        ("fp8_speedup >= 1.1", "logprob_gap_max <= 0.2", "num_checked_tensors >= 1"),
+        usual_seconds=420.0,
         min_gpu_gib=70,
     ),
     "mfu-7b-lora": Stage(

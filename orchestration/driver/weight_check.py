@@ -27,7 +27,6 @@ from quorum.sync.wire import REPLY_SECONDS
 from quorum.utils.worker_log import LOG_ONLY
 
 from ..cluster.actors import RunActors
-from ..planning.kv_cache import has_quantized_cache
 from ..records.calibration import Calibration, read_calibration, write_calibration
 
 _LOG = logging.getLogger(__name__)
@@ -36,6 +35,11 @@ MIN_INTERVAL_STEPS = 5
 """The steps between two checks, unless `sync.verify_every` is larger."""
 GROSS_NATS, GROSS_SHARE = 1.0, 0.1
 """A difference is gross if it exceeds both `GROSS_NATS` and this share of the mean absolute log-probability."""
+FIRST_QUANTIZED_NATS = 0.5
+"""This replaces `GROSS_NATS` in the first check of quantized samplers.
+
+A difference of 0.5 nats is a probability ratio of 1.65, so the typical importance weight is close to its default cap.
+"""
 NOISE_FACTOR = 10
 """A difference or a movement counts only if it is this many times the run's first difference."""
 MIN_NOISE_NATS = {"float32": 0.001, "float16": 0.005, "bfloat16": 0.01}
@@ -58,9 +62,12 @@ class Limits:
     """The difference between the learner's current scores and its first ones."""
 
     @classmethod
-    def of(cls, logprobs: Sequence[float], calibration: Calibration | None, dtypes: Sequence[str]) -> Limits:
+    def of(
+        cls, logprobs: Sequence[float], calibration: Calibration | None, dtypes: Sequence[str], *, is_quantized: bool
+    ) -> Limits:
         """Return the limits for the learner's current `logprobs`, given the data types of the two sides."""
-        gross = max(GROSS_NATS, GROSS_SHARE * float(np.abs(logprobs).mean()))
+        least = FIRST_QUANTIZED_NATS if is_quantized and calibration is None else GROSS_NATS
+        gross = max(least, GROSS_SHARE * float(np.abs(logprobs).mean()))
         if calibration is None:
             return cls(gross)
         noise = max(calibration.difference, *(MIN_NOISE_NATS[dtype] for dtype in dtypes))
@@ -83,12 +90,21 @@ def mean_difference(ours: Sequence[float], theirs: Sequence[float]) -> float:
     return float(np.where(np.isnan(differences), np.inf, differences).mean())
 
 
-def find_fault(sampler_id: str, difference: float, limits: Limits, *, is_first_sync: bool) -> WeightSyncError | None:
+def find_fault(
+    sampler_id: str, difference: float, limits: Limits, quantizing_options: Sequence[str], *, is_first_sync: bool
+) -> WeightSyncError | None:
     """Return the error for a sampler whose scores differ from the learner's by `difference`, or None if it is fine."""
     is_gross = difference > limits.gross
     is_stale = limits.has_moved and difference > limits.stale
     measured = f"Its log-probabilities of a fixed text differ from the learner's by {difference:.3g} nats per token"
-    if is_gross and (is_first_sync or not is_stale):
+    is_broken = is_gross and (is_first_sync or not is_stale)
+    if is_broken and quantizing_options:
+        return WeightSyncError(
+            f"Sampler {sampler_id} is quantized, and computes too differently from the learner to train this model. "
+            f"{measured}, and the limit is {limits.gross:.3g}. The likely cause is that the model has outliers, which "
+            f"the rounding destroys. Start a new run without {' and '.join(quantizing_options)}. {_HOW_TO_SKIP}"
+        )
+    if is_broken:
         return WeightSyncError(
             f"Sampler {sampler_id} does not compute with the weights that it received. {measured}, and the limit is "
             f"{limits.gross:.3g}. Its engine may load shards wrongly, or lose data when it sleeps. Try "
@@ -147,7 +163,7 @@ class WeightCheck:
         """Compare every ready sampler with the latest `score_learner`. Do nothing if that result was already used.
 
         Raises:
-            WeightSyncError: a sampler of the built-in, unquantized vLLM engine does not have the learner's weights.
+            WeightSyncError: a sampler of the built-in vLLM engine does not compute with the learner's weights.
         """
         expected, self._expected = self._expected, None
         if expected is None or not np.isfinite(expected.logprobs).all():  # The update reports a broken learner.
@@ -160,11 +176,12 @@ class WeightCheck:
         dtypes = (self._config.learner.precision, self._config.rollout.dtype)
         conditions = repr((expected.sequences, dtypes, self._actors.plan.device, self._config.rollout.engine))
         calibration = read_calibration(self._run_path, conditions) if step else None
-        limits = Limits.of(expected.logprobs, calibration, dtypes)
+        quantizing = self._config.rollout.quantizing_options
+        limits = Limits.of(expected.logprobs, calibration, dtypes, is_quantized=bool(quantizing))
         worst = max(differences, key=differences.__getitem__)
         seconds = self._learner_seconds + time.monotonic() - began
         _LOG.info(_describe(step, differences[worst], limits, seconds), extra=LOG_ONLY)
-        fault = find_fault(worst, differences[worst], limits, is_first_sync=is_first_sync)
+        fault = find_fault(worst, differences[worst], limits, quantizing, is_first_sync=is_first_sync)
         if fault is not None:
             self._report(fault)
         elif calibration is None:
@@ -189,14 +206,11 @@ class WeightCheck:
         return {sampler_id: mean_difference(own, expected.logprobs) for sampler_id, own in scores.items()}
 
     def _report(self, fault: WeightSyncError) -> None:
-        rollout = self._config.rollout
-        is_quantized = rollout.has_quantized_weights or has_quantized_cache(self._config)
-        if rollout.uses_vllm and not is_quantized:
+        if self._config.rollout.uses_vllm:
             raise fault
         if not self._has_warned:
             self._has_warned = True
-            cause = "quantization" if is_quantized else "an engine plug-in"
-            _LOG.warning(f"warning: {fault} The run continues, because {cause} can cause this difference.")
+            _LOG.warning(f"warning: {fault} The run continues, because an engine plug-in can cause this difference.")
 
 
 def _is_simulated(engine: str) -> bool:

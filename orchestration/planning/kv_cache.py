@@ -97,10 +97,6 @@ def _window(layer: Any, layer_type: str | None) -> float:
     return math.inf
 
 
-def has_quantized_cache(config: RunConfig) -> bool:
-    return config.rollout.engine.options.get("kv_cache_dtype") not in (None, "auto", "float16", "bfloat16")
-
-
 def cache_element_bytes(config: RunConfig) -> int:
     """Return the bytes per element of the samplers' KV cache. A type with fewer than 8 bits counts as 16 bits."""
     dtype = str(config.rollout.engine.options.get("kv_cache_dtype") or "auto")

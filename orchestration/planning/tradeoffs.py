@@ -21,7 +21,6 @@ from quorum.registry import built_in_name
 from quorum.utils.terminal import counted
 
 from .fit_suggestions import ENGINE_OPTIONS
-from .kv_cache import has_quantized_cache
 
 HEADING = "Faster settings that change training"
 CAUTION = "The savings are estimates and do not add up. Try one in a new run, and compare the accuracy."
@@ -157,15 +156,17 @@ def shorter_limit(config: RunConfig, limit: LengthLimit | None) -> Iterator[Chan
 
 
 def smaller_cache(config: RunConfig) -> Iterator[Change]:
-    """Yield the change to a KV cache in FP8, with an importance correction if the other settings allow one."""
-    if has_quantized_cache(config):
+    """Yield the change to a KV cache in FP8 with an importance correction, if the other settings allow one."""
+    if config.rollout.has_quantized_cache:
         return
-    wanted = {ENGINE_OPTIONS: {**config.rollout.engine.options, "kv_cache_dtype": "fp8"}}
-    correction = {"learner.importance.mode": "truncate"} if config.learner.importance.mode == "off" else {}
-    if values := _first_valid(config, wanted, [correction, {}]):
+    wanted: dict[str, Any] = {ENGINE_OPTIONS: {**config.rollout.engine.options, "kv_cache_dtype": "fp8"}}
+    if config.learner.importance.mode == "off":
+        wanted["learner.importance.mode"] = "truncate"
+    if values := _first_valid(config, wanted, [{}, {"learner.old_logprobs": "recompute"}]):
         price = (
-            "The samplers' probabilities then differ from the learner's, more so in long completions. Quorum has not "
-            "tested this setting on a GPU."
+            "The samplers' probabilities then differ from the learner's, and importance weights correct for that. The "
+            "rounding breaks some models, reportedly Qwen2.5. The run stops at its start if the difference is gross. "
+            "Quorum has not tested this setting on a GPU."
         )
         yield Change("kv_cache", "An FP8 KV cache", values, price)
 

@@ -14,7 +14,7 @@ from quorum.orchestration.monitoring.audit.stale_scores import stale_files
 from quorum.orchestration.setup.changed_data import held_out_hash
 from quorum.orchestration.setup.checked_run import CheckedRun, check_run
 from quorum.orchestration.setup.choosers.draft import Draft
-from quorum.orchestration.setup.choosers.updates import updates_advice
+from quorum.orchestration.setup.choosers.updates import cache_advice, updates_advice
 from quorum.orchestration.setup.evaluation_passes import evaluated_prompts
 from quorum.orchestration.setup.plan_text import note_lines, plan_lines, summary_lines
 
@@ -33,8 +33,10 @@ def print_dry_run(config: str | None, overrides: list[str], resume: str | None, 
     else:
         print_escaped(show_config(resolved))
     automatic = [f"automatic        {line}" for line in describe_choices([*earlier, *run.choices])]
-    if path is None and (advice := updates_advice(Draft(resolved, run.machine), len(checked.train.prompts))):
-        automatic.append(f"faster           {advice}")
+    if path is None:
+        draft = Draft(resolved, run.machine)
+        advice = updates_advice(draft, len(checked.train.prompts)), cache_advice(draft)
+        automatic += [f"faster           {one}" for one in advice if one]
     _print_section("resource plan", [*plan_lines(resolved, checked), *automatic])
     verdict, answer_notes = _check_held_out_answers(run)
     _print_section("summary", _summary_lines(run, verdict, list(map(show_override, typed))))

@@ -10,7 +10,10 @@ from torch import Tensor
 from vllm.v1.attention.backend import AttentionImpl, AttentionMetadataBuilder, AttentionType
 from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackend
 
-from .paged_attention import attend, store
+from .paged_attention import attend, rounded, store
+
+FP8_TYPES = {"fp8": torch.float8_e4m3fn, "fp8_e4m3": torch.float8_e4m3fn, "fp8_e5m2": torch.float8_e5m2}
+"""The data type for each FP8 value of `kv_cache_dtype`. The scale is 1, as vLLM's is for an unquantized model."""
 
 
 @dataclass
@@ -42,10 +45,12 @@ class PagedAttention(AttentionImpl):
     ) -> None:
         if attn_type != AttentionType.DECODER:
             raise ValueError(f"This model has {attn_type} attention, which Quorum cannot run on a CPU. Use a GPU.")
-        if kv_cache_dtype.startswith("fp8"):
+        if kv_cache_dtype not in ("auto", "float16", "bfloat16", *FP8_TYPES):
             raise ValueError(
-                f"rollout.engine.options.kv_cache_dtype={kv_cache_dtype} cannot be used on a CPU. Remove this option."
+                f"rollout.engine.options.kv_cache_dtype={kv_cache_dtype} cannot be used on a CPU. Set it to fp8, or "
+                "remove this option."
             )
+        self._fp8_type = FP8_TYPES.get(kv_cache_dtype)
         self.num_heads, self.head_size, self.scale, self.num_kv_heads = num_heads, head_size, scale, num_kv_heads
         self.kv_cache_dtype, self.sliding_window, self.sinks = kv_cache_dtype, sliding_window, sinks
         self._soft_cap = logits_soft_cap
@@ -54,7 +59,11 @@ class PagedAttention(AttentionImpl):
     def do_kv_cache_update(
         self, layer: Any, key: Tensor, value: Tensor, kv_cache: Tensor, slot_mapping: Tensor
     ) -> None:
-        store(kv_cache, key, value, slot_mapping)
+        store(self._typed(kv_cache), key, value, slot_mapping)
+
+    def _typed(self, kv_cache: Tensor) -> Tensor:
+        """View the cache in its data type. vLLM allocates an FP8 cache as bytes."""
+        return kv_cache if self._fp8_type is None else kv_cache.view(self._fp8_type)
 
     def forward(
         self,
@@ -70,9 +79,12 @@ class PagedAttention(AttentionImpl):
         if attn_metadata is None:  # vLLM is measuring memory.
             return output
         count = attn_metadata.num_tokens
+        queries = query[:count]
+        if self._fp8_type == torch.float8_e4m3fn:  # FlashAttention 3 also takes its queries in this type.
+            queries = rounded(queries, self._fp8_type)
         output[:count] = attend(
-            query[:count].float() * self.scale,
-            kv_cache,
+            queries.float() * self.scale,
+            self._typed(kv_cache),
             attn_metadata.block_tables,
             attn_metadata.query_starts,
             attn_metadata.lengths,

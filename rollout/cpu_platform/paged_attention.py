@@ -30,6 +30,13 @@ _OPTIONS: dict[str, Any] = {
 }
 _FLOAT16_VALUES = np.arange(2**16, dtype=np.uint16).view(np.float16).astype(np.float32)
 """The value of each float16 bit pattern. Numba has no float16 type."""
+_FP8_VALUES = {
+    dtype: torch.arange(2**8, dtype=torch.uint8).view(dtype).float().numpy()
+    for dtype in (torch.float8_e4m3fn, torch.float8_e5m2)
+}
+_VALUES = {torch.float16: _FLOAT16_VALUES, **_FP8_VALUES}
+_BITS = {1: torch.uint8, 2: torch.uint16, 4: torch.uint32}
+_BIT_NAMES = ("uint8", "uint16", "uint32")
 _NONE = np.empty(0, np.float32)
 """Stands for an optional array that is absent."""
 
@@ -39,15 +46,23 @@ _NONE = np.empty(0, np.float32)
 def store(cache: Tensor, keys: Tensor, values: Tensor, slots: Tensor) -> None:
     """Write keys and values [tokens, KV heads, head size] to their slots. A negative slot marks padding."""
     blocks = cache.view(*cache.shape[:2], -1)
-    _store(_bits(blocks), _bits(keys.to(cache.dtype)), _bits(values.to(cache.dtype)), slots.numpy())
+    _store(_bits(blocks), _bits(rounded(keys, cache.dtype)), _bits(rounded(values, cache.dtype)), slots.numpy())
+
+
+def rounded(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    """Convert a tensor to `dtype`. FP8 saturates at its largest number, as in vLLM's CUDA kernels."""
+    if dtype in _FP8_VALUES:
+        largest = torch.finfo(dtype).max
+        tensor = tensor.clamp(-largest, largest)
+    return tensor.to(dtype)
 
 
 def _bits(tensor: Tensor) -> Any:
     """View a tensor as an array of unsigned integers, because NumPy has no bfloat16."""
-    return tensor.view(torch.uint32 if tensor.itemsize == 4 else torch.uint16).numpy()
+    return tensor.view(_BITS[tensor.itemsize]).numpy()
 
 
-@njit([f"void({t}[:, :, :], {t}[:, :, :], {t}[:, :, :], int64[:])" for t in ("uint16", "uint32")], cache=True)
+@njit([f"void({t}[:, :, :], {t}[:, :, :], {t}[:, :, :], int64[:])" for t in _BIT_NAMES], cache=True)
 def _store(cache: Any, keys: Any, values: Any, slots: Any) -> None:
     size, half = keys.shape[2], cache.shape[2] // 2
     block_size = half // size
@@ -102,7 +117,7 @@ def attend(
         queries.numpy(),
         _bits(cache.as_strided((_span(cache),), (1,))),
         (cache.stride(0), cache.stride(1), num_kv_heads, block_size),
-        _FLOAT16_VALUES if cache.dtype == torch.float16 else _NONE,
+        _VALUES.get(cache.dtype, _NONE),
         block_tables.numpy(),
         query_starts.numpy(),
         lengths.numpy(),
@@ -202,13 +217,13 @@ def _add_rows(total: Any, weights: Any, matrix: Any, first: int, end: int, ahead
 
 
 @njit(inline="always", **_OPTIONS)
-def _as_float32(bits: Any, float16_values: Any, buffer: Any) -> Any:
-    """Return the numbers of a cache block in float32. Numbers with 16 bits are converted in `buffer`."""
+def _as_float32(bits: Any, value_table: Any, buffer: Any) -> Any:
+    """Return the numbers of a cache block in float32. Smaller numbers are converted in `buffer`."""
     if bits.itemsize == 4:
         return bits.view(np.float32)
-    if len(float16_values):
+    if len(value_table):
         for i in range(len(bits)):
-            buffer[i] = float16_values[bits[i]]
+            buffer[i] = value_table[bits[i]]
     else:
         widened = buffer.view(np.uint32)
         for i in range(len(bits)):
@@ -271,7 +286,7 @@ def _attend_part(
     queries: Any,
     cache: Any,
     layout: tuple[int, int, int, int],
-    float16_values: Any,
+    value_table: Any,
     block_tables: Any,
     query_starts: Any,
     lengths: Any,
@@ -293,7 +308,7 @@ def _attend_part(
         first_position = lengths[request] - (end_row - first_row)
         for index in range(max(0, first_position + 1 - window) // block_size, -(-lengths[request] // block_size)):
             start = block_tables[request, index] * block_stride + kv_head * head_stride
-            block = _as_float32(cache[start : start + 2 * half], float16_values, buffer)
+            block = _as_float32(cache[start : start + 2 * half], value_table, buffer)
             values = block[half:]
             # The products of this block prefetch the following one, piece by piece.
             following = block_tables[request, min(index + 1, (lengths[request] - 1) // block_size)]
@@ -315,7 +330,7 @@ def _attend_part(
 _ATTEND_SIGNATURES = [
     "void(intp, Tuple((float32[:, :, ::1], float32[:, :, ::1], float32[:, ::1], float32[:, :, ::1], "
     f"{bits}[::1], UniTuple(intp, 4), float32[::1], int32[:, :], int32[:], int32[:], intp, float32, float32[::1])))"
-    for bits in ("uint16", "uint32")
+    for bits in _BIT_NAMES
 ]
 
 

@@ -23,9 +23,9 @@ if sys.argv[0].endswith("default_worker.py"):
 
 @pytest.mark.xdist_group("engine")
 def test_failure_in_the_engine_process_reports_its_cause():
-    model, options = str(ROOT / "data/demo/base"), {"kv_cache_dtype": "fp8"}
+    model, options = str(ROOT / "data/demo/base"), {"kv_cache_dtype": "fp8_inc"}
     settings = SamplerSettings(sampler_id="s", model=model, max_model_len=64, kv_cache_gib=0.25, engine_options=options)
-    with pytest.raises(ResourceError, match="kv_cache_dtype=fp8 cannot be used on a CPU"):
+    with pytest.raises(ResourceError, match="kv_cache_dtype=fp8_inc cannot be used on a CPU"):
         asyncio.run(VllmEngine(settings, VllmOptions()).start())
 
 

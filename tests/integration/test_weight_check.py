@@ -2,14 +2,17 @@
 
 import os
 import re
+import shutil
 import time
 
 import pytest
+from safetensors.torch import load_file, save_file
 
 from quorum import read_metrics
 from quorum.benchmarks.gpu.random_start import sync_to_random_sampler
 from quorum.benchmarks.gpu.stages import STAGES, is_met
 from quorum.benchmarks.models import save_tokenizer, write_prompts
+from quorum.configs.load import load_config
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.jsonl import read_ledger
 from tests.support.families import save_family
@@ -111,3 +114,28 @@ def test_the_gpu_check_s_random_start_exposes_one_stale_layer(stale_layers, tmp_
     figures = sync_to_random_sampler(tmp_path, "cpu", True, {"worker_cls": f"{WORKERS}.StaleWorker"})
     passes = all(is_met(bound, figures) for bound in STAGES["random-start"].bounds)
     assert passes == (stale_layers is None), figures
+
+
+FP8_CACHE = "rollout.engine.options.kv_cache_dtype=fp8"
+
+
+def test_a_run_with_an_fp8_cache_corrects_for_its_rounding(tmp_path):
+    run = tmp_path / "run"
+    done = run_quorum("guessing", *SMALL, f"run.dir={run}", "run.num_steps=6", "rollout.prompts_per_step=8", FP8_CACHE)
+    assert done.code == 0, done.output[-3000:]
+    assert "learner.importance.mode=truncate" in (run / "run.log").read_text()
+    assert list(checks_of(run)) == [0, 5, 6]
+    assert all(1e-3 < gap < 0.2 for gap in read_metrics(run)["sync/logprob_gap_mean"].to_pylist())
+
+
+def test_a_model_with_outliers_in_its_keys_is_stopped_at_the_first_check_of_an_fp8_cache(tmp_path):
+    base, run = tmp_path / "base", tmp_path / "run"
+    shutil.copytree(load_config("guessing").model.path, base)
+    weights = load_file(base / "model.safetensors")
+    # The model computes the same scores as before, but its keys exceed the range of FP8.
+    factors = {"k_proj": 2.0**10, "q_proj": 2.0**-10}
+    scaled = {name: weight * factors.get(name.split(".")[-2], 1) for name, weight in weights.items()}
+    save_file(scaled, base / "model.safetensors", {"format": "pt"})
+    done = run_quorum("guessing", *SMALL, f"model.path={base}", f"run.dir={run}", FP8_CACHE)
+    assert done.code == 5 and "without rollout.engine.options.kv_cache_dtype" in done.output, done.output[-3000:]
+    assert "safe mode" not in done.output and not read_ledger(run)

@@ -16,7 +16,6 @@ from quorum.utils.terminal import counted, shell_quote
 
 from ...monitoring.audit.answer_count import FEW_PROMPTS
 from ...planning.fit_suggestions import LORA_RATE
-from ...planning.kv_cache import has_quantized_cache
 from ..evaluation_passes import health_notes
 from .balance_checks import balance_notes
 from .prompt_notes import instruction_notes
@@ -55,7 +54,7 @@ def setting_notes(config: RunConfig, num_prompts: int) -> list[str]:
             "Adaptive sampling is on. The planned numbers of completions and tokens assume that every prompt gets all "
             "its completions. The run generates fewer, but its steps are not always faster."
         )
-    if config.run.mode == "train" and has_quantized_cache(config):
+    if config.run.mode == "train" and config.rollout.has_quantized_cache and config.learner.importance.mode == "off":
         notes.append(
             f"rollout.engine.options.kv_cache_dtype={config.rollout.engine.options['kv_cache_dtype']} makes the "
             "samplers' probabilities differ from the learner's, so training is off-policy. Watch "

@@ -6,6 +6,7 @@ Every rollout waits for its longest completion and for a weight sync. Several up
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -13,12 +14,14 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.utils.terminal import counted
 
-from ...planning.estimate import Planner
+from ...planning.estimate import MEAN_SHARE, Planner
 from ...planning.memory import keeps_average
-from ...planning.tradeoffs import more_updates
+from ...planning.tradeoffs import MIN_SAVED_SHARE, more_updates, smaller_cache
 from .draft import Draft
 
 UPDATES = "learner.updates_per_step"
+RECOMPUTE: dict[str, Any] = {"learner.old_logprobs": "recompute"}
+"""Importance weights need this extra forward pass if a step has several updates."""
 UPDATE_COUNTS = (4, 2)
 """The numbers of updates per rollout that are tried. Each divides the default number of steps."""
 MIN_CHECKPOINT_STEPS = 10
@@ -48,8 +51,11 @@ def choose_updates(draft: Draft) -> None:
     config = draft.config
     if not draft.with_learner or not draft.are_unset(*_STEP_SETTINGS) or not _can_merge_steps(config):
         return
+    is_weighted = bool(config.rollout.quantizing_options) and config.learner.importance.mode != "off"
     for count in UPDATE_COUNTS:
         values = draft.unset(_merged_steps(config, count))
+        if is_weighted and (_speedup(draft, values | RECOMPUTE, count) or 0) > 1:
+            values |= draft.unset(RECOMPUTE)
         merged = changed(config, values)
         if _watches_between(draft.given, merged.run.num_steps, config.run.num_steps):
             continue
@@ -88,6 +94,16 @@ def _merged_steps(config: RunConfig, count: int) -> dict[str, Any]:
     }
 
 
+def _speedup(draft: Draft, values: Mapping[str, Any], count: int) -> float | None:
+    """Return the planned speedup of `values`, which merge `count` steps into one. Return None without known GPUs."""
+    limit = draft.limit
+    if draft.machine.device != "cuda" or not (limit and limit.hardware and limit.hardware.device):
+        return None
+    planner = Planner(limit.shape, limit.hardware)
+    merged = changed(draft.config, values)
+    return count * planner.step(draft.config).seconds / planner.step(merged).seconds
+
+
 def _watches_between(config: RunConfig, fewer_steps: int, more_steps: int) -> bool:
     """Return whether only the longer of two runs reaches a first checkpoint or a profiled step that `config` sets."""
     watched = [index + 1 for index in config.report.profile_steps]
@@ -109,12 +125,24 @@ def updates_advice(draft: Draft, num_prompts: int) -> str | None:
         return None  # The user or the memory has decided the number of updates.
     change = replace(change, values={**change.values, **_converted_settings(config, count)})
     gain = f"save {count - 1} of every {count} weight syncs and waits for the longest completion"
-    if draft.machine.device == "cuda" and (limit := draft.limit) and limit.hardware and limit.hardware.device:
-        planner = Planner(limit.shape, limit.hardware)
-        speedup = count * planner.step(config).seconds / planner.step(changed(config, change.values)).seconds
+    if speedup := _speedup(draft, change.values, count):
         gain = f"train {speedup:.1f} times as fast (simulated)"
     total = num_steps * change.values[UPDATES]
     return f"{change.title} would {gain}. For {total} updates, set {' '.join(change.overrides)}"
+
+
+def cache_advice(draft: Draft) -> str | None:
+    """Name the planned gain of an FP8 KV cache for a resolved run, if it is worth the risk."""
+    config = draft.config
+    change = next(smaller_cache(config), None) if config.run.mode == "train" else None
+    speedup = change and _speedup(draft, change.values, 1)
+    if not change or not speedup or 1 / speedup > 1 - MIN_SAVED_SHARE:
+        return None
+    return (
+        f"{change.title} would train {speedup:.1f} times as fast if completions average "
+        f"{MEAN_SHARE * config.rollout.max_completion_tokens:,.0f} tokens (simulated). {change.price} "
+        f"Set {' '.join(change.overrides)}"
+    )
 
 
 def _converted_settings(config: RunConfig, count: int) -> dict[str, Any]:

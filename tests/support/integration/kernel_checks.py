@@ -250,6 +250,8 @@ def check_attention(name):
         (torch.float32, 32, {"soft_cap": 2.0, "slopes": torch.rand(4)}),
         (torch.bfloat16, 64, {}),
         (torch.float16, 32, {}),
+        (torch.float8_e4m3fn, 64, {}),
+        (torch.float8_e5m2, 32, {}),
     ]:
         queries, (keys, values) = torch.randn(43, 4, size), torch.randn(2, 7, 32, 2, size).to(dtype).float()
         expected = torch.empty_like(queries)
@@ -260,7 +262,7 @@ def check_attention(name):
             sinks=options.get("sinks"),
         )
         # Other layers' blocks lie between this layer's, and slots that no token has filled can hold anything.
-        cache = torch.full((7, 2, 2, 32, 2 * size), torch.nan, dtype=dtype)[:, 1]
+        cache = torch.full((7, 2, 2, 32, 2 * size), torch.nan).to(dtype)[:, 1]
         for table, length in zip(tables.long(), lengths, strict=True):
             slots = table[torch.arange(length) // 32] * 32 + torch.arange(length) % 32
             paged_attention.store(cache, keys.flatten(0, 1)[slots], values.flatten(0, 1)[slots], slots)

@@ -223,3 +223,24 @@ def test_every_field_is_read_outside_configs():
     own = [name for name in leaves() if not name.startswith("voting.alarms.")]
     unread = [name for name in own if name.rpartition(".")[2] not in attributes]
     assert unread == [], f"fields nobody reads (delete them or use them): {unread}"
+
+
+FP8_CACHE = "rollout.engine.options.kv_cache_dtype=fp8"
+TRUNCATE = {"learner.importance.mode": "truncate"}
+
+
+@pytest.mark.parametrize(
+    ("words", "implied"),
+    [
+        ([FP8_CACHE], [TRUNCATE]),
+        ([FP8_CACHE, "learner.updates_per_step=4"], [TRUNCATE | {"learner.old_logprobs": "recompute"}]),
+        ([QUANTIZED, "learner.updates_per_step=4"], [TRUNCATE | {"learner.old_logprobs": "recompute"}]),
+        ([FP8_CACHE, "learner.old_logprobs=rollout"], []),
+        # Every stored run states its mode.
+        ([FP8_CACHE, "learner.importance.mode=off"], []),
+        ([FP8_CACHE, "learner.importance.mode=off", "rollout.top_p=0.9"], []),
+        ([QUANTIZED, "learner.importance.mode=off", "learner.updates_per_step=4"], []),
+    ],
+)
+def test_quantized_samplers_get_importance_weights_unless_the_user_decides_otherwise(words, implied):
+    assert [values for values, _ in load_config("demo", words).implied_settings()] == implied

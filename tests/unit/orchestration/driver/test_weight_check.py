@@ -94,16 +94,20 @@ def test_a_damaged_calibration_is_measured_again(rig, tmp_path):
         run.run(5, 0.5, movement=0.5)
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"rollout.engine.name": "mine"},
-        {"rollout.engine.options": {"kv_cache_dtype": "fp8"}},
-        {"rollout.engine.options": {"quantization": "fp8"}, "learner.importance.mode": "truncate"},
-    ],
-)
-def test_other_engines_and_quantization_draw_one_warning(rig, settings, caplog):
-    run = rig(**settings)
+@pytest.mark.parametrize("option", ["kv_cache_dtype", "quantization"])
+def test_a_gross_gap_of_quantized_samplers_stops_the_run_with_its_cause(rig, option):
+    run = rig(**{"rollout.engine.options": {option: "fp8"}})
+    with pytest.raises(WeightSyncError, match=f"without rollout.engine.options.{option}") as raised:
+        run.run(0, 0.6, is_first_sync=True)
+    assert raised.value.kind is not FailureKind.DEVICE  # Safe mode would keep the option.
+    run.run(0, 0.3, is_first_sync=True)
+    run.run(5, 0.6)
+    with pytest.raises(WeightSyncError, match="is quantized"):
+        run.run(10, 1.5)
+
+
+def test_other_engines_draw_one_warning(rig, caplog):
+    run = rig(**{"rollout.engine.name": "mine"})
     run.run(0, 4.0)
     run.run(5, 4.0)
     assert caplog.text.count("The run continues, because") == 1

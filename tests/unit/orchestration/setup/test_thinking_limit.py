@@ -5,11 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from quorum.configs.sections import changed
 from quorum.errors import ConfigError
-from quorum.orchestration.planning.estimate import Planner
+from quorum.orchestration.planning.estimate import Planner, Rates
 from quorum.orchestration.planning.fit_suggestions import Hardware, fits_in_memory
 from quorum.orchestration.planning.shape import find_device, read_shape
+from quorum.orchestration.setup.choosers.draft import Draft
 from quorum.orchestration.setup.choosers.token_limits import expected_limits
+from quorum.orchestration.setup.choosers.updates import cache_advice
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.planned_run import plan_run
 from quorum.orchestration.setup.resolve import resolve
@@ -94,3 +97,33 @@ def test_a_plan_refuses_sequence_parallelism_for_a_hybrid_model(tmp_path):
     planner = Planner(read_shape(run.config.model), hardware)
     with pytest.raises(ConfigError, match="recurrent layers.* Set learner.sequence_parallel_size=1"):
         plan_run(run, planner)
+
+
+def test_the_advised_fp8_cache_keeps_four_updates_and_gets_importance_weights(tmp_path):
+    words = thinking_inputs(tmp_path, "Qwen/Qwen3-4B-Base")
+    machine = Machine.of(hardware_of("h100", 8))
+    usual = resolve("auto", words, machine, with_pilot=True).config
+    advised = cache_advice(Draft(usual, machine)).partition(" Set ")[2].split()
+    for overrides in (advised, ["rollout.engine.options.kv_cache_dtype=fp8"]):
+        config = resolve("auto", [*words, *overrides], machine, with_pilot=True).config
+        assert (config.learner.updates_per_step, config.learner.importance.mode) == (4, "truncate")
+        assert config.has_policy_pass and cache_advice(Draft(config, machine)) is None
+
+
+def test_a_long_tail_makes_the_mean_token_read_more_of_the_cache(tmp_path):
+    hardware = hardware_of("h100", 1)
+    config = resolve("auto", thinking_inputs(tmp_path, SMALL), Machine.of(hardware)).config
+    planner = Planner(read_shape(config.model), hardware, mean_tokens=8000)
+    limits = [changed(config, {"rollout.max_completion_tokens": limit}) for limit in (8000, 100_000)]
+    equal, varied = (planner.rates(one).token_seconds for one in limits)
+    assert 1.4 < varied / equal < 1.63  # The last factor is exp(sigma ** 2), for the cache reads alone.
+
+
+@pytest.mark.parametrize(("num_ranks", "advice"), [(1, "Raise learner.num_ranks"), (7, "would need more GPUs")])
+def test_more_ranks_are_advised_only_if_the_gpus_allow_them(tmp_path, num_ranks, advice):
+    hardware = hardware_of("h100", 8)
+    layout = ["rollout.max_off_policy_steps=1", "rollout.num_samplers=1", f"learner.num_ranks={num_ranks}"]
+    config = resolve("auto", [*inputs_for(tmp_path, SMALL), *layout], Machine.of(hardware)).config
+    speeds = {"sampler_tokens_per_second": 1e6, "learner_tokens_per_second": 100, "pass_seconds": 1e-4}
+    rates = Rates(**speeds, mean_completion_tokens=500)
+    assert advice in Planner(read_shape(config.model), hardware, rates).advice(config)
