@@ -34,6 +34,8 @@ from .stand_ins import PacedEngine, open_actors
 from .workload import JOBS, Job
 
 ROOT = Path(__file__).resolve().parents[3]
+MAX_FOREIGN_SHARE = 0.1
+"""The largest fraction of the measured steps in which the core may run other programs."""
 
 
 class Mark(NamedTuple):
@@ -41,6 +43,8 @@ class Mark(NamedTuple):
 
     seconds: float
     cpu_seconds: dict[str, float]
+    foreign_seconds: float
+    wall_seconds: float
 
 
 def settings_of(job: Job, root: Path) -> list[str]:
@@ -80,7 +84,8 @@ def run_steps(job: Job, root: Path, overrides: list[str]) -> list[Mark]:
     marks: list[Mark] = []
 
     def mark(_: object) -> None:
-        marks.append(Mark(clock.now(), clock.cpu_seconds() | {"driver": time.thread_time()}))
+        cpu_seconds = clock.cpu_seconds() | {"driver": time.thread_time()}
+        marks.append(Mark(clock.now(), cpu_seconds, clock.foreign_seconds(), time.monotonic()))
 
     open_stack = partial(open_actors, job, root / "clock")
     settings += [f"run.dir={root / 'run'}", *overrides]
@@ -99,6 +104,13 @@ def main() -> None:
     job = JOBS[options.model, options.gpus]
     with folder() as root:
         marks = run_steps(job, root, [f"run.num_steps={options.steps + 1}", *options.overrides])
+    foreign_seconds = marks[-1].foreign_seconds - marks[0].foreign_seconds
+    foreign_share = foreign_seconds / (marks[-1].wall_seconds - marks[0].wall_seconds)
+    if foreign_share > MAX_FOREIGN_SHARE:
+        raise SystemExit(
+            f"Other programs took {foreign_share:.0%} of the benchmark's core, which hides waiting. The limit is "
+            f"{MAX_FOREIGN_SHARE:.0%}. Stop them, or choose a free core with taskset."
+        )
     wait = median(after.seconds - before.seconds - job.rollout_seconds for before, after in pairwise(marks))
     cpu_seconds = {kind: (marks[-1].cpu_seconds[kind] - marks[0].cpu_seconds[kind]) / options.steps for kind in KINDS}
     print("CPU seconds per step:", ", ".join(f"{kind} {seconds:.2f}" for kind, seconds in cpu_seconds.items()))

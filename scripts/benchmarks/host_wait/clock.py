@@ -1,6 +1,7 @@
 """A clock that estimates the time on a machine with one core per process, although all processes share one core.
 
 In each interval, the clock advances by the CPU time of the busiest process, plus the time for which the core was idle.
+The kernel counts the idle time, so other programs cannot add to it. They hide idle time instead, and are counted apart.
 """
 
 from __future__ import annotations
@@ -23,13 +24,17 @@ class Clock:
     """The current time and the CPU time of each kind of process, in a file that all processes map."""
 
     def __init__(self, path: Path) -> None:
-        self._values = np.memmap(path, np.float64, "r+" if path.exists() else "w+", shape=1 + len(KINDS))
+        self._values = np.memmap(path, np.float64, "r+" if path.exists() else "w+", shape=2 + len(KINDS))
 
     def now(self) -> float:
         return float(self._values[0])
 
     def cpu_seconds(self) -> dict[str, float]:
-        return dict(zip(KINDS, self._values[1:].tolist(), strict=True))
+        return dict(zip(KINDS, self._values[1:-1].tolist(), strict=True))
+
+    def foreign_seconds(self) -> float:
+        """Return the time for which the core has run other programs."""
+        return float(self._values[-1])
 
     def run(self, driver: int, shares: Mapping[str, float]) -> None:
         """Advance the clock until the process `driver` ends.
@@ -39,6 +44,7 @@ class Clock:
         totals: dict[object, float] = {}
         kinds: dict[int, str] = {}
         listed_at = 0.0
+        [core] = os.sched_getaffinity(0)
 
         def increase(key: object, total: float) -> float:
             before = totals.get(key, total)
@@ -58,7 +64,8 @@ class Clock:
             for kind, seconds in spent:
                 self._values[1 + KINDS.index(kind)] += seconds
             busy = sum(seconds for _, seconds in spent) + increase("this process", time.process_time())
-            idle = max(0.0, increase("wall clock", time.monotonic()) - busy)
+            idle = increase("idle", _idle_seconds(core))
+            self._values[-1] += increase("wall clock", time.monotonic()) - busy - idle
             self._values[0] += idle + max(shares.get(kind, 1.0) * seconds for kind, seconds in spent)
 
 
@@ -71,6 +78,13 @@ def _children_by_kind(driver: int) -> dict[int, str]:
             kinds[child.pid] = "comparisons" if serves_voter else next((one for one in ACTORS if one in title), "other")
     kinds.pop(os.getpid(), None)
     return kinds
+
+
+def _idle_seconds(core: int) -> float:
+    """Return the time for which a core has had nothing to run, including waits for the disk."""
+    rows = map(str.split, Path("/proc/stat").read_text().splitlines())
+    idle, waiting = next(row[4:6] for row in rows if row[0] == f"cpu{core}")
+    return (int(idle) + int(waiting)) / os.sysconf("SC_CLK_TCK")
 
 
 def _main_thread_seconds(pid: int) -> float:
