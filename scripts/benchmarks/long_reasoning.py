@@ -1,4 +1,4 @@
-"""Simulate default runs of Qwen3-8B on H100 GPUs with real groups: `python -m scripts.benchmarks.long_reasoning FOLDER`.
+"""Simulate runs of Qwen3-8B on H100 GPUs with real groups: `python -m scripts.benchmarks.long_reasoning FOLDER`.
 
 FOLDER holds the JSON files of Qwen3-8B from github.com/zhengkid/AutoTTS, with 128 completions for each of 90
 competition problems. The replay takes its speeds from the planner, but counts each token at its true position and skips
