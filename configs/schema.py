@@ -152,7 +152,7 @@ class EvaluationSection(Section):
     """
     greedy: Literal["first_and_last", "always", "never"] = "first_and_last"
     """The evaluations that also generate one greedy completion per prompt, for `eval/greedy_accuracy` and the summary.
-    If the collapse guard or a callback may stop the run, any evaluation can be the last, so `first_and_last` acts like
+    If the run selects its model or may stop early, any evaluation can decide, so `first_and_last` acts like
     `always`. With `temperature: 0`, the evaluation is already greedy and this setting has no effect.
     """
 

@@ -338,6 +338,8 @@ class GroupLogWriter:
     def _is_superseded(self, file: GroupFile) -> bool:
         """Return whether a later stretch would generate the file's groups with other weights or settings."""
         later = self._stretches_after(file.incarnation)
+        if file.role in (Role.TRAIN, Role.TEACHER):
+            later = [stretch for stretch in later if not stretch.only_changes_rules]
         return any(file.step > one.step or (one.resamples and file.role not in REPEATED) for one in later)
 
     def _still_valid(self, tally: Tally | None, incarnation: int) -> Tally | StoredRewards | None:

@@ -46,6 +46,11 @@ class Stretch(BaseModel, frozen=True):
         return bool(self.changes) or self.regrades or self.resamples
 
     @property
+    def only_changes_rules(self) -> bool:
+        """Whether a newer release continues the run with the same settings, code and prompts."""
+        return self.earlier_rules is not None and not (self.changes or self.code or self.has_other_prompts)
+
+    @property
     def resamples(self) -> bool:
         """Whether earlier training groups were generated with other settings or prompts."""
         return self.has_other_prompts or self._changes_any(SAMPLING)

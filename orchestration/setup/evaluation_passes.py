@@ -120,7 +120,8 @@ def needs_greedy_pass(config: RunConfig, step: int, num_rollbacks: int, may_stop
     actions = (*guard.on_alarm, *guard.on_warning)
     stops_instead = "rollback" in actions and guard.when_spent == "stop" and num_rollbacks >= guard.max_rollbacks
     may_be_last = step == config.run.num_steps or "stop" in actions or stops_instead or may_stop
-    return section.greedy == "always" or step == 0 or may_be_last or needs_diversity(config)
+    may_be_exported = may_be_last or config.selects_model
+    return section.greedy == "always" or step == 0 or may_be_exported or needs_diversity(config)
 
 
 def needs_diversity(config: RunConfig) -> bool:

@@ -19,7 +19,9 @@ from quorum.orchestration.records.jsonl import append_rows
 def test_failed_offline_arm_does_not_block_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _, experiment = load_experiment("srt-vs-gold", FIGURES)
     arms = [name for name, arm in experiment.arms.items() if arm.distill]
-    runs: list[Any] = [SimpleNamespace(arm=arm, seed=0, name=arm, path=tmp_path / arm, measured_config=None) for arm in arms]
+    runs: list[Any] = [
+        SimpleNamespace(arm=arm, seed=0, name=arm, path=tmp_path / arm, measured_config=None) for arm in arms
+    ]
     measured: list[Path] = []
 
     def distill(path: Path, *_: object, **__: object) -> None:

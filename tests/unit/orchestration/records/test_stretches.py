@@ -227,6 +227,15 @@ def test_log_reuses_only_what_the_stretch_would_produce(tmp_path, name, num_reus
     assert len(list(tmp_path.glob("groups/*.arrow"))) == 2
 
 
+@pytest.mark.parametrize(("has_other_prompts", "num_reused"), [(False, 1), (True, 0)])
+def test_upgrade_alone_keeps_the_training_groups_of_later_steps(tmp_path, has_other_prompts, num_reused):
+    log = GroupLogWriter(str(tmp_path), 0)
+    log.append_all(5, builders.make_group([[1, 2], [3]], group_id=5))
+    log.close()
+    record_stretch(tmp_path, 1, Stretch(incarnation=1, step=4, earlier_rules=9, has_other_prompts=has_other_prompts))
+    assert len(GroupLogWriter(str(tmp_path), 1).recover(0, Role.TRAIN, 4)) == num_reused
+
+
 def test_rows_after_the_checkpoint_are_superseded_even_if_never_repeated(tmp_path):
     place = {"branch": 0, "incarnation": 0}
     rows = [{"step": step, **place, "vote/agreement_mean": 0.5} for step in (3, 4)]

@@ -11,6 +11,7 @@ from quorum.offline.label_model import write_labels
 from quorum.orchestration.records.choice_files import append_choices
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.orchestration.setup.choosers.selection import DETECTORS, NEUTRAL_DETECTORS
+from quorum.orchestration.setup.evaluation_passes import needs_greedy_pass
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.integration.run_helpers import ROOT
@@ -156,6 +157,10 @@ def test_stored_signs_yield_when_ground_truth_replaces_the_vote(tmp_path, is_res
     assert protection(changed_run("learner.learning_rate=1e-6")) == SELF_REWARD
     assert protection(changed_run("voting.labels=ground_truth")) == OTHER_SIGNAL
     assert changed_run("voting.labels=ground_truth", "guard.on_alarm=[stop]").guard.on_alarm == ("stop",)
+
+
+def test_every_candidate_of_a_run_on_ground_truth_gets_greedy_answers(resolved):
+    assert needs_greedy_pass(resolved("voting.labels=ground_truth"), step=3, num_rollbacks=0)
 
 
 def test_long_run_evaluates_seven_times_at_doubling_intervals(resolved):
