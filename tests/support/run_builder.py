@@ -41,7 +41,7 @@ def make_run(path: Path, references: Sequence[str | None] = ("7", "8", "9"), **c
         "run": {"num_steps": 4},
         "data": {"train": [{"path": str(data)}]},
         "evaluation": {"data": [{"path": str(data)}]},
-        "voting": {"extractor": {"name": "last_number"}},
+        "voting": {"extractor": {"name": "last_number"}, "equivalence": "exact"},  # It starts no worker processes.
     }
     config = run_config(path, **sections | changes)
     (path / "config.yaml").write_text(dump_config(config))

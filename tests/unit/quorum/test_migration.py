@@ -29,7 +29,9 @@ NO_LINEAGE = {"prompt_sources": {}, "caveat": "", "run_id": "", "parent_id": ""}
         (
             migration.migrated_experiment_run,
             {"settings": {"voting.equivalence.name": "exact_1"}},
-            {"settings": {"voting.equivalence.name": "exact"}} | NO_LINEAGE,
+            {"settings": {"voting.equivalence.name": "exact"}}
+            | NO_LINEAGE
+            | {"counts_ties_as_wrong": True, "last_greedy_scores": {}},
         ),
         (migration.migrated_choice, {"reason": "a worker failed"}, {"reason": "a worker failed", "kind": "fallback"}),
         (migration.migrated_choice, {"reason": "it fits"}, {"reason": "it fits", "kind": "planned"}),
@@ -43,7 +45,7 @@ NO_LINEAGE = {"prompt_sources": {}, "caveat": "", "run_id": "", "parent_id": ""}
         (
             partial(migration.migrated_prompt_score, is_greedy=True),
             {"is_correct": False},
-            {"is_correct": False, "greedy_correct": False},
+            {"is_correct": False, "greedy_correct": False, "majority_accuracy": 0.0},
         ),
         (
             lambda rows: list(migration.migrated_metrics(rows)),

@@ -149,7 +149,8 @@ def test_export_adds_the_shared_turns_only_to_a_chat_without_them(tmp_path, temp
 def test_card_shows_an_example_if_a_question_is_not_enough(tmp_path, rows):
     made = run(tmp_path, made_up_tokenizer(CHATML), rows)
     assert made.ask(USER) == FORMATTED and "send only the question" not in made.card
-    assert all(f"    {line}" in made.card for line in made.first.text.splitlines())
+    outline = made.card.partition("## A training prompt")[2]
+    assert outline.count("<|") == made.first.text.count("<|") > 0 and "..." in outline.partition("own words.")[2]
 
 
 def test_new_run_replaces_the_prefill_and_thinking_mode_of_an_export(tmp_path):

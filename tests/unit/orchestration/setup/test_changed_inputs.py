@@ -157,6 +157,7 @@ def test_dry_run_names_the_labels_and_warns_of_few_answers_records_and_a_long_wa
     if is_faulty:
         write_sums("test.jsonl", range(30, 60), num_answered=2)
         rows = [{"prompt": f"1 + {n}", "answer": {"solution_text": "1", f"secret{n}": 1}} for n in range(30)]
+        rows.append({"prompt": "2 + 2", "answer": "4"})  # Without a readable answer, the run is refused.
         Path("train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     words = ["voting.labels=ground_truth", "run.num_steps=5", "learner.updates_per_step=2"]
     train("auto", [*words_for("base"), *words, f"learner.warmup_steps={10 + is_faulty}"], dry_run=True)
