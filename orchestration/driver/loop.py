@@ -355,10 +355,11 @@ class TrainingLoop:
 
     def _ranking(self) -> Mapping[str, float]:
         """Return the metrics of the current step's evaluation, if any, with the value of `checkpoint.best_metric`."""
-        if not self._eval_metrics or self.config.checkpoint.best_metric != "auto":
+        metric = self.config.checkpoint.best_metric
+        if not self._eval_metrics or not (metric == "auto" or self.config.selects_model):
             return self._eval_metrics
         score = Candidates.of_run(self.run_dir.path, self.config).score(self.state.step)
-        return {} if score is None else {"auto": score}
+        return {} if score is None else {metric: score}
 
     def _wake_samplers_after_save(self) -> None:
         """Wake engines that slept during a checkpoint, and send them the current weights again."""

@@ -88,7 +88,7 @@ class Candidates:
 
     def _objection(self, row: Metrics) -> str:
         """Return the reason to rule out a candidate whatever its score, or "" if there is none."""
-        if self.metric != "auto":
+        if self.metric not in ("auto", HEALTH):
             return ""
         gain = 0.0
         if self.basis == ACCURACY and GREEDY in row and GREEDY in self._baseline:

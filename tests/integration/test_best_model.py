@@ -66,8 +66,9 @@ def run(tmp_path, monkeypatch):
                 os.kill(os.getpid(), signal.SIGTERM)
 
         monkeypatch.setattr(SimulatedEngine, "_create_completion", complete)
-        rows = [{"prompt": f"Is {n} odd?"} | ({"answer": str(truth(n))} if truth else {}) for n in range(NUM_PROMPTS)]
-        for file in ("train", "eval"):
+        for file, first in (("eval", 0), ("train", NUM_PROMPTS)):
+            numbers = range(first, first + NUM_PROMPTS)
+            rows = [{"prompt": f"Is {n} odd?"} | ({"answer": str(truth(n))} if truth else {}) for n in numbers]
             (tmp_path / f"{file}.jsonl").write_text("\n".join(map(json.dumps, rows)))
         words = [f"run.dir={tmp_path / name}", f"model.path={tmp_path}/model", "run.num_steps=4"]
         words += [f"data.train.0.path={tmp_path}/train.jsonl", f"evaluation.data.0.path={tmp_path}/eval.jsonl"]
@@ -100,6 +101,12 @@ def test_a_collapse_ends_the_run_which_exports_an_earlier_model(run, policy, num
 
 
 @pytest.mark.all
+def test_answers_of_trained_prompts_cannot_select_a_collapsed_model(run, tmp_path):
+    result = run(collapses, f"evaluation.data.0.path={tmp_path}/train.jsonl", truth=lambda number: 0)
+    assert (result.model / "origin").read_text() == "base"
+
+
+@pytest.mark.all
 def test_ground_truth_changes_the_selection_but_not_the_training(run):
     right = run(improves_then_collapses, truth=lambda number: number % 2, name="right")
     assert right.figures().items() >= {"selected_step": 1, "accuracy_before": 0.75, "accuracy_after": 1}.items()
@@ -119,7 +126,7 @@ def test_the_selection_survives_a_stop_and_an_extension(run):
         result = run(improves_then_collapses, *overrides)
         assert (result.num_steps, (result.model / "origin").read_text()) == (num_steps, "step-000001")
     last = run(improves_then_collapses, "guard.on_alarm=[]", "checkpoint.export=last", "run.num_steps=5")
-    assert (last.model / "origin").read_text() != "step-000001" and "model/ holds" not in summary(last)
+    assert (last.model / "origin").read_text() != "step-000001" and "model/ holds the last model" in summary(last)
 
 
 @pytest.mark.all

@@ -48,7 +48,7 @@ def test_without_answers_a_drift_to_one_class_is_ruled_out_despite_its_health():
     slight, clear = (moved(EVEN, "a" * count + "b" * (100 - count)) for count in (53, 56))
     assert selected({HEALTH: 0.4}, {HEALTH: 0.5} | slight, {HEALTH: 0.9} | clear) == 1
     assert selected({HEALTH: 0.4}, {HEALTH: 0.9} | clear) == 0
-    assert selected({HEALTH: 0.4}, {HEALTH: 0.9} | clear, metric=HEALTH) == 1
+    assert selected({HEALTH: 0.4}, {HEALTH: 0.9} | clear, metric=HEALTH) == 0
     assert selected({HEALTH: 0.4}, {HEALTH: 0.5} | moved("aaaaabbbbb", "aaaaaaabbb")) == 1
 
 
