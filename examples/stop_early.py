@@ -10,7 +10,6 @@ def stop_when_answers_agree(step):
 
 demo = quorum.load_config("guessing").model_dump(mode="json")
 config = {
-    "extends": "auto",
     "run": {"dir": "runs/stop-early", "num_steps": 16},
     "model": demo["model"],
     "data": demo["data"],

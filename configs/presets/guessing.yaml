@@ -23,7 +23,7 @@ data:
 rollout: {num_samplers: 2, prompts_per_step: 32, completions_per_prompt: 16, max_completion_tokens: 24, dtype: float32}
 voting: {extractor: boxed}
 # A toy model needs a higher rate than a pretrained one.
-learner: {num_ranks: 2, learning_rate: 1.0e-4, precision: float32}
+learner: {num_ranks: 2, learning_rate: 1.0e-4, warmup_steps: 5, precision: float32}
 evaluation:
   data: [{path: "reasoning_gym:basic_arithmetic", size: 400, seed: 1000000, task_options: *task}]
 # More threads would slow down a model this small.
