@@ -1,4 +1,4 @@
-"""Decides whether a run learns from the votes of its own model, which the label-free signs of a collapse assume.
+"""Decides whether a run learns from the policy's or the base model's votes, as the label-free signs assume.
 
 These signs trust only answers that the base model also gave. They mistake any other signal's progress for a collapse.
 """

@@ -276,7 +276,7 @@ def _refuse_truncated(session: ModelSession, step: int) -> None:
         raise StageError(
             f"The limit of {limit:,} tokens cuts off {num_cut_off:,} of {len(outcomes):,} completions, so a score "
             "would measure their length. Set evaluation.max_completion_tokens to the limit that you want. If the model "
-            "goes on after its answer, set rollout.stop."
+            "continues after its answer, set rollout.stop."
         )
 
 
