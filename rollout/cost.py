@@ -33,7 +33,7 @@ Some prompts have much longer completions than others, so a sampler needs a mix 
 the mix little, and each part costs the driver a call.
 """
 LONG_PART_TOKENS = 16_384
-"""With `split_groups: spread`, a group is also split into as many parts as it has multiples of this many tokens.
+"""The tokens per part at which `split_groups: spread` also divides a group of long completions.
 
 A completion's cost grows with the square of its length, so a mix of whole long groups loads the samplers unevenly. A
 part of this size takes a sampler seconds, and the host about a millisecond.

@@ -47,7 +47,7 @@ class PromptSample:
     extractor_setting: str = "voting.extractor"
     """Name of the setting that selects the prompt's answer extractor."""
     shared_format: SharedFormat | None = None
-    """What all prompts of the set have in common. None means unknown."""
+    """The system turn and prefill that all prompts share, or None if they are unknown."""
     outline: str = ""
     """The first prompt with only the words that most prompts have. Unlike `text`, it is fit to be published."""
 

@@ -134,7 +134,7 @@ def check_first_completions(config: RunConfig, tallies: Sequence[Tally], context
 def check_pilot(
     config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int], context: int | None = None
 ) -> None:
-    """Warn if training cannot be expected to work. In a run that selects its model, raise NothingToLearn instead.
+    """Warn if training cannot be expected to work. Raise NothingToLearn instead if the run may be stopped.
 
     Args:
         tallies: the vote counts of the base model's answers to each held-out prompt.

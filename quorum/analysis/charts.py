@@ -97,7 +97,7 @@ def line_chart(
     ys = [y for _, item in plotted for y in (*item.ys, *item.lows, *item.highs, *span)]
     low = 0.0 if shown is share and 0 <= min(ys) < SHARE_FROM_ZERO else min(ys)
     ticks = nice_ticks(low, max(ys))
-    if shown is share and low == max(ys) and 0 <= low <= 1:  # A constant has no range of its own.
+    if shown is share and low == max(ys) and 0 <= low <= 1:  # A constant series has no range.
         ticks = nice_ticks(0.0, 1.0)
     axes = _Axes([x for _, item in plotted for x in item.xs], ticks, shown, x_name, x_shown)
     parts = [*axes.marks(marks), *(part for color, item in plotted for part in axes.line(item, color))]
