@@ -73,7 +73,7 @@ bundle: setup ## Build an offline installer for a GPU machine (ARGS="--list" or 
 	@$(BIN)/python scripts/bundle.py $(ARGS)
 
 gpu-check: ## Run GPU tests and benchmarks in resumable stages (python3, or PYTHON=...; ARGS="--list")
-	@$${PYTHON:-python3} -m quorum.benchmarks.gpu_check $(ARGS)
+	@$${PYTHON:-python3} -m quorum.bench.gpu_check $(ARGS)
 
 rehearse-gpu: ## Simulate the GPU code path without a GPU (installs 9 GB; ARGS="--only qwen2.5-7b")
 	@bash scripts/rehearse_gpu.sh $(ARGS)

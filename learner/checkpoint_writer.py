@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from quorum.utils.machine import memory_bytes
+from quorum.host.machine import memory_bytes
 
 from .checkpoint import hash_file
 

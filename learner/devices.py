@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from quorum.utils.machine import memory_bytes, trim_heap
+from quorum.host.machine import memory_bytes, trim_heap
 
 if TYPE_CHECKING:
     import torch

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from quorum.group_tokens import TokenSelection
 from quorum.types import TrainingBatch
+from quorum.types.group_tokens import TokenSelection
 
 from .batching import RankBatchPlan, StepFactors, StepTable, UpdateShare
 from .micro_batches import MicroBatch

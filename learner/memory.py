@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from quorum.device_failures import classify
 from quorum.errors import FailureKind, LearnerError, LearnerOutOfMemory, first_line
-from quorum.utils.machine import memory_bytes
+from quorum.host.device_failures import classify
+from quorum.host.machine import memory_bytes
 
 from . import devices
 from .model.layer_memory import count_kept_layers

@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from quorum.configs.schema import LearnerSection
-from quorum.prompt_prefixes import PROMPT_BLOCK_TOKENS
+from quorum.types.prompt_prefixes import PROMPT_BLOCK_TOKENS
 
 from .devices import DEVICES
 

@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import LearnerOutOfMemory, WeightSyncError
+from quorum.host.machine import FRESH_MEMORY, count_reads, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.sync.wire import select_nccl_interface, serve_store
 from quorum.types import GroupScores, RolloutGroup
 from quorum.utils.hub import reading_cache
-from quorum.utils.machine import FRESH_MEMORY, count_reads, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.utils.profiling import PeakMemory, Profile, peak_gpu_memory, profile_folder
 from quorum.utils.tokenizer import open_tokenizer
 from quorum.utils.worker_log import Message, WorkerLog

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from quorum.device_failures import classify, find_crash
 from quorum.errors import (
     FailureKind,
     LearnerOutOfMemory,
@@ -14,6 +13,7 @@ from quorum.errors import (
     first_line,
     was_killed,
 )
+from quorum.host.device_failures import classify, find_crash
 
 READ_SECONDS = 20.0
 """Timeout for reading a dead rank's output on another node."""

@@ -1,15 +1,15 @@
 """Quorum trains language models on unlabeled prompts by majority vote: `from quorum import train, evaluate, vote`.
 
 The stages are `data`, `rollout`, `voting` and `learner`. `orchestration` drives them, and `configs` describes a run.
-The modules beside this file, such as `types` and `errors`, are shared by all of these packages.
+All of them share `types`, `errors`, `host` and `utils`.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from .caches import move_unwritable_caches as _move_unwritable_caches
-from .scratch import repair_temporary_directories as _repair_temporary_directories
+from .host.caches import move_unwritable_caches as _move_unwritable_caches
+from .host.scratch import repair_temporary_directories as _repair_temporary_directories
 from .telemetry import opt_out as _opt_out
 
 if TYPE_CHECKING:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from quorum.cache_use import CacheUse
 from quorum.types import Device
+from quorum.types.cache_use import CacheUse
 
 _LOG = logging.getLogger(__name__)
 WARNING_PASSES = 500

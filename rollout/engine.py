@@ -11,7 +11,6 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Literal, Protocol
 
-from quorum.cache_use import CacheUse
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.types import (
     Completion,
@@ -24,6 +23,7 @@ from quorum.types import (
     VersionSpan,
     WeightBackend,
 )
+from quorum.types.cache_use import CacheUse
 from quorum.utils.hub import reading_cache
 from quorum.utils.tokenizer import open_tokenizer
 

@@ -19,9 +19,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from quorum.cache_use import CacheUse
 from quorum.configs.load import import_plugins
-from quorum.device_failures import classify
 from quorum.errors import (
     EngineTimeout,
     FailureKind,
@@ -32,10 +30,12 @@ from quorum.errors import (
     WeightSyncError,
     first_line,
 )
+from quorum.host.device_failures import classify
+from quorum.host.machine import count_reads, gc_paused
 from quorum.sync.messages import ScoredText, TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, FinishReason, Float32Array, GroupRequest, RolloutGroup, RolloutMetadata
-from quorum.utils.machine import count_reads, gc_paused
+from quorum.types.cache_use import CacheUse
 from quorum.utils.worker_log import Message, WorkerLog
 
 from . import watchdog

@@ -23,7 +23,7 @@ from packaging.utils import canonicalize_name as normal
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))  # This script was run by its path.
 
-from quorum.stack_install import environment, pips_indexes  # noqa: E402
+from quorum.host.stack_install import environment, pips_indexes  # noqa: E402
 
 SET = "torch2.14"
 """The name of the bundled set of packages, which holds vLLM 0.36, torch and the CUDA 13 libraries.

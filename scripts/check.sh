@@ -3,7 +3,7 @@
 set -uo pipefail
 cd "$(dirname "$0")/.."
 bin=.venv/bin
-code=(quorum configs data rollout voting learner orchestration benchmarks tests scripts examples)
+code=(quorum configs data rollout voting learner orchestration tests scripts examples)
 failed=()
 
 check() {

@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
-from quorum.stack_install import InstallError, install, install_editable  # noqa: E402
+from quorum.host.stack_install import InstallError, install, install_editable  # noqa: E402
 
 
 def main() -> int:

@@ -16,8 +16,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))  # This script was run by its path.
 
-from quorum.platforms import PLATFORMS, PYTHONS, Platform  # noqa: E402
-from quorum.stack_install import LEFT_OUT, LOCKS, REQUIREMENTS, TORCH_INDEX, environment, pips_indexes  # noqa: E402
+from quorum.host.platforms import PLATFORMS, PYTHONS, Platform  # noqa: E402
+from quorum.host.stack_install import LEFT_OUT, LOCKS, REQUIREMENTS, TORCH_INDEX, environment, pips_indexes  # noqa: E402
 
 UV_SECONDS = 1200
 UV_GLIBCS = (17, 28, 31, 32, 33, 34, 35, 36, 37, 38, 39)
@@ -72,7 +72,7 @@ def check_platform(platform: Platform) -> Iterator[str]:
         unpinned_packages(platform, older, platform.pythons[0])
     except Unresolved:
         return
-    yield f"{lock} also resolves on {platform.machine} with glibc 2.{older}. Lower the limit in quorum/platforms.py."
+    yield f"{lock} also resolves on {platform.machine} with glibc 2.{older}. Lower the limit in host/platforms.py."
 
 
 def unpinned_packages(platform: Platform, glibc: int, python: str) -> list[str]:

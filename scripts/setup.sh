@@ -57,7 +57,7 @@ create_environment() {
 
 python=$(find_python)
 version=$("$python" --version)
-stamp=$({ echo "$version"; cat requirements/*.lock pyproject.toml scripts/setup.sh quorum/stack_install.py; } | sha256sum | cut -d' ' -f1)
+stamp=$({ echo "$version"; cat requirements/*.lock pyproject.toml scripts/setup.sh quorum/host/stack_install.py; } | sha256sum | cut -d' ' -f1)
 if [[ -x $environment/bin/python && $(cat $environment/quorum-setup-stamp 2>/dev/null) == "$stamp" ]]; then
   exit 0
 fi

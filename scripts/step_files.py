@@ -22,8 +22,8 @@ COUNTED = ("orchestration", "quorum")
 def main() -> None:
     """Trace two training steps after a warm-up step, and print each source file that ran with its line counts."""
     sys.path.insert(0, str(ROOT))
-    from quorum.benchmarks.models import write_prompts
-    from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
+    from quorum.bench.models import write_prompts
+    from quorum.bench.simulated import SimulatedLearner, simulated_run
 
     ran: set[CodeType] = set()
 

@@ -18,5 +18,5 @@ wanted=(--constraint "$environment/constraints.txt" . pytest pytest-timeout pyte
   "$environment/bin/python" -m pip install -qq --disable-pip-version-check "${wanted[@]}"
 "$environment/bin/python" -m pytest -q -n logical --maxprocesses 8 --import-mode=importlib \
   -m "not stack and not ci and not all and not gpu" \
-  tests/unit/quorum tests/unit/configs tests/unit/data tests/unit/test_errors.py \
+  tests/unit/quorum tests/unit/configs tests/unit/data \
   tests/unit/voting/test_{extract,tally,election,rules,prompt_weights}.py tests/contracts/test_vote_rules.py

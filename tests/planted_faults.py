@@ -86,7 +86,7 @@ FAULTS = (
     ),
     Fault(
         "tokens depend on more than the seed",
-        "quorum/types.py",
+        "quorum/types/__init__.py",
         'f"{run_seed}/{key.branch}/{key.role.value}/{key.group_id}"',
         'f"{run_seed}/{id(key)}/{key.role.value}/{key.group_id}"',
         f"{_UNIT}/quorum/test_types.py",

@@ -54,7 +54,7 @@ head=${nodes[0]}
 # If there is one node, or the name does not resolve, take the address of an interface.
 head_addresses() {
   srun --nodes=1 --ntasks=1 -w "$head" python -c 'import contextlib, socket, sys
-from quorum.utils.machine import own_address
+from quorum.host.machine import own_address
 with contextlib.suppress(OSError): print(own_address(socket.gethostbyname(sys.argv[1])))' "${nodes[-1]}" || true
   srun --nodes=1 --ntasks=1 -w "$head" hostname --all-ip-addresses || true
 }

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from quorum.caches import cache_folders
 from quorum.configs.schema import DataSource
 from quorum.configs.sections import changed
 from quorum.errors import DataError, StorageError
+from quorum.host.caches import cache_folders
 from quorum.migration import RULES
 from quorum.types import prompt_id_of
 from quorum.utils.storage import write_atomic

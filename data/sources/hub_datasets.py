@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from quorum.caches import spare_folder
-from quorum.scratch import is_writable
+from quorum.host.caches import spare_folder
+from quorum.host.scratch import is_writable
 from quorum.utils.hub import use_cache_if_offline
 
 

@@ -10,7 +10,7 @@ from typing import Any
 from quorum.configs.schema import DataSource
 from quorum.errors import DataError, nearest, one_line
 from quorum.migration import has_wrong_family_answers
-from quorum.reasoning_gym_tasks import has_pycosat, load_tasks
+from quorum.utils.reasoning_gym_tasks import has_pycosat, load_tasks
 
 PREFIX = "reasoning_gym:"
 NEEDS_PYCOSAT = ("zebra_puzzles",)

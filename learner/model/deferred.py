@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from quorum.errors import DataError, first_line
-from quorum.utils.machine import trim_heap
+from quorum.host.machine import trim_heap
 
 EXPERTS = ".experts."
 """A parameter belongs to the experts of a mixture if its name contains this string."""

@@ -18,8 +18,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from quorum.prompt_prefixes import prefix_hashes
 from quorum.types import GroupScores, RolloutGroup
+from quorum.types.prompt_prefixes import prefix_hashes
 
 from .. import devices
 from ..batching import RankBatchPlan

@@ -22,12 +22,12 @@ from quorum.configs.safe_mode import with_safe_mode
 from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.errors import FailureKind, QuorumError, RankFailure, ResourceError
+from quorum.host.machine import gc_reduced
 from quorum.learner.rank_group import LearnerRanks, checkpoint_read_timeout
 from quorum.rollout.engine import NO_VERSION
 from quorum.rollout.pool import SamplerPool
 from quorum.rollout.supervisor import MAX_FAILED_STARTS
 from quorum.types import Role
-from quorum.utils.machine import gc_reduced
 from quorum.utils.signals import StopSignals
 from quorum.voting.service import VotingService
 

@@ -18,10 +18,10 @@ from typing import Any
 from quorum.configs.node_labels import matches
 from quorum.configs.schema import RunConfig
 from quorum.errors import Interrupted, ResourceError, first_line
+from quorum.host.machine import KEPT_MEMORY, disable_spinning_if_busy
 from quorum.rollout import watchdog
 from quorum.telemetry import disable_in_ray
 from quorum.utils.deadline import run_within
-from quorum.utils.machine import KEPT_MEMORY, disable_spinning_if_busy
 from quorum.utils.ray_job import without_job_config
 from quorum.utils.signals import HANDLED, signals_blocked_in_children, signals_postponed
 

@@ -19,10 +19,10 @@ from typing import Any
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import DataError, ResourceError, first_line, translate
+from quorum.host.scratch import is_writable
 from quorum.learner.algorithms import ALGORITHMS
 from quorum.learner.batching import needs_reference
 from quorum.rollout.engines.vllm_options import draft_model
-from quorum.scratch import is_writable
 from quorum.utils.hub import WEIGHT_NAMES, cached_folder, listed_weights, ping_hub
 from quorum.utils.storage import nearest_folder
 

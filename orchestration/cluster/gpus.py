@@ -13,7 +13,7 @@ from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 
 from quorum.errors import ResourceError
-from quorum.utils.machine import copy_environment, memory_bytes
+from quorum.host.machine import copy_environment, memory_bytes
 
 from .running_cluster import ask_cluster
 

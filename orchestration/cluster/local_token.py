@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from quorum.scratch import SHORT_FOLDERS, is_writable, private_folder
+from quorum.host.scratch import SHORT_FOLDERS, is_writable, private_folder
 
 TOKEN_PATH = "RAY_AUTH_TOKEN_PATH"
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from quorum.errors import ResourceError
-from quorum.utils.machine import copy_environment
+from quorum.host.machine import copy_environment
 
 
 def ask_cluster(address: str, expression: str, seconds: float = 60) -> Any:

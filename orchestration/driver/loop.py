@@ -16,8 +16,8 @@ from dataclasses import replace
 
 from quorum.configs.identity import config_identity_hash
 from quorum.errors import StageError, StoppedByGuard
+from quorum.host.machine import gc_reduced
 from quorum.types import GroupKey, TrainingBatch, UpdateStats
-from quorum.utils.machine import gc_reduced
 from quorum.utils.profiling import profile_folder
 from quorum.utils.terminal import counted
 

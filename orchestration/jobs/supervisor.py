@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from quorum.utils.machine import SUBMITTED_AS
+from quorum.host.machine import SUBMITTED_AS
 from quorum.utils.terminal import shell_quote
 
 RETRIED = (1, 5)

@@ -11,7 +11,7 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.data.model_files import ModelFacts
 from quorum.errors import DataError, ResourceError
-from quorum.utils.machine import memory_bytes
+from quorum.host.machine import memory_bytes
 
 from ..cluster.gpus import BFLOAT16_CAPABILITY, Gpu
 from ..cluster.resources import ResourcePlan, SamplerPlan, started_teacher

@@ -23,7 +23,7 @@ from pathlib import Path
 import quorum
 from quorum.configs.schema import RunConfig
 from quorum.errors import StorageError, first_line
-from quorum.utils.machine import copy_environment
+from quorum.host.machine import copy_environment
 from quorum.utils.signals import signals_blocked_in_children
 from quorum.utils.storage import cleaning_up, storage_errors
 from quorum.utils.terminal import shell_quote

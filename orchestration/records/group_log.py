@@ -20,8 +20,8 @@ import pyarrow.parquet as pq
 
 from quorum.configs.reward_sections import VERIFIER
 from quorum.errors import DataError
-from quorum.group_tokens import GroupTokens, TokenSelection
 from quorum.types import GroupKey, Role, RolloutGroup, RolloutMetadata, Tally, TermValues
+from quorum.types.group_tokens import GroupTokens, TokenSelection
 from quorum.utils.storage import append, cleaning_up, fsync_dir, replacing, storage_errors
 
 from .evaluation_identity import attempts_with_other_passes

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from quorum.errors import StorageError, storage_error
-from quorum.group_tokens import TokenSelection
 from quorum.types import GroupKey, Role, RolloutMetadata, Tally
+from quorum.types.group_tokens import TokenSelection
 from quorum.utils.inbox import Inbox
 
 from .group_log import MAX_GROUPS_PER_RECORD, GroupLogWriter, on_this_node

@@ -29,8 +29,8 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
+from quorum.host.machine import SUBMITTED_AS, copy_environment
 from quorum.migration import RULES
-from quorum.utils.machine import SUBMITTED_AS, copy_environment
 from quorum.utils.storage import storage_errors, write_atomic
 from quorum.utils.terminal import shell_quote
 

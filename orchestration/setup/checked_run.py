@@ -10,7 +10,7 @@ from quorum.configs.choices import Choice, with_choices
 from quorum.configs.load import stored_values
 from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
-from quorum.utils.machine import gc_reduced
+from quorum.host.machine import gc_reduced
 
 from ..records.input_record import BASE_MODEL, InputRecord
 from ..records.layout_record import LayoutRecord

@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from quorum.caches import spare_folder
 from quorum.configs.schema import DataSource, RunConfig
 from quorum.configs.sections import changed
 from quorum.data.ground_truth.references import load_agreements
@@ -16,7 +15,8 @@ from quorum.data.prompts.loading import PromptSet, load_prompts
 from quorum.data.prompts.table import FOLDER
 from quorum.data.sources.voting_columns import require_columns
 from quorum.errors import ConfigError, DataError
-from quorum.scratch import is_writable
+from quorum.host.caches import spare_folder
+from quorum.host.scratch import is_writable
 from quorum.types import Prompt
 from quorum.voting.resolve import check as check_voting
 from quorum.voting.resolve import needs_scores

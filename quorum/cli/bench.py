@@ -21,7 +21,7 @@ from .common import DEFAULTS_PRESET, Data, Gpus, split_arguments
 from .submit import Env, RuntimeEnvOption, parse_job_options, show
 
 if TYPE_CHECKING:
-    from quorum.benchmarks.results import BenchResult
+    from ..bench.results import BenchResult
 
 RUN, TUNE = "run", "run --tune"
 GSM8K = "pipeline --workload gsm8k"
@@ -49,7 +49,7 @@ BENCHES = {
 }
 """The available benchmarks, as {name and flags on the command line: (module, help text)}.
 
-Except for `run` and `tune`, a module is in `benchmarks/components/` and defines `run(root, repeats, seed, **options)`.
+Except for `run` and `tune`, a module is in `bench/components/` and defines `run(root, repeats, seed, **options)`.
 That function writes its files below `root` and returns the measurements by name, the most important first.
 """
 SIMULATED = ("pipeline --schedule", "scale", "scale --layouts", "vote")
@@ -194,7 +194,7 @@ def bench(
     All modes other than `run` use fixed workloads on this machine. Some modes compare two implementations by running
     them in turn. They report the median ratio of the two speeds, which is less sensitive to background load.
     """
-    from quorum.benchmarks.results import read_baseline
+    from ..bench.results import read_baseline
 
     files = [file for file in against or [] if file != "trl"]
     flags = {"--schedule": schedule, "--tools": tools, "--against trl": "trl" in (against or [])}
@@ -243,15 +243,16 @@ def _measure_fixed(
         described: the options to record in the result.
         keep: the folder for generated files, or None for a temporary one.
     """
-    from quorum.benchmarks.harness import folder, report_progress
-    from quorum.benchmarks.results import BenchResult
     from quorum.orchestration.cluster.diagnostics import refuse_unsupported_versions
+
+    from ..bench.harness import folder, report_progress
+    from ..bench.results import BenchResult
 
     if mode not in SIMULATED:
         refuse_unsupported_versions()
     with Heartbeat(), folder(keep) as root:
         report_progress(f"preparing the benchmark `{mode}`")
-        run = import_module(f"quorum.benchmarks.components.{BENCHES[mode][0]}").run
+        run = import_module(f"quorum.bench.components.{BENCHES[mode][0]}").run
         result = BenchResult(stored_name, run(root, repeats, seed, **options), seed, repeats, described)
     print_escaped(result.table())
     print_escaped(result, flush=True)
@@ -295,8 +296,8 @@ def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: 
 
     `keep` is the folder in which to keep the generated files, if any. `chart` is the path of the HTML chart to write.
     """
-    from quorum.benchmarks.results import BenchResult
-    from quorum.benchmarks.run_summary import format_chart_page, format_summary
+    from ..bench.results import BenchResult
+    from ..bench.run_summary import format_chart_page, format_summary
 
     if chart != NO_CHART:
         require_replaceable(Path(chart), "a benchmark's chart", has_text("<title>Benchmark of "))
@@ -305,7 +306,7 @@ def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: 
         flags = ["--samplers", ",".join(map(str, options["samplers"]))] if options["samplers"] else []
         result = BenchResult.from_output(_run_as_job(options, flags, keep, job), RUN, options)
     else:
-        from quorum.benchmarks.run import measure
+        from ..bench.run import measure
 
         with Heartbeat():
             figures = measure(**options, keep=keep)
@@ -321,12 +322,12 @@ def _measure_run(options: Mapping[str, Any], seed: int, keep: Path | None, job: 
 
 def _tune_run(name: str, options: Mapping[str, Any], seed: int, keep: Path | None, job: JobOptions) -> BenchResult:
     """Run `quorum bench run --tune` on this machine or as a Ray job, and print the results."""
-    from quorum.benchmarks.results import BenchResult
+    from ..bench.results import BenchResult
 
     if job.address is not None:
         flags = ["--tune", "--budget", str(options["budget"])]
         return BenchResult.from_output(_run_as_job(options, flags, keep, job), name, options)
-    from quorum.benchmarks.tune import format_tuning, tune
+    from ..bench.tune import format_tuning, tune
 
     with Heartbeat():
         result = BenchResult(name, tune(**options, keep=keep), seed, options["steps"], options)
@@ -381,7 +382,7 @@ def _store_and_compare(
 
     The command exits with `WORSE_EXIT` if a measurement is more than `percent` percent worse than in a baseline.
     """
-    from quorum.benchmarks.results import compare, write_result
+    from ..bench.results import compare, write_result
 
     if path is not None:
         write_result(path, result)

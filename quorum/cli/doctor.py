@@ -96,7 +96,7 @@ def report(checks: Iterable[Check], first_run: str = FIRST_RUN["cpu"]) -> bool:
 
 
 def _report_determinism(model: str, dtype: str) -> None:
-    from ..offline.determinism import check
+    from quorum.orchestration.cluster.determinism import check
 
     if dtype not in DTYPES:
         raise ConfigError(f"--dtype must be one of {', '.join(DTYPES)}, got {dtype}.")

@@ -11,10 +11,10 @@ import typer
 
 from quorum.orchestration.cluster.diagnostics import check_host, missing
 
-from .. import stack_install
 from ..errors import ConfigError, ResourceError
-from ..platforms import platform_problem
-from ..stack_install import GIGABYTES, LOCKS, Change, InstallError, changes, pins
+from ..host import stack_install
+from ..host.platforms import platform_problem
+from ..host.stack_install import GIGABYTES, LOCKS, Change, InstallError, changes, pins
 from ..utils.terminal import print_escaped
 
 

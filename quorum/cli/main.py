@@ -234,7 +234,7 @@ def _unforeseen(error: BaseException) -> str:
 
 
 def _is_training_dependency(module: str) -> bool:
-    from ..stack_install import pins
+    from ..host.stack_install import pins
 
     return module.partition(".")[0].replace("_", "-") in pins("cuda")
 

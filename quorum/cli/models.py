@@ -179,7 +179,7 @@ def probe(
     the majority is confidently wrong. With at least 20 such prompts, the verdict also depends on that comparison. The
     last line of output is RESULT followed by a JSON summary.
     """
-    from ..offline.probe import run_trial
+    from ..experiments.probe import run_trial
 
     where = out or Path("runs") / unique_name("probe")
     found = run_trial(

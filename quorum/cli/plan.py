@@ -93,7 +93,7 @@ def plan(
     given = _given_options(locals())
     _check_mode_options(given)
     if check:
-        from quorum.benchmarks.memory import run_check
+        from ..bench.memory import run_check
 
         print_escaped(run_check(seed or 0))
         return
@@ -196,8 +196,9 @@ def _load_rates(source: str) -> Rates:
     """Read measured speeds from a result of `quorum bench run`, a JSON file of rates, or a run's metrics."""
     from pydantic import ValidationError
 
-    from quorum.benchmarks.run_summary import read_stored_rates
     from quorum.orchestration.planning.estimate import Rates, read_rates
+
+    from ..bench.run_summary import read_stored_rates
 
     if (stored := read_stored_rates(Path(source))) is None:
         return read_rates(source)

@@ -25,7 +25,7 @@ from quorum.rollout.tools.schemas import describe_tool
 from quorum.voting.rewards.reward_functions import name_callables
 
 from ..errors import ConfigError
-from ..scratch import is_writable
+from ..host.scratch import is_writable
 from .datasets import list_datasets, save_dataset
 
 _LOG = logging.getLogger(__name__)

@@ -1,1 +1,1 @@
-"""Tools outside the training loop: replay, re-voting, distillation, labeling, evaluation and short trial runs."""
+"""Commands that work on a fixed model or on stored completions, without the training loop."""

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import WeightSyncError
-from ..utils.machine import interface_of, own_address
+from ..host.machine import interface_of, own_address
 from .dither import dithered
 from .messages import TensorMeta
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ..host.machine import copy_environment
 from .fork_server import CONTROL, FORK, REAP, REPLY
-from .machine import copy_environment
 
 START_SECONDS = 120.0
 """The timeout for starting the server that forks workers. It allows for slow imports on a busy machine."""

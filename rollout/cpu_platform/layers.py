@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorum.utils.machine import release_pages
+from quorum.host.machine import release_pages
 
 # ---- Linear layers
 

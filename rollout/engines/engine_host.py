@@ -36,9 +36,9 @@ from quorum.errors import (
     first_line,
     kind_of,
 )
+from quorum.host.machine import copy_environment, gc_paused
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, RolloutGroup
-from quorum.utils.machine import copy_environment, gc_paused
 from quorum.utils.worker_log import WorkerLog
 
 from ..engine import Engine, EngineProbe, group_of

@@ -25,9 +25,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from quorum.cache_use import CacheUse
 from quorum.configs.load import import_plugins
-from quorum.device_failures import classify, find_crash, find_network_error
 from quorum.errors import (
     EngineDied,
     EngineTimeout,
@@ -38,11 +36,13 @@ from quorum.errors import (
     first_line,
     kind_of,
 )
+from quorum.host.device_failures import classify, find_crash, find_network_error
+from quorum.host.machine import end_openmp_threads
 from quorum.registry import Options
 from quorum.sync.messages import TransferInit, WeightReceipt, WeightUpdate
 from quorum.sync.wire import TransferAborted
 from quorum.types import Completion, Float32Array, GroupKey, GroupRequest, Role, RolloutGroup, Routes, VersionSpan
-from quorum.utils.machine import end_openmp_threads
+from quorum.types.cache_use import CacheUse
 
 from ..engine import Engine, EngineProbe, SamplerSettings, group_of, tokenizer_of, version_spans
 from ..transfer import register

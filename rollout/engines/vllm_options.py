@@ -14,11 +14,11 @@ from pydantic import ConfigDict, TypeAdapter, ValidationError
 
 from quorum.configs.sections import merged
 from quorum.errors import nearest
+from quorum.host.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 from quorum.registry import Options
 from quorum.sync.wire import select_nccl_interface
 from quorum.types import Device
 from quorum.utils.hub import model_location
-from quorum.utils.machine import FRESH_MEMORY, KEPT_MEMORY, enable_thread_spinning
 
 from .. import cpu_platform, vllm_backends
 from ..engine import SamplerSettings

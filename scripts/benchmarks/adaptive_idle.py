@@ -13,9 +13,9 @@ import json
 from pathlib import Path
 from statistics import fmean
 
-from quorum.benchmarks.harness import folder
-from quorum.benchmarks.models import write_prompts
-from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
+from quorum.bench.harness import folder
+from quorum.bench.models import write_prompts
+from quorum.bench.simulated import SimulatedLearner, simulated_run
 from quorum.utils.result_line import print_result_line
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"

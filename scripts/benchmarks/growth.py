@@ -17,9 +17,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from quorum.benchmarks.harness import folder
-from quorum.benchmarks.results import BenchResult
-from quorum.benchmarks.simulated import SimulatedLearner, simulated_run
+from quorum.bench.harness import folder
+from quorum.bench.results import BenchResult
+from quorum.bench.simulated import SimulatedLearner, simulated_run
 from quorum.data.prepare.write import Example, content_keys, write_prepared
 
 MODEL = Path(__file__).parents[2] / "data/demo/base"

@@ -11,7 +11,7 @@ import time
 
 import numpy as np
 
-from quorum.benchmarks.models import random_group
+from quorum.bench.models import random_group
 from quorum.orchestration.records.group_log import GroupLogWriter
 
 NUM_GROUPS = 64

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorum.experiments.figures import gains, rank_correlation, read_run
-from quorum.offline.probe import MIN_GAIN, TrialResult, outlook, run_trial
+from quorum.experiments.probe import MIN_GAIN, TrialResult, outlook, run_trial
 from quorum.orchestration.records.run_config import stored_config
 from quorum.orchestration.records.run_dir import read_info
 from quorum.utils.result_line import result_line

@@ -15,8 +15,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.harness import BenchProcess, folder
-from quorum.benchmarks.results import BenchResult
+from quorum.bench.harness import BenchProcess, folder
+from quorum.bench.results import BenchResult
 from quorum.configs.schema import DataSection, DataSource
 from quorum.data.prompts.loading import load_prompts
 from quorum.orchestration.cluster.diagnostics import usable_cores

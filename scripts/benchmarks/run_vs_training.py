@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from quorum.benchmarks.harness import folder
+from quorum.bench.harness import folder
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.utils.result_line import print_result_line
 

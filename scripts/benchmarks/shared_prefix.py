@@ -17,10 +17,10 @@ from pathlib import Path
 import numpy as np
 from transformers import AutoTokenizer
 
-from quorum.benchmarks.components.pipeline_natural import MODEL, word_problems
-from quorum.benchmarks.harness import learner_config, sampler_dtype
-from quorum.benchmarks.models import make_group, make_receipt
-from quorum.benchmarks.results import BenchResult
+from quorum.bench.components.pipeline_natural import MODEL, word_problems
+from quorum.bench.harness import learner_config, sampler_dtype
+from quorum.bench.models import make_group, make_receipt
+from quorum.bench.results import BenchResult
 from quorum.learner.batching import plan_step
 from quorum.learner.rank import Rank, RankSettings
 from quorum.orchestration.cluster.diagnostics import usable_cores

@@ -14,8 +14,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from quorum.benchmarks.harness import folder
-from quorum.benchmarks.models import write_prompts
+from quorum.bench.harness import folder
+from quorum.bench.models import write_prompts
 from quorum.utils.result_line import print_result_line
 from tests.support.integration.cluster import let_in, ray_nodes
 

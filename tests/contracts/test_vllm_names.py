@@ -220,7 +220,7 @@ USED = {
                 causal, window_size, ...)
         """,
     },
-    "benchmarks/gpu/stages.py": {
+    "quorum/bench/gpu/stages.py": {
         "vllm.benchmarks.datasets.SampleRequest": "prompt prompt_len expected_output_len",
         "vllm.benchmarks.throughput": "run_vllm(requests, n, engine_args, do_profile, warmup_requests, ...)",
     },

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.stack, pytest.mark.release, pytest.mark.timeout(900)]
 
 SCRIPT = """
 import dataclasses, json, pathlib, sys
-from quorum.benchmarks.components.pipeline_trl import WORKLOADS, measure
+from quorum.bench.components.pipeline_trl import WORKLOADS, measure
 from quorum.data.prepare import tables
 tables.NUM_TEST_SEQUENCES = 20
 work = dataclasses.replace(WORKLOADS["pretrained-adaptive"], prompts=4, k=4, rows=(16,))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from quorum.benchmarks.models import write_prompts
+from quorum.bench.models import write_prompts
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.rollout.watchdog import marked
 from tests.support.integration.job_cluster import job_cluster

@@ -14,11 +14,11 @@ from tests.support.integration.run_helpers import ROOT
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(400)]
 
 SYNC = """
-from quorum.benchmarks.components.sync import measure_transfer
+from quorum.bench.components.sync import measure_transfer
 figures = measure_transfer(Path("data/demo/base").absolute(), "gloo", 1)
 """
 SCALE = """
-from quorum.benchmarks.components import scale
+from quorum.bench.components import scale
 scale.SIZES, scale.WARM_UP_SECONDS, scale.WINDOW_SECONDS = (16,), 2.0, 5.0
 figures = scale.run(Path(), 1, 0)
 """

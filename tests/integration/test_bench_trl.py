@@ -2,8 +2,8 @@
 
 import pytest
 
-from quorum.benchmarks.components.pipeline_trl_natural import measure_pair
-from quorum.benchmarks.models import prepare, small
+from quorum.bench.components.pipeline_trl_natural import measure_pair
+from quorum.bench.models import prepare, small
 from quorum.orchestration.config_loader import load_run_config
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(900)]

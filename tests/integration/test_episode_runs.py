@@ -11,7 +11,7 @@ import pytest
 
 from quorum.analysis.report.summary import story
 from quorum.api import train
-from quorum.benchmarks.run import measure
+from quorum.bench.run import measure
 from quorum.configs.load import load_config
 from quorum.errors import DataError
 from quorum.offline.distill import DistillOptions, _examples

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from quorum.benchmarks.gpu.kernels import count_prefetch_resets
+from quorum.bench.gpu.kernels import count_prefetch_resets
 from quorum.learner.model.head import FusedHead
 from tests.support.integration.learner_batches import batches, distance, read_weights
 from tests.support.integration.learner_probes import ChunkingRank

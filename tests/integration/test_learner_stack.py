@@ -13,10 +13,10 @@ pytest.importorskip("transformers")
 
 from safetensors.torch import load_file  # noqa: E402
 
+from quorum.host.machine import trim_heap  # noqa: E402
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
 from quorum.sync.wire import checksum, raw_bytes  # noqa: E402
-from quorum.utils.machine import trim_heap  # noqa: E402
 from tests.support.builders import make_group, make_scored  # noqa: E402
 from tests.support.families import save_family  # noqa: E402
 from tests.support.integration.learner_batches import STEPS, batches, distance, make_groups, read_weights  # noqa: E402
@@ -88,7 +88,7 @@ def test_bfloat16_follows_float32(model, trained, zero_stage):
 
 
 class HoardingRank(Rank):
-    """A rank whose allocator keeps freed memory, as in a real run (`quorum.utils.machine.KEPT_MEMORY`)."""
+    """A rank whose allocator keeps freed memory, as in a real run (`quorum.host.machine.KEPT_MEMORY`)."""
 
     def __init__(self, settings):
         super().__init__(settings)

@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from quorum import read_metrics
-from quorum.benchmarks.models import END_TOKEN, save_tokenizer, write_prompts
+from quorum.bench.models import END_TOKEN, save_tokenizer, write_prompts
 from quorum.orchestration.records.group_table import read_groups
 from tests.support.families import SPECIAL_FAMILIES, environment_with_torchvision, save_family, save_qwen3_5
 from tests.support.integration.run_helpers import quorum

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.benchmarks.memory import CASES, FAMILY_CASES, Case, compare, compare_activations
+from quorum.bench.memory import CASES, FAMILY_CASES, Case, compare, compare_activations
 from quorum.orchestration.planning.shape import make_shape
 
 pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300)]

@@ -9,7 +9,7 @@ pytest.importorskip("transformers")
 
 from safetensors.torch import load_file  # noqa: E402
 
-from quorum.benchmarks.models import write_prompts  # noqa: E402
+from quorum.bench.models import write_prompts  # noqa: E402
 from quorum.configs.schema import ModelSection  # noqa: E402
 from quorum.learner.model.loading import load_policy_model  # noqa: E402
 from quorum.orchestration.monitoring.metrics import read_metrics  # noqa: E402

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from quorum.benchmarks.models import save_tokenizer, write_prompts
+from quorum.bench.models import save_tokenizer, write_prompts
 from quorum.errors import LearnerError
 from quorum.orchestration.records.jsonl import read_rows
 from quorum.types import GroupKey, Role, RolloutGroup

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from quorum.benchmarks.components.scale import rollout_section, sampler_settings
-from quorum.benchmarks.models import make_request
+from quorum.bench.components.scale import rollout_section, sampler_settings
+from quorum.bench.models import make_request
 from quorum.configs.schema import DeadlineSection, VotingSection
 from quorum.rollout.pool import SamplerPool
 from quorum.types import Outcome, Resolution, RolloutGroup, ScoreReceipt, Tally

@@ -9,7 +9,7 @@ import asyncio
 
 import pytest
 
-from quorum.reasoning_gym_tasks import has_pycosat, load_tasks
+from quorum.utils.reasoning_gym_tasks import has_pycosat, load_tasks
 from quorum.voting.answers.reasoning_gym_scorers import FAIR_TASKS, UNFAIR_TASKS
 from quorum.voting.workers.job_runner import JobStatus
 from quorum.voting.workers.pool import WorkerPool

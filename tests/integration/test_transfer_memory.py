@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import torch
 
-from quorum.benchmarks.models import SHAPES, transformers_config
+from quorum.bench.models import SHAPES, transformers_config
 from quorum.configs.load import load_config
 from quorum.learner.sync.transfer import PolicyWeights
 from quorum.orchestration.planning.memory import TransferBytes, transfer_bytes

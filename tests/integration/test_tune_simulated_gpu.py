@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 from typer.testing import CliRunner
 
-from quorum.benchmarks.tune_speedup import GENERATED, STEP
-from quorum.benchmarks.tune_trial import serve_trial
+from quorum.bench.tune_speedup import GENERATED, STEP
+from quorum.bench.tune_trial import serve_trial
 from quorum.cli.main import app
 from quorum.configs.load import load_config
 from quorum.errors import StageError
@@ -30,7 +30,7 @@ def test_first_guess_runs_within_the_memory_of_the_gpus(tmp_path, monkeypatch):
         plans.append(node.plan)
         return timing
 
-    monkeypatch.setattr("quorum.benchmarks.tune.run_trial", run_in_this_process)
+    monkeypatch.setattr("quorum.bench.tune.run_trial", run_in_this_process)
     monkeypatch.setattr("os.setsid", lambda: None)
     words = [*overrides_for(tmp_path, load_config("srt"), SEVEN_B), *NO_GUARD, "rollout.prompts_per_step=8"]
     words += ["rollout.num_samplers=4", "learner.num_ranks=4", "--tune", "--steps=1"]

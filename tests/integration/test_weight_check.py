@@ -9,9 +9,9 @@ import pytest
 from safetensors.torch import load_file, save_file
 
 from quorum import read_metrics
-from quorum.benchmarks.gpu.random_start import sync_to_random_sampler
-from quorum.benchmarks.gpu.stages import STAGES, is_met
-from quorum.benchmarks.models import save_tokenizer, write_prompts
+from quorum.bench.gpu.random_start import sync_to_random_sampler
+from quorum.bench.gpu.stages import STAGES, is_met
+from quorum.bench.models import save_tokenizer, write_prompts
 from quorum.configs.load import load_config
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.jsonl import read_ledger

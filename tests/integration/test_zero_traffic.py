@@ -7,8 +7,8 @@ import pytest
 pytest.importorskip("torch")
 pytest.importorskip("transformers")
 
-from quorum.benchmarks.harness import learner_config
-from quorum.benchmarks.models import SyntheticBatch, save_model, small
+from quorum.bench.harness import learner_config
+from quorum.bench.models import SyntheticBatch, save_model, small
 from quorum.orchestration.planning.operations import micro_batches_per_update
 from quorum.orchestration.planning.shape import read_shape
 from quorum.orchestration.planning.traffic import step_traffic

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from quorum.benchmarks.models import save_tokenizer
+from quorum.bench.models import save_tokenizer
 from tests.support.integration.tiny_models import VOCABULARY, make_tokenizer
 
 _ALL = {

@@ -12,7 +12,7 @@ from importlib.util import resolve_name
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("quorum", "configs", "data", "rollout", "voting", "learner", "orchestration", "benchmarks")
+PACKAGES = ("quorum", "configs", "data", "rollout", "voting", "learner", "orchestration")
 
 _NEED_ARGUMENT = frozenset({"get", "join", "wait", "result", "acquire", "communicate", "select"})
 """Methods that can block forever if they are called without an argument."""

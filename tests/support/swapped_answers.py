@@ -9,7 +9,7 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any
 
-from quorum.reasoning_gym_tasks import load_tasks
+from quorum.utils.reasoning_gym_tasks import load_tasks
 from quorum.voting.answers.reasoning_gym_scorers import earns_full_score, same_by_scorer
 
 NUM_ANSWERS = 25

@@ -33,7 +33,7 @@ LAYERS = (
     ("quorum/api.py",),
     ("quorum/offline",),
     ("quorum/experiments",),
-    ("benchmarks",),
+    ("quorum/bench",),
     ("quorum/cli",),
 )
 """Each part may import only the parts in earlier rows. "quorum" stands for the shared modules in that folder."""
@@ -55,7 +55,7 @@ def report(path: Path, findings: list[Finding]) -> list[str]:
 def part_of(path: Path) -> str:
     """Return the entry of LAYERS that a source file belongs to."""
     parts = path.relative_to(ROOT).parts
-    if parts[:2] in (("quorum", "sync"), ("quorum", "utils")):
+    if parts[0] == "quorum" and parts[1] in ("host", "sync", "types", "utils"):
         return "quorum"
     is_nested = parts[0] == "orchestration" or (parts[0] == "quorum" and len(parts) > 2)
     return "/".join(parts[:2]) if is_nested or name(path) in LEVELS else parts[0]
@@ -104,8 +104,8 @@ def test_only_one_module_of_a_training_run_reads_ground_truth() -> None:
 @pytest.mark.parametrize(
     ("library", "homes"),
     [
-        ("deepspeed", ("learner/zero.py", "benchmarks/")),
-        ("vllm", ("rollout/", "learner/", "benchmarks/")),
+        ("deepspeed", ("learner/zero.py", "quorum/bench/")),
+        ("vllm", ("rollout/", "learner/", "quorum/bench/")),
         ("tests", ()),
         ("pytest", ()),
     ],
@@ -330,7 +330,7 @@ def test_importing_the_package_loads_no_subpackage() -> None:
     code = "import sys, quorum; print(sorted(name for name in sys.modules if name.startswith('quorum.')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=ROOT)
     loaded = ast.literal_eval(done.stdout)
-    assert loaded == ["quorum.caches", "quorum.scratch", "quorum.telemetry"]
+    assert loaded == ["quorum.host.caches", "quorum.host.scratch", "quorum.telemetry"]
 
 
 def test_source_has_no_local_paths_or_unfinished_work() -> None:

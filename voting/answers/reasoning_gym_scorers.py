@@ -14,7 +14,7 @@ from types import FunctionType, MethodType
 from typing import Any
 
 from quorum.errors import nearest
-from quorum.reasoning_gym_tasks import load_tasks
+from quorum.utils.reasoning_gym_tasks import load_tasks
 
 FULL_SCORE = 1.0 - 1e-9
 """The minimum score that counts as full marks, allowing for rounding."""

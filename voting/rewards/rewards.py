@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from quorum.configs.reward_sections import VERIFIER, VOTE
 from quorum.configs.schema import VotingSection
 from quorum.errors import VotingError
-from quorum.prompt_prefixes import prefix_hashes
 from quorum.types import (
     Float32Array,
     Outcome,
@@ -26,6 +25,7 @@ from quorum.types import (
     ScoreReceipt,
     Tally,
 )
+from quorum.types.prompt_prefixes import prefix_hashes
 
 from ..rules import make_rule, mix_minority_rewards
 from ..sources import make_source

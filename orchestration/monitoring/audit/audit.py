@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 
 import quorum
+from quorum.host.machine import copy_environment
 from quorum.types import Role
-from quorum.utils.machine import copy_environment
 from quorum.utils.storage import storage_errors
 
 from ...records.jsonl import RowTail, supersession

@@ -17,9 +17,9 @@ from statistics import median
 from typing import NamedTuple
 
 import quorum
-from quorum.benchmarks.harness import folder
-from quorum.benchmarks.models import save_shape
-from quorum.benchmarks.results import BenchResult
+from quorum.bench.harness import folder
+from quorum.bench.models import save_shape
+from quorum.bench.results import BenchResult
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.shape import DEVICES
 from quorum.orchestration.setup.machine import Machine

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from quorum.benchmarks.harness import BenchProcess
+from quorum.bench.harness import BenchProcess
 from quorum.configs.schema import RunConfig
 from quorum.errors import StageError
 
@@ -59,7 +59,7 @@ def engines() -> dict[str, Any]:
     from vllm.platforms.cuda import NonNvmlCudaPlatform
     from vllm.usage.usage_lib import UsageContext
 
-    from quorum.benchmarks.models import save_shape
+    from quorum.bench.models import save_shape
     from quorum.rollout.engine import SamplerSettings
     from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
     from tests.gpu.rehearsal.update import patched_cuda
@@ -106,7 +106,7 @@ def engines() -> dict[str, Any]:
 
 def configure(learner: Learner, overrides: list[str]) -> RunConfig:
     """Return the configuration of a simulated step. `auto` makes its choices for H100 GPUs."""
-    from quorum.benchmarks.models import save_shape
+    from quorum.bench.models import save_shape
     from quorum.configs.load import load_config
     from quorum.orchestration.planning.fit_suggestions import Hardware
     from quorum.orchestration.planning.shape import DEVICES
@@ -134,7 +134,7 @@ def update(learner: Learner, overrides: list[str]) -> dict[str, Any]:
     from quorum.learner.zero import prepare_deepspeed
 
     prepare_deepspeed("cuda")
-    from quorum.benchmarks.models import PROMPT_TOKENS, SHAPES, SyntheticBatch
+    from quorum.bench.models import PROMPT_TOKENS, SHAPES, SyntheticBatch
     from quorum.configs.sections import changed
     from quorum.orchestration.planning.operations import learner_flops_per_token, recomputed_layers
     from quorum.orchestration.planning.shape import make_shape

@@ -21,7 +21,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 
-from quorum.benchmarks.models import SHAPES, SyntheticBatch, transformers_config
+from quorum.bench.models import SHAPES, SyntheticBatch, transformers_config
 from quorum.configs.schema import RunConfig
 
 # ---- A fake GPU, whose tensors have shapes but no data

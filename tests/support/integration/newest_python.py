@@ -3,7 +3,7 @@
 import os
 import subprocess
 
-from quorum.platforms import PYTHONS
+from quorum.host.platforms import PYTHONS
 from tests.support.integration.run_helpers import ROOT
 
 

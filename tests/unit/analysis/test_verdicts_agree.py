@@ -18,9 +18,9 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.sections import changed
 from quorum.experiments import controls
 from quorum.experiments.figures import ACCURACY, read_run
+from quorum.experiments.probe import outlook
 from quorum.experiments.runner import ArmRun
 from quorum.offline.majority_check import check_majority
-from quorum.offline.probe import outlook
 from quorum.offline.review import review
 from quorum.orchestration.guard.guard import pick
 from quorum.orchestration.monitoring.audit.transitions import transitions

@@ -13,7 +13,7 @@ from types import ModuleType
 import pytest
 from typer.testing import CliRunner
 
-from quorum.benchmarks.results import Median
+from quorum.bench.results import Median
 from quorum.cli.bench import BENCHES, OPTIONS
 from quorum.cli.main import app
 
@@ -29,9 +29,9 @@ def toy(monkeypatch: pytest.MonkeyPatch) -> None:
         RUNS.append(repeats)
         return {"tokens_per_second": Median([RATES["now"]] * repeats)}
 
-    module = ModuleType("quorum.benchmarks.components.toy")
+    module = ModuleType("quorum.bench.components.toy")
     module.run = run  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "quorum.benchmarks.components.toy", module)
+    monkeypatch.setitem(sys.modules, "quorum.bench.components.toy", module)
     monkeypatch.setitem(BENCHES, "toy", ("toy", "nothing"))
     monkeypatch.setitem(OPTIONS, "toy", {"workload": "spread"})
     monkeypatch.setitem(RATES, "now", 100.0)
@@ -75,7 +75,7 @@ def test_a_baseline_of_another_workload_is_refused_before_anything_is_measured(t
 
 @pytest.mark.parametrize("typed", [mode for mode in BENCHES if not mode.startswith("run")])
 def test_every_fixed_workload_mode_takes_its_listed_options(typed: str) -> None:
-    run = import_module(f"quorum.benchmarks.components.{BENCHES[typed][0]}").run
+    run = import_module(f"quorum.bench.components.{BENCHES[typed][0]}").run
     assert list(signature(run).parameters) == ["root", "repeats", "seed", *OPTIONS.get(typed, {})]
 
 

@@ -13,16 +13,15 @@ from typer.testing import CliRunner
 from quorum.cli.doctor import doctor, report
 from quorum.cli.main import app
 from quorum.errors import ResourceError
-from quorum.offline import determinism
-from quorum.offline.determinism import COMPLETIONS_PER_PROMPT, MAX_PROMPT_TOKENS, compare, make_requests
-from quorum.orchestration.cluster import diagnostics
+from quorum.host.stack_install import pins
+from quorum.orchestration.cluster import determinism, diagnostics
 from quorum.orchestration.cluster.actors import reserve_learner_only
+from quorum.orchestration.cluster.determinism import COMPLETIONS_PER_PROMPT, MAX_PROMPT_TOKENS, compare, make_requests
 from quorum.orchestration.cluster.diagnostics import Check
 from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.cluster.running_cluster import nodes_at
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.fake import FakeEngine
-from quorum.stack_install import pins
 from tests.support.builders import make_completion, make_group, run_config
 from tests.support.own_gpu import own_gpu
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from quorum.benchmarks.results import BenchResult, write_result
+from quorum.bench.results import BenchResult, write_result
 from quorum.cli.main import app
 from quorum.configs.load import load_config
 from quorum.errors import ConfigError

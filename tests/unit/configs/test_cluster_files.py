@@ -182,7 +182,7 @@ def test_the_job_resumes_a_run_on_shared_storage_and_its_entry_point_parses():
 def resolver(routes):
     """Return code that replaces the network. `routes` maps a node to the head's address on the way to that node."""
     return (
-        "import socket, quorum.utils.machine as machine\n"
+        "import socket, quorum.host.machine as machine\n"
         "def resolve(name):\n"
         f"    if name not in {routes!r}: raise socket.gaierror\n"
         "    return name\n"

@@ -199,7 +199,7 @@ def test_invalid_ramp_is_rejected():
 ROOT = Path(__file__).parents[3]
 
 
-STAGES = ("quorum", "data", "rollout", "voting", "learner", "orchestration", "benchmarks")
+STAGES = ("quorum", "data", "rollout", "voting", "learner", "orchestration")
 
 
 def leaves():

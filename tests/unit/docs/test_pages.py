@@ -14,7 +14,7 @@ from quorum.configs.schema import RunConfig
 from quorum.orchestration.config_loader import load_run_config
 from tests.unit.docs.pages import ROOT, blocks, is_setting
 
-PAGES = (ROOT / "README.md", ROOT / "benchmarks/README.md", *sorted((ROOT / "docs").rglob("*.md")))
+PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TEXTS = {page.relative_to(ROOT).as_posix(): page.read_text("utf-8") for page in PAGES}
 PLUGINS_PAGE = "docs/how-to/write-plugins.md"
 MIGRATION_PAGE = "docs/how-to/migrate.md"

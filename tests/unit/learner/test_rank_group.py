@@ -67,7 +67,7 @@ def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, sign: str | None
             return "127.0.0.1", 0
 
     monkeypatch.setattr("quorum.learner.rank_group.POLL_SECONDS", PAUSE_SECONDS)
-    monkeypatch.setattr("quorum.utils.machine._bytes_read", lambda _: usage.num_bytes)
+    monkeypatch.setattr("quorum.host.machine._bytes_read", lambda _: usage.num_bytes)
     config = changed(make_config(folder, num_ranks=1), {"deadlines.start_seconds": START_SECONDS})
     with mock.patch.dict(os.environ), in_process_ray({Rank: SlowRank}):
         return LearnerRanks.start(config)

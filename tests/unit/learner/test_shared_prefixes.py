@@ -17,8 +17,8 @@ from quorum.learner.micro_batches import REPEATED_WEIGHT, computed_tokens  # noq
 from quorum.learner.model.attention import contexts_of  # noqa: E402
 from quorum.learner.model.packed import collate  # noqa: E402
 from quorum.learner.model.policy import Forward, Policy  # noqa: E402
-from quorum.prompt_prefixes import PROMPT_BLOCK_TOKENS  # noqa: E402
 from quorum.types import Observation, TrainingBatch  # noqa: E402
+from quorum.types.prompt_prefixes import PROMPT_BLOCK_TOKENS  # noqa: E402
 from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored  # noqa: E402
 from tests.support.integration.learner_processes import make_config  # noqa: E402
 from tests.support.learner.fast_kernels import variable_lengths_by_hand  # noqa: E402

@@ -12,8 +12,8 @@ import pytest
 
 from quorum.configs.schema import RunConfig
 from quorum.errors import ConfigError, DataError, StorageError
+from quorum.experiments import probe as prospects
 from quorum.offline import label_model
-from quorum.offline import probe as prospects
 from quorum.offline.distill import (
     DistillOptions,
     distill,

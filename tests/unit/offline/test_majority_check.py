@@ -11,10 +11,10 @@ import pytest
 from quorum.analysis.evaluation import Change
 from quorum.configs.sections import changed
 from quorum.errors import RolloutError
-from quorum.offline import probe
+from quorum.experiments import probe
+from quorum.experiments.probe import TrialResult
 from quorum.offline.evaluate_model import EvaluationResult
 from quorum.offline.majority_check import MajorityCheck, WrongMajority, check_majority
-from quorum.offline.probe import TrialResult
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.run_config import stored_config
 from quorum.stats import Interval

@@ -7,7 +7,7 @@ import pickle
 import numpy as np
 
 from quorum import types
-from quorum.benchmarks.models import make_request
+from quorum.bench.models import make_request
 from quorum.rollout.packed_request import packed_request, unpacked_request
 from quorum.sync import messages
 from quorum.sync.messages import WeightManifest

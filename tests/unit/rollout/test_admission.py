@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from quorum.cache_use import CacheUse
 from quorum.rollout.cache_monitor import CacheMonitor
 from quorum.rollout.engines.admission import NUM_LENGTHS, Admission, Demand, LayerGroup
 from quorum.types import Device
+from quorum.types.cache_use import CacheUse
 
 NEW = Demand(role="train", generated=0, limit=30_000, shared_blocks=(), unshared=1)
 FULL = LayerGroup(10)

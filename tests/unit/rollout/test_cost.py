@@ -9,9 +9,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from quorum.benchmarks.components.rollout_calibrate import Rollout, calibrate, time_rollout
-from quorum.benchmarks.models import make_request
-from quorum.benchmarks.virtual_run import Scenario
+from quorum.bench.components.rollout_calibrate import Rollout, calibrate, time_rollout
+from quorum.bench.models import make_request
+from quorum.bench.virtual_run import Scenario
 from quorum.configs.schema import RolloutSection
 from quorum.orchestration.driver.reporting.utilization import batch_metrics
 from quorum.rollout.cost import DecodeCost, RolloutModel, sample_lengths

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from quorum.host.machine import KEPT_MEMORY
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm_options import engine_arguments, set_environment, validate_engine_options
-from quorum.utils.machine import KEPT_MEMORY
 
 
 def settings(**changes: object) -> SamplerSettings:

@@ -7,7 +7,7 @@ transformers = pytest.importorskip("transformers")
 
 from torch.utils._pytree import tree_leaves  # noqa: E402
 
-from quorum.benchmarks.memory import FAMILIES  # noqa: E402
+from quorum.bench.memory import FAMILIES  # noqa: E402
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.memory import storage_of  # noqa: E402
 from quorum.learner.model import layer_memory  # noqa: E402

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from quorum.benchmarks.components.scale_layouts import settle
-from quorum.benchmarks.virtual_run import Scenario, VirtualRun
+from quorum.bench.components.scale_layouts import settle
+from quorum.bench.virtual_run import Scenario, VirtualRun
 from quorum.configs.rollout_sections import AutoscaleSection
 from quorum.configs.schema import RolloutSection
 from quorum.errors import ResourceError

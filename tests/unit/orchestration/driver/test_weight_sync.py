@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from quorum.benchmarks.simulated import SimulatedLearner
+from quorum.bench.simulated import SimulatedLearner
 from quorum.configs.rollout_sections import RestartSection, RolloutSection
 from quorum.configs.schema import DeadlineSection
 from quorum.errors import WeightSyncError

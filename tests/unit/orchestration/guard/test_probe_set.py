@@ -11,7 +11,7 @@ import pytest
 
 from quorum.configs.load import dump_config, load_config
 from quorum.errors import StageError
-from quorum.offline.probe import TrialResult, outlook
+from quorum.experiments.probe import TrialResult, outlook
 from quorum.orchestration.guard.probe_set import (
     Answered,
     EvaluationAnswerLog,

@@ -28,7 +28,7 @@ def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, promp
     torch = pytest.importorskip("torch")
     from torch.utils.flop_counter import FlopCounterMode
 
-    from quorum.benchmarks.models import random_model
+    from quorum.bench.models import random_model
     from quorum.learner.devices import DEVICES
     from quorum.learner.model.head import FusedHead
     from quorum.learner.model.packed import collate

@@ -8,13 +8,13 @@ import pytest
 
 from quorum.configs.schema import CheckpointSection
 from quorum.errors import DataError
-from quorum.group_tokens import GroupTokens
 from quorum.offline.replay import Span, check_routes
 from quorum.orchestration.records.checkpoint import Checkpoints, LoopState
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord
 from quorum.orchestration.records.route_files import RouteFiles
 from quorum.types import Role, RolloutMetadata
+from quorum.types.group_tokens import GroupTokens
 from tests.support.builders import make_group
 from tests.support.routes import routes_by_token, with_routes
 

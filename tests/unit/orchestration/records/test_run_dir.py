@@ -19,6 +19,7 @@ from quorum.errors import (
     StoppedByGuard,
     StorageError,
 )
+from quorum.host.machine import SUBMITTED_AS
 from quorum.orchestration.records import run_dir, start_times
 from quorum.orchestration.records.run_dir import RunDir, is_locked, read_info, resolve_run
 from quorum.orchestration.records.start_times import (
@@ -33,7 +34,6 @@ from quorum.orchestration.records.start_times import (
     read_start,
 )
 from quorum.orchestration.setup import preflight
-from quorum.utils.machine import SUBMITTED_AS
 from quorum.utils.storage import write_atomic
 from tests.support.builders import run_config
 from tests.support.captured_log import CapturedLog

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quorum.benchmarks.harness import training_loop
-from quorum.benchmarks.run import plan_layouts
+from quorum.bench.harness import training_loop
+from quorum.bench.run import plan_layouts
 from quorum.configs.load import load_config
 from quorum.configs.sections import changed
 from quorum.errors import ConfigError, ResourceError

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from quorum.benchmarks.components.scale_layouts import compare_auto
+from quorum.bench.components.scale_layouts import compare_auto
 from quorum.configs.identity import config_identity_hash
 from quorum.configs.load import load_config
 from quorum.configs.sections import changed

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quorum.reasoning_gym_tasks import load_tasks
+from quorum.utils.reasoning_gym_tasks import load_tasks
 from quorum.voting.answers.reasoning_gym_scorers import (
     FAIR_TASKS,
     REASONS,

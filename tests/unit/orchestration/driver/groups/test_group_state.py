@@ -40,7 +40,7 @@ def test_only_one_module_changes_a_group():
 
 
 def test_only_the_driver_imports_the_group():
-    folders = ("orchestration", "quorum", "benchmarks", "scripts")
+    folders = ("orchestration", "quorum", "scripts")
     users = [path for name in folders for path in (ROOT / name).rglob("*.py") if "group_state" in path.read_text()]
     assert users and [path for path in users if not path.resolve().is_relative_to(DRIVER)] == []
 

@@ -16,7 +16,7 @@ import pytest
 from quorum.analysis.inspect.group_view import group_json, group_part
 from quorum.analysis.inspect.index import RunIndex
 from quorum.analysis.report.report import write_report
-from quorum.offline.probe import TrialResult
+from quorum.experiments.probe import TrialResult
 from quorum.orchestration.monitoring.audit.audit_scores import score_table
 from quorum.orchestration.records.group_log import GroupLogWriter
 from quorum.orchestration.records.group_table import StepRecord

@@ -1,0 +1,34 @@
+"""The stage of `make gpu-check` that trains in the layout that Quorum chooses for Qwen3-8B on eight GPUs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from quorum.orchestration.planning.shape import model_sizes
+
+from ...api import train
+from ..models import prepare, small
+from .faults import settings
+
+NUM_GPUS = 8
+QWEN3_8B = model_sizes(4096, 12288, 36, 32, 8, 151936, model_type="qwen3", max_position_embeddings=40960)
+SHORTENED = {**QWEN3_8B, "num_hidden_layers": 4}
+"""The stage's model. With all layers, its checkpoint would take 115 GB and much of the stage's time."""
+OVERRIDES = (
+    *settings("cuda", is_tiny=False, is_wide=False),
+    f"rollout.tensor_parallel_size={NUM_GPUS}",
+    f"learner.num_ranks={NUM_GPUS}",
+    "learner.zero_stage=2",
+    "learner.dither=true",
+)
+"""The overrides of the preset `srt`. They state the layout, so that a failure cannot fall back to eight samplers."""
+
+
+def train_on_eight_gpus(root: Path, *, is_tiny: bool) -> Path:
+    """Train a model with random weights for a few steps, and return the run's directory."""
+    import torch
+
+    sizes = small(512, 2) if is_tiny else SHORTENED
+    inputs = prepare(root, sizes, 256, seed=0, ends=False, device="cuda")
+    torch.cuda.empty_cache()  # The model was created on the GPU.
+    return train("srt", [*OVERRIDES, *inputs, f"run.dir={root / 'run'}"], live=False).path

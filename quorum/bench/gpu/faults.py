@@ -1,0 +1,184 @@
+"""Tests for `make gpu-check` that stop, resume and crash a training run while it fills the GPU's memory."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from quorum.configs.load import load_config
+from quorum.orchestration.cluster.actors import ActorsRequest, RunActors, open_run_actors
+from quorum.orchestration.cluster.gpus import Gpu, cuda_devices
+from quorum.orchestration.planning.fit_suggestions import Hardware, memory_shortfalls
+from quorum.orchestration.planning.shape import make_shape
+from quorum.orchestration.records.checkpoint import checkpoint_steps
+from quorum.orchestration.records.run_dir import read_info
+from quorum.rollout.handle import SamplerHandle
+
+from ...api import train
+from ...errors import Interrupted, ResourceError
+from ...utils.signals import StopSignals
+from ..models import SHAPES, prepare
+from ..results import Figures
+
+CANDIDATES = ("qwen2.5-7b", "qwen2.5-3b", "qwen2.5-1.5b", "qwen2.5-0.5b")
+"""The model architectures that the test run can use, from largest to smallest."""
+NUM_STEPS = 3
+POLL_SECONDS = 0.005
+MEMORY_POLL_SECONDS = 1.0
+
+
+def settings(device: str, *, is_tiny: bool, is_wide: bool) -> list[str]:
+    """Return the overrides that turn the preset `srt` into a short test run.
+
+    By default, the sampler and the learner share one GPU. With `is_wide`, each of them gets two separate GPUs.
+    Completions are short, so that a step takes seconds. To fill the GPU's memory anyway, the KV cache is sized for
+    1,024 sequences of 4,096 tokens.
+
+    The model has random weights and rarely repeats an answer, so votes end in ties. The first answer wins a tie, so
+    that there is a label to train on.
+    """
+    width, prompts, k = 2 if is_wide else 1, *((4, 4) if is_tiny else (32, 32))
+    return [
+        *(f"cluster.device={device}", f"cluster.colocate={device == 'cuda' and not is_wide}"),
+        *("cluster.cpus_per_sampler=1", "cluster.cpus_per_rank=1", f"learner.num_ranks={width}"),
+        *("rollout.num_samplers=1", f"rollout.tensor_parallel_size={width}"),
+        *(f"rollout.prompts_per_step={prompts}", f"rollout.completions_per_prompt={k}"),
+        *("data.max_prompt_tokens=32", "data.prompt_suffix=", "rollout.max_completion_tokens=64"),
+        f"rollout.max_model_len={128 if is_tiny else 4096}",
+        *(
+            "voting.extractor=last_number",
+            "voting.equivalence=exact",
+            "voting.elect.tie=first",
+            "voting.truncated=vote",
+        ),
+        *(f"run.num_steps={NUM_STEPS}", "checkpoint.keep=1", "sync.verify_every=1", "deadlines.sync_seconds=60"),
+        *("report.tensorboard=false", "report.audit=false", "run.safe_mode=never"),
+    ]
+
+
+def largest_shape(overrides: Sequence[str], gpu: Gpu, num_gpus: int) -> str:
+    """Return the name of the largest test model that is estimated to fit on these GPUs with these `overrides`.
+
+    Raises ResourceError if no model in `CANDIDATES` fits.
+    """
+    config = load_config("srt", overrides)
+    hardware = Hardware(gpus=num_gpus, gpu_bytes=gpu.num_bytes or 0.0, host_bytes=gpu.host_bytes or float("inf"))
+    for name in CANDIDATES:
+        if not (problems := memory_shortfalls(config, make_shape(name, SHAPES[name]), hardware)):
+            return name
+    raise ResourceError(
+        f"The smallest test model, {CANDIDATES[-1]}, does not fit on the GPU ({gpu.name}). {' '.join(problems)}"
+    )
+
+
+@dataclass
+class Saboteur:
+    """Injects one fault into a run, to test its recovery.
+
+    A background thread polls the samplers. As soon as `is_due(sampler)` is true for one of them, the thread triggers
+    the fault by calling `cause(sampler)`.
+    """
+
+    is_due: Callable[[SamplerHandle], bool]
+    cause: Callable[[SamplerHandle], None]
+    num_lost_samplers: int = 0
+    _is_over: threading.Event = field(default_factory=threading.Event)
+
+    @contextmanager
+    def open_stack(self, request: ActorsRequest, signals: StopSignals) -> Iterator[RunActors]:
+        """Start and provide the run's Ray actors, along with the thread that injects the fault."""
+        with open_run_actors(request, signals) as actors:
+            assert actors.pool is not None
+            threading.Thread(target=self._watch, args=(actors.pool.samplers,), daemon=True).start()
+            try:
+                yield actors
+            finally:
+                self._is_over.set()
+                self.num_lost_samplers = actors.pool.supervisor.num_lost
+
+    def _watch(self, samplers: list[SamplerHandle]) -> None:
+        while not self._is_over.wait(POLL_SECONDS):
+            if (sampler := next(filter(self.is_due, list(samplers)), None)) is not None:
+                self.cause(sampler)
+                return
+
+
+def _kill_engine(sampler: SamplerHandle) -> None:
+    """Simulate a CUDA error or an out-of-memory kill: end a sampler's vLLM processes, but not its Ray actor."""
+    import psutil
+
+    assert sampler.info is not None
+    for process in psutil.Process(sampler.info.pid).children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+
+
+@contextmanager
+def _gpu_fill() -> Iterator[list[float]]:
+    """Sample GPU memory use every second, and yield the list of samples.
+
+    Each sample is the fraction of memory in use on the fullest GPU.
+    """
+    readings: list[float] = []
+    is_over = threading.Event()
+    query = ["nvidia-smi", "--query-gpu=memory.used,memory.total", "--format=csv,noheader,nounits"]
+
+    def watch() -> None:
+        while not is_over.wait(MEMORY_POLL_SECONDS):
+            rows = subprocess.run(query, capture_output=True, text=True, timeout=30, check=True).stdout.splitlines()
+            readings.append(max(float(used) / float(total) for used, total in (row.split(",") for row in rows)))
+
+    if cuda_devices():
+        threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield readings
+    finally:
+        is_over.set()
+
+
+def train_through_faults(root: Path, device: str, *, is_tiny: bool, is_wide: bool) -> Figures:
+    """Train in `root / "run"` while injecting faults, and return measurements of how the run recovered.
+
+    The run is stopped by SIGTERM during generation and then resumed. Next, its vLLM engine is killed.
+
+    By default, the sampler and the learner share one GPU, and the engine is killed during generation. With `is_wide`,
+    each of them has two GPUs, and the engine is killed during a weight transfer.
+
+    The result includes the number of process restarts. A run recovers from an out-of-memory error by restarting the
+    process, so an extra restart may be the only sign of such an error.
+    """
+    overrides, run = settings(device, is_tiny=is_tiny, is_wide=is_wide), root / "run"
+    name = "tiny" if is_tiny else largest_shape(overrides, cuda_devices()[0], 4 if is_wide else 1)
+    overrides += [*prepare(root, SHAPES[name], 256, seed=0, ends=False, device=device), f"run.dir={run}"]
+    if device == "cuda":
+        import torch
+
+        torch.cuda.empty_cache()  # The model was created on the GPU.
+
+    def generates_after_first_step(sampler: SamplerHandle) -> bool:
+        return sampler.version >= 1 and not sampler.is_idle
+
+    def receives_after_first_step(sampler: SamplerHandle) -> bool:
+        return sampler.version >= 1 and sampler.is_in_transfer
+
+    stop = Saboteur(generates_after_first_step, lambda _: os.kill(os.getpid(), signal.SIGTERM))
+    crash = Saboteur(receives_after_first_step if is_wide else generates_after_first_step, _kill_engine)
+    with _gpu_fill() as fill:
+        with suppress(Interrupted):
+            train("srt", overrides, live=False, open_stack=stop.open_stack)
+        saved_steps = max(checkpoint_steps(run), default=0)
+        train(resume=run, live=False, open_stack=crash.open_stack)
+    learner_restarts = read_info(run).incarnation - 1  # The resume is the first new incarnation.
+    return {
+        "model": name,
+        "gpu_fill": max(fill, default=0.0),
+        "steps_after_resume": NUM_STEPS - saved_steps if saved_steps else 0,
+        "killed_samplers": crash.num_lost_samplers,
+        "unplanned_restarts": learner_restarts + stop.num_lost_samplers + max(0, crash.num_lost_samplers - 1),
+    }

@@ -1,0 +1,189 @@
+"""Run GPU tests and benchmarks in resumable stages of at most eight minutes, and write one result file."""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import os
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from quorum.orchestration.cluster.diagnostics import refuse_unsupported_versions
+from quorum.orchestration.cluster.gpus import cuda_devices
+
+from ..errors import ConfigError, DataError, QuorumError, ResourceError, StageError
+from ..utils.result_line import describe_machine, versions
+from ..utils.storage import write_atomic
+from .gpu.stages import LIMIT_SECONDS, ROOT, STAGES, is_met, serve_stage
+from .harness import BenchProcess
+
+EXIT_MET, EXIT_MISSED, EXIT_UNFINISHED = 0, 5, 75
+SCHEMA = 1
+CODE = ("quorum", "configs", "data", "rollout", "voting", "learner", "orchestration", "tests/gpu")
+TAIL_CHARACTERS = 4000
+
+
+def main() -> int:
+    """Run the selected stages and return the exit code."""
+    parser = argparse.ArgumentParser(prog="gpu-check", description=__doc__)
+    parser.add_argument("--out", type=Path, default=Path("gpu-check.json"), help="result file (default: %(default)s)")
+    parser.add_argument("--logs", type=Path, help="folder for stage logs (default: next to the result file)")
+    parser.add_argument("--only", action="append", metavar="STAGE", help="run only this stage; can be repeated")
+    parser.add_argument("--list", action="store_true", help="list the stages and exit")
+    parser.add_argument(
+        "--budget", type=float, metavar="SECONDS", help="time limit for this call; exit with code 75 if stages remain"
+    )
+    parser.add_argument("--keep-failures", action="store_true", help="do not repeat stages that failed or timed out")
+    parser.add_argument("--any-code", action="store_true", help="keep results even if the source code has changed")
+    parser.add_argument("--again", action="store_true", help="repeat stages that already have a result")
+    parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
+    parser.add_argument("--tiny", action="store_true", help="use tiny models and do not check the bounds")
+    options = parser.parse_args()
+    if options.list:
+        print("\n".join(f"{name:18} {'; '.join((stage.about, *stage.bounds))}" for name, stage in STAGES.items()))
+        return EXIT_MET
+    if unknown := sorted(set(options.only or ()) - set(STAGES)):
+        raise ConfigError(f"Unknown stage {', '.join(unknown)}. The stages are: {', '.join(STAGES)}")
+    place = {
+        "machine": describe_machine(),
+        "gpus": list(map(asdict, cuda_devices())),
+        "versions": versions(),
+        "code": code_hash(),
+        "device": options.device,
+        "tiny": options.tiny,
+    }
+    if options.device == "cuda" and not place["gpus"]:
+        raise ResourceError("nvidia-smi shows no GPU. Use --device cpu --tiny to try the stages with tiny models.")
+    refuse_unsupported_versions()
+    return run_stages(options.only or list(STAGES), place, options)
+
+
+def code_hash(root: Path = ROOT) -> str:
+    """Return a hash of all source files and presets. It does not depend on Git."""
+    digest = hashlib.sha256()
+    paths = [path for name in CODE for path in (root / name).rglob("*") if path.suffix in (".py", ".yaml")]
+    for path in sorted(paths):
+        digest.update(f"{path.relative_to(root)}\0".encode() + path.read_bytes() + b"\0")
+    return digest.hexdigest()[:16]
+
+
+def run_stages(names: Sequence[str], place: Mapping[str, Any], options: argparse.Namespace) -> int:
+    """Run the named GPU tests and benchmarks (stages), and print a table of their results.
+
+    A stage is skipped if it has a saved result that can be reused. `place` describes the current machine, library
+    versions and code, and is saved with each result.
+
+    If the time limit `--budget` runs out during a stage, no result is saved for that stage.
+
+    Returns:
+        EXIT_UNFINISHED if time ran out, EXIT_MISSED if a stage failed or missed a required value, otherwise EXIT_MET.
+    """
+    entries, unfinished = read_entries(options.out), []
+    end = time.monotonic() + (options.budget or float("inf"))
+    for name in names:
+        stage, entry, left = STAGES[name], entries.get(name), end - time.monotonic()
+        if entry and not options.again and is_held(entry, place, options):
+            print(f"{name}: already has a result in {options.out}", flush=True)
+            continue
+        if why := stage.obstacle(place["device"], place["gpus"]):
+            if entry and entry.get("figures"):  # Keep a result from another machine.
+                continue
+            entry = {"outcome": "skipped", "why": why}
+        elif left < stage.usual_seconds:
+            unfinished.append(name)
+            continue
+        else:
+            entry = _run(name, place, min(left, LIMIT_SECONDS), options.logs or options.out.with_suffix(".logs"))
+            # The budget ran out, which is not the stage's failure.
+            if entry["outcome"] == "timed out" and left < LIMIT_SECONDS:
+                unfinished.append(name)
+                continue
+        ended_at = datetime.now(UTC).isoformat(timespec="seconds")
+        entries[name] = {"about": stage.about, "ended_at": ended_at, "place": dict(place), **entry}
+        options.out.parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(options.out, json.dumps({"schema": SCHEMA, "stages": entries}, indent=1) + "\n")
+    shown = {name: entries[name] for name in names if name in entries}
+    print("\n".join(line(name, entry) for name, entry in shown.items()), flush=True)
+    if unfinished:
+        print(f"Stages left when the time ran out: {', '.join(unfinished)}. Run the same command again.", flush=True)
+        return EXIT_UNFINISHED
+    return EXIT_MET if all(one["outcome"] in ("passed", "skipped") for one in shown.values()) else EXIT_MISSED
+
+
+def read_entries(path: Path) -> dict[str, dict[str, Any]]:
+    """Read the saved result of each stage. The dictionary is empty if the file is missing.
+
+    Raises DataError if the file has an unknown format.
+    """
+    if not path.is_file():
+        return {}
+    try:
+        content = json.loads(path.read_text())
+        if content["schema"] == SCHEMA:
+            return dict(content["stages"])
+    except (ValueError, KeyError, TypeError):
+        pass
+    raise DataError(f"{path} is not a result file of this version of gpu-check. Move it, or pass another --out.")
+
+
+def is_held(entry: Mapping[str, Any], place: Mapping[str, Any], options: argparse.Namespace) -> bool:
+    """Return whether `entry`, the saved result of a GPU test, can be reused instead of running the test again.
+
+    The result must come from the current machine, library versions and code, which `place` describes. With
+    `--any-code`, the code may differ. Errors and timeouts are reused only with `--keep-failures`.
+    """
+    ignored = {"code": ""} if options.any_code else {}
+    outcomes = ("passed", "missed", "failed", "timed out") if options.keep_failures else ("passed", "missed")
+    return entry["outcome"] in outcomes and {**entry["place"], **ignored} == {**place, **ignored}
+
+
+def _run(name: str, place: Mapping[str, Any], limit: float, logs: Path) -> dict[str, Any]:
+    """Run the stage `name` in a separate process for at most `limit` seconds, and return the result to save."""
+    stage, began = STAGES[name], time.monotonic()
+    print(f"{name}: {stage.about} (at most {limit:.0f} s)", flush=True)
+    logs.mkdir(parents=True, exist_ok=True)
+    env = {"PYTHONUNBUFFERED": "1", "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
+    figures: dict[str, Any] = {}
+    with BenchProcess(
+        name, serve_stage, name, place["device"], place["tiny"], env=env, log=logs / f"{name}.log"
+    ) as side:
+        try:
+            figures = side.wait_for_reply(limit)
+        except StageError:
+            outcome = "timed out" if time.monotonic() - began >= limit else "failed"
+        seconds, output = time.monotonic() - began, side.output()
+    are_checked = figures and place["device"] == "cuda" and not place["tiny"]
+    bounds = [{"bound": bound, "met": is_met(bound, figures)} for bound in stage.bounds if are_checked]
+    if figures:
+        outcome = "passed" if all(bound["met"] for bound in bounds) else "missed"
+    print(f"{name}: {outcome} after {seconds:.0f} s", flush=True)
+    entry = {"outcome": outcome, "seconds": round(seconds, 1), "figures": figures, "bounds": bounds}
+    return entry | ({} if figures else {"output_tail": output[-TAIL_CHARACTERS:]})
+
+
+def line(name: str, entry: Mapping[str, Any]) -> str:
+    """Format the saved result (`entry`) of one GPU test or benchmark as a line of the summary table.
+
+    The line shows the outcome, the duration and the conditions for passing. If there are no such conditions, it shows
+    the first three measurements instead.
+    """
+    figures = {
+        name: f"{value:.3f}" if isinstance(value, float) else value for name, value in entry.get("figures", {}).items()
+    }
+    said = [f"{one['bound']}: {figures.get(one['bound'].split()[0])}" for one in entry.get("bounds", ())]
+    said = said or [f"{figure} {value}" for figure, value in figures.items()][:3]
+    return f"{name:18} {entry['outcome']:10} {entry.get('seconds', 0):6.0f} s  {entry.get('why') or '; '.join(said)}"
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except QuorumError as error:
+        print(f"gpu-check: {error}", file=sys.stderr)
+        sys.exit(error.exit_code)
