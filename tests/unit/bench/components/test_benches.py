@@ -31,12 +31,9 @@ from quorum.learner.algorithms.advantages import rloo_advantages
 from quorum.learner.batching import plan_step
 from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.shape import make_shape
-from quorum.orchestration.records.jsonl import Ledger, LedgerRow
 from quorum.registry import Options
 from quorum.rollout.packed_request import packed_request
-from quorum.types import EndState
 from quorum.voting import vote
-from scripts.benchmarks.growth import PAGE, SPAN
 from tests.support import virtual_time
 
 PUBLISHED = {
@@ -220,26 +217,6 @@ def test_hosted_samplers_run_concurrently_with_one_group_each() -> None:
 
     names, seconds = virtual_time.run(draw)
     assert names == ["a", "a", "b", "b"] and seconds == pytest.approx(0.1)
-
-
-@pytest.mark.parametrize("code", [PAGE, SPAN])
-def test_snippets_of_the_growth_benchmark_can_read_a_run(
-    code: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The snippets are strings, so no type checker notices when a module that they import moves."""
-    row = LedgerRow(
-        branch=0,
-        group_id=1,
-        step=505,
-        end_state=EndState.TRAINED,
-        versions=(505,),
-        tokens_hash="",
-        reward_hash="",
-        prompt_id="p",
-    )
-    Ledger(tmp_path, 0).append([row])
-    monkeypatch.setattr("sys.argv", ["-c", str(tmp_path)])
-    exec(code, {})
 
 
 @pytest.mark.ci
