@@ -442,10 +442,23 @@ def _check_plugins(config: RunConfig, registries: Mapping[str, Registry]) -> lis
 
 # ---- Finding and reading presets and YAML files, including `extends`
 
+_EVERYDAY_PRESETS = ("guessing", "chain-sum", "gsm8k", "srt", "sustained", "replication")
+_INTERNAL_PRESETS = ("bench", "eval", "mini/base", "paper/base")
+"""Presets that only a command or another preset uses."""
+
 
 def preset_names(folder: Path = PRESET_DIR) -> list[str]:
     """Return the sorted names of the built-in presets. A preset in a subfolder is named `FOLDER/NAME`."""
     return sorted(name.removesuffix(".yaml") for name in glob.glob("**/*.yaml", root_dir=folder, recursive=True))
+
+
+def listed_names(folder: Path = PRESET_DIR) -> list[str]:
+    """Return the names that users are shown: the everyday presets first, and no internal ones."""
+    names = preset_names(folder)
+    if folder != PRESET_DIR:
+        return names
+    others = [name for name in names if name not in (*_EVERYDAY_PRESETS, *_INTERNAL_PRESETS)]
+    return [*_EVERYDAY_PRESETS, *others]
 
 
 def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset") -> Path:
@@ -463,9 +476,10 @@ def find_file(source: str | Path, folder: Path = PRESET_DIR, kind: str = "preset
     if is_path and os.path.isfile(path):
         return path
     beside = [path.with_name(name).as_posix() for name in glob.glob("*.y*ml", root_dir=path.parent)]
-    guess = nearest(path.as_posix(), beside if is_path else names)
+    listed = listed_names(folder)
+    guess = nearest(path.as_posix(), beside if is_path else listed)
     hint = f"; did you mean {guess}?" if guess else ""
-    shipped = ", ".join(dict.fromkeys(f"{name.partition('/')[0]}/..." if "/" in name else name for name in names))
+    shipped = ", ".join(dict.fromkeys(f"{name.partition('/')[0]}/..." if "/" in name else name for name in listed))
     if is_path:
         raise ConfigError(f"configuration {path}: no such file{hint} ({kind}s: {shipped})")
     raise ConfigError(

@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
 
-from quorum.configs.load import find_file, preset_names  # noqa: E402
+from quorum.configs.load import find_file, listed_names  # noqa: E402
 
 PAGE = ROOT / "docs/reference/presets.md"
 INTRODUCTION = """# Presets
@@ -60,7 +60,7 @@ def description(name: str) -> str:
 def page() -> str:
     """Return the Markdown text of docs/reference/presets.md. Presets with the same description share a row."""
     tables: dict[str, dict[str, list[str]]] = {folder: {} for folder in SECTIONS}
-    for name in preset_names():
+    for name in listed_names():
         links = tables[name.rpartition("/")[0]].setdefault(description(name), [])
         links.append(f"[`{name}`](../../configs/presets/{name}.yaml)")
     parts = [INTRODUCTION]

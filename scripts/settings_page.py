@@ -23,8 +23,44 @@ from quorum.registry import Registry  # noqa: E402
 PAGE = ROOT / "docs/reference/settings.md"
 TOP = """# Settings
 
-This page lists every setting by its dotted name. `learner.learning_rate=1e-6` on the command line is the same as
-`learner: {learning_rate: 1e-6}` in a YAML file. `quorum train CONFIG --dry-run > all.yaml` saves a run's values.
+A run needs a model, prompts and a directory. Quorum [chooses the rest](../explanation/defaults.md) unless you set it.
+Copy this file, and train it with `quorum train my.yaml`:
+
+```yaml
+run:
+  dir: runs/my-run                # must be empty or missing
+model:
+  path: Qwen/Qwen2.5-Math-1.5B    # a Hub name or a directory
+data:
+  train: [{path: prompts.csv}]    # needs no answers
+rollout:
+  max_completion_tokens: 3072     # a longer completion is cut off, and does not vote
+evaluation:
+  data: [{path: test.jsonl}]      # without this, some training prompts are held out
+```
+
+`learner.learning_rate=1e-6` on the command line is the same as `learner: {learning_rate: 1e-6}` in the file.
+`quorum train my.yaml --dry-run > all.yaml` saves every value that the run would use.
+
+## Common settings
+
+| To change | Set |
+|---|---|
+| [The run](#run) | `run.dir`, `run.num_steps`, `run.seed`, `run.copy_to` |
+| [The model](#model) | `model.path` |
+| [The prompts](#data) | `data.train`, `data.system_prompt`, `data.prompt_suffix`, `data.chat_template_kwargs` |
+| [Sampling](#rollout) | `rollout.max_completion_tokens`, `rollout.temperature`, `rollout.stop`, `rollout.tools` |
+| [The batch](#rollout) | `rollout.prompts_per_step`, `rollout.completions_per_prompt` |
+| [The samplers](#rollout) | `rollout.num_samplers`, `rollout.tensor_parallel_size`, `rollout.max_off_policy_steps` |
+| [The vote](#voting) | `voting.extractor`, `voting.equivalence`, `voting.labels`, `voting.rewards` |
+| [The update](#learner) | `learner.learning_rate`, `learner.algorithm`, `learner.kl.coefficient`, `learner.lora.rank` |
+| [Evaluation](#evaluation) | `evaluation.data`, `evaluation.every_steps` |
+| [Checkpoints](#checkpoint) | `checkpoint.every_steps` |
+| [The GPUs](#cluster) | `cluster.num_gpus` |
+
+## All settings
+
+The tables below list every setting by its dotted name.
 
 A setting that selects a plug-in takes either a name, as in `rule: soft`, or a name with options, as in
 `rule: {name: soft, options: {weight: mean_logprob}}`. You can also [write your own](../how-to/write-plugins.md).

@@ -220,7 +220,9 @@ class Attempts:
         return choose_action(error, self._situation()) in (*SAFE_PARTS, Action.SPLIT_SAMPLERS)
 
     def _start_actors(self, checkpoint: Path | None) -> Run:
-        config, run_dir, plan = self.settings.config, self.run_dir, self.settings.make_plan()
+        config = self.settings.config
+        run_dir = self.run_dir
+        plan = self.settings.make_plan()
         counts = {"sampler": plan.num_samplers, "learner rank": plan.num_ranks, "voting worker": plan.num_replicas}
         self.display.phase("start", "workers")
         _LOG.info(

@@ -52,7 +52,8 @@ def find_gaps(config: RunConfig, incarnation: int, prompts: Sequence[Prompt]) ->
     if not prompts or not step:  # A run without a checkpoint begins with the base model anyway.
         return None
     record_setup(config, incarnation, prompts)
-    measured, others = _measured_steps(path), attempts_with_other_passes(path)
+    measured = _measured_steps(path)
+    others = attempts_with_other_passes(path)
     files = closed_files(path, Role.EVAL)
     usable = [file for file in files.values() if file.step <= step and file.incarnation not in others]
     to_regrade = [file for file in usable if file.step not in measured] if first_graded_attempt(path) else []
@@ -77,8 +78,11 @@ class CurveRepair:
 
     def __init__(self, run: Run, cleanup: ExitStack) -> None:
         """Prepare the attempt. Resources that need closing are added to `cleanup`."""
-        config, path, info = run.config, run.run_dir.path, run.run_dir.info
-        self._run, self._incarnation = run, info.incarnation
+        config = run.config
+        path = run.run_dir.path
+        info = run.run_dir.info
+        self._run = run
+        self._incarnation = info.incarnation
         self._prompts = evaluated_prompts(config, run.checked.evaluation)
         self._log = WriteAheadLog.start(path, info.incarnation, config.deadlines.save_seconds)
         cleanup.callback(self._log.close)

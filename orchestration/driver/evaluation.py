@@ -74,10 +74,15 @@ class Evaluator:
         Raises:
             StorageError: the evaluation setup could not be recorded in the run directory.
         """
-        self._config, self._rollout, self._log = config, rollout, log
-        self._branch, self._incarnation, self._prompts = branch, incarnation, prompts
+        self._config = config
+        self._rollout = rollout
+        self._log = log
+        self._branch = branch
+        self._incarnation = incarnation
+        self._prompts = prompts
         self._context = context
-        self._passes, self._book = EvaluationPasses({Role.EVAL: main_sampling(config)}), None
+        self._passes = EvaluationPasses({Role.EVAL: main_sampling(config)})
+        self._book = None
         self._passes_by_step: dict[int, Mapping[Role, SamplingSettings]] = {}
         if is_compared and prompts:
             self._passes = record_setup(config, incarnation, prompts)
@@ -163,7 +168,8 @@ class Evaluator:
     def _measure(self, step: int, groups: Mapping[Role, Sequence[Group]]) -> dict[str, float]:
         """Return the metrics of an evaluation's groups, and store their answers for later comparisons."""
         drawn = {role: {one.key.group_id: one.collected_tally for one in own} for role, own in groups.items()}
-        tallies, health_role = drawn[Role.EVAL], self._passes.health_role
+        tallies = drawn[Role.EVAL]
+        health_role = self._passes.health_role
         values = probe_metrics(*self._with_prompt_ids(tallies), Answered(), {})
         if self._config.rollout.tools:
             values |= tool_metrics("eval", (group.receipt for group in groups[Role.EVAL]))
@@ -192,7 +198,8 @@ class Evaluator:
         A LoRA run stores nothing, because merging its adapter rounds the weights. A run that selects its best model
         stores nothing either, because the selection favors a lucky evaluation.
         """
-        config, passes = self._config, self._passes_by_step.get(step)
+        config = self._config
+        passes = self._passes_by_step.get(step)
         if passes and config.run.baseline_dir and not config.learner.lora.rank and not config.selects_model:
             SharedBaseline(changed(config, {"model.path": str(model)}), self._prompts, passes).store(step)
 
@@ -246,7 +253,8 @@ def record_setup(config: RunConfig, incarnation: int, prompts: Sequence[Prompt])
     earlier = values_before([stretch for stretch in read_stretches(config.run_path) if stretch.step])
     first = {name: earlier[name] for name in SAMPLING if name in earlier and name != "rollout.max_completion_tokens"}
     passes = evaluation_passes(with_values(config, first))
-    sampling, role = passes.sampling, passes.health_role
+    sampling = passes.sampling
+    role = passes.health_role
     settings = [_recorded(sampling[Role.EVAL]), config.evaluation.second_temperature]
     label_free = None if role is None or role is Role.EVAL else _recorded(sampling[role])
     record_evaluation_settings(config.run_path, incarnation, prompts, settings, label_free)

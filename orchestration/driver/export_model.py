@@ -83,7 +83,8 @@ def write_model(
     Raises:
         LearnerError, StorageError: the model could not be written.
     """
-    final, staged = run_path / FOLDER, run_path / f".{FOLDER}.tmp"
+    final = run_path / FOLDER
+    staged = run_path / f".{FOLDER}.tmp"
     with storage_errors(final):
         remove_directory(staged)
         _write_files(learner, staged, final, config, step, is_selected=is_selected)
@@ -183,7 +184,8 @@ def export(run: str, out: str | Path, *, step: int | None = None, overrides: Seq
         ResourceError: the ranks cannot be scheduled.
         LearnerError, StorageError: the checkpoint could not be loaded or the model could not be written.
     """
-    path, final = resolve_run(run), Path(out).absolute()
+    path = resolve_run(run)
+    final = Path(out).absolute()
     config = changed(stored_config(path, overrides, registries()), {"run.dir": str(path)})
     _refuse_existing(final)
     selection = select_model(path, config) if step is None and checkpoint_steps(path) else None

@@ -25,7 +25,8 @@ from ..setup.stretch_text import stretches_in_force
 
 _LOG = logging.getLogger(__name__)
 
-WARNING, ALARM = "warning", "alarm"
+WARNING = "warning"
+ALARM = "alarm"
 KL_JUMP = DriftOptions(metric="learn/kl_mean", factor=3.0, change=0.02, sigmas=0.0, window=10, min_history=6)
 """Detector settings for a sudden change in the KL divergence, compared with recent steps.
 
@@ -69,7 +70,10 @@ class GuardActions:
 
         `branch` is the number of rollbacks so far, and `incarnation` is the number of restarts, including rollbacks.
         """
-        self._section, self._run_path, self._branch, self._incarnation = section, run_path, branch, incarnation
+        self._section = section
+        self._run_path = run_path
+        self._branch = branch
+        self._incarnation = incarnation
         self._finish_checkpoint = finish_checkpoint
         self._record = GuardRecord(run_path)
         self._guard = Guard(section.detectors, section.alarm_at)
@@ -77,7 +81,8 @@ class GuardActions:
         # action is repeated only after `patience_steps` more steps, and only if newer metrics support it.
         self._active_alerts: dict[str, tuple[int, int]] = {}
         self._verdict: Verdict | None = None
-        self._kl, self._has_jumped = Drift(KL_JUMP), False
+        self._kl = Drift(KL_JUMP)
+        self._has_jumped = False
         self._evaluated_at = 0
         self._has_small_steps = self._few_prompts_share_answer = False
         rows = rows_of_run(run_path, branch)
@@ -177,7 +182,8 @@ class GuardActions:
             )
         if not due or self._verdict is None:
             return
-        verdict, kind = self._verdict, due[-1]
+        verdict = self._verdict
+        kind = due[-1]
         wanted = self._configured_actions(due)
         if kind == WARNING and self._is_warning_noise() and not (wanted or verdict.tripped):
             return
@@ -250,7 +256,8 @@ class GuardActions:
         return self._record.branch >= self._section.max_rollbacks
 
     def _intervention(self, kind: str, step: int, verdict: Verdict, wanted: Sequence[str]) -> Intervention:
-        actions, back = list(wanted), None
+        actions = list(wanted)
+        back = None
         if "rollback" in actions:
             if not self._has_no_rollbacks_left:
                 back = self._healthiest(step, verdict)

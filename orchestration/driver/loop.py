@@ -51,15 +51,22 @@ class TrainingLoop:
 
     def __init__(self, run: Run, cleanup: ExitStack) -> None:
         """Restore the driver's state from the latest checkpoint. Resources that need closing are added to `cleanup`."""
-        config, run_dir, actors, checked = run.config, run.run_dir, run.actors, run.checked
+        config = run.config
+        run_dir = run.run_dir
+        actors = run.actors
+        checked = run.checked
         incarnation = run_dir.info.incarnation
-        self.run, self.config, self.run_dir, self.actors = run, config, run_dir, actors
+        self.run = run
+        self.config = config
+        self.run_dir = run_dir
+        self.actors = actors
         seconds = config.deadlines.save_seconds
         self.log = WriteAheadLog.start(run_dir.path, incarnation, seconds, needs_routes=config.replays_routing)
         cleanup.callback(self.log.close)
         # `history` holds each prompt's latest pseudo-label, and its earlier votes if the voting settings need them.
         self.state, self.history, recovered = restore(config, run_dir, actors, self.log)
-        branch, self._first_step = self.state.branch, self.state.step
+        branch = self.state.branch
+        self._first_step = self.state.step
         prompts = evaluated_prompts(config, checked.evaluation)
         run.display.begin_attempt(self._first_step, len(prompts))
         if run.scaling is not None:
@@ -68,7 +75,8 @@ class TrainingLoop:
         self.weights = Weights(config, actors, incarnation, run.teacher, run.scaling)
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
         self.batches = Batches(run, self.log, self.state, self.history, recovered, self.weights, tracer)
-        self.rollout, self.scheduler = self.batches.rollout, self.batches.scheduler
+        self.rollout = self.batches.rollout
+        self.scheduler = self.batches.scheduler
         self.evaluator = Evaluator(
             config,
             self.rollout,
@@ -173,7 +181,8 @@ class TrainingLoop:
         Raise an error if `run.max_empty_steps` steps in a row have made no update.
         """
         step = self.state.step
-        groups, receipts = tuple(group.ref for group in vote.kept), tuple(vote.receipts)
+        groups = tuple(group.ref for group in vote.kept)
+        receipts = tuple(vote.receipts)
         self.run.display.phase("learn", f"step {step + 1}: {len(groups)} groups")
         with self.clock.phase("learn"):
             self.run.handover.to_learner(self.weights, self.run.signals.check)
@@ -216,7 +225,8 @@ class TrainingLoop:
         Returns:
             For each prompt of the step, how its vote compares with earlier votes on the same prompt.
         """
-        step, buffer = self.state.step, self.scheduler.buffer
+        step = self.state.step
+        buffer = self.scheduler.buffer
         self.batches.write(vote, step, has_learner=self.actors.learner is not None, left_out=stats.left_out)
         buffer.release([group.key for group in vote.counted])
         self._eval_metrics = {}
@@ -281,7 +291,8 @@ class TrainingLoop:
         """Evaluate the policy and log the results, if an evaluation is scheduled or the collapse guard asks for one."""
         step = self.state.step
         is_same_again = self.config.run.mode == "rollout_only" and step > 0
-        is_last, is_suspect = step == self._last_step, self.guard.needs_evaluation(step)
+        is_last = step == self._last_step
+        is_suspect = self.guard.needs_evaluation(step)
         is_due = self.evaluator.is_due(step, is_suspect=is_suspect, is_last=is_last)
         if step == self._first_step and not is_due:
             is_due = bool(self.config.evaluation.data) and has_only_new_baseline(self.run_dir.path)
@@ -295,7 +306,8 @@ class TrainingLoop:
 
         self.log.flush()
         with self.clock.between("time/evaluation_seconds"):
-            recovered, may_stop = self._recover_evaluation_groups(), bool(self.run.callbacks.functions)
+            recovered = self._recover_evaluation_groups()
+            may_stop = bool(self.run.callbacks.functions)
             values = self.evaluator.run(step, self.weights.version, recovered, show, may_stop=may_stop)
         self._eval_metrics = self.reporter.report_evaluation(step, values)
 

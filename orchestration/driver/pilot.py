@@ -115,7 +115,8 @@ def _generate(run: Run, rollout: RolloutManager, log: WriteAheadLog) -> list[Gro
 def check_first_completions(config: RunConfig, tallies: Sequence[Tally], context: int | None = None) -> None:
     """Warn if many of the pilot's completions are cut off or have no answer. Stop if nearly all are cut off."""
     outcomes = [outcome for tally in tallies for outcome in tally.outcomes]
-    num_cut_off, num_unparsed = outcomes.count(Outcome.TRUNCATED), outcomes.count(Outcome.UNPARSED)
+    num_cut_off = outcomes.count(Outcome.TRUNCATED)
+    num_unparsed = outcomes.count(Outcome.UNPARSED)
     limit = config.rollout.max_completion_tokens
     truncation = _describe_truncation(
         "rollout.max_completion_tokens", limit, _room(config, context), num_cut_off, len(outcomes)
@@ -167,10 +168,12 @@ def _has_reward_without_label(config: RunConfig) -> bool:
 
 
 def _length_problem(config: RunConfig, tallies: Sequence[Tally], lengths: Sequence[int], context: int | None) -> str:
-    setting, limit = "rollout.max_completion_tokens", config.rollout.max_completion_tokens
+    setting = "rollout.max_completion_tokens"
+    limit = config.rollout.max_completion_tokens
     num_cut_off = sum(tally.outcomes.count(Outcome.TRUNCATED) for tally in tallies)
     if config.evaluation_completion_tokens < limit:
-        setting, limit = "evaluation.max_completion_tokens", config.evaluation_completion_tokens
+        setting = "evaluation.max_completion_tokens"
+        limit = config.evaluation_completion_tokens
     elif config.voting.truncated != "vote":  # Training may have a lower limit than this evaluation had.
         num_cut_off = max(num_cut_off, sum(length > limit for length in lengths))
     if len(tallies) < MIN_PROMPTS_FOR_LENGTH or num_cut_off <= MOST * len(lengths):

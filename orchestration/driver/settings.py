@@ -84,7 +84,8 @@ class RunSettings:
     @property
     def can_split_samplers(self) -> bool:
         """Whether Quorum, and not the user, has chosen tensor parallelism, and the run also fits without it."""
-        config, checked = self.config, self._checked
+        config = self.config
+        checked = self._checked
         if config.rollout.tensor_parallel_size == 1 or config.rollout.fleet or checked.plan.teachers:
             return False
         if all(choice.setting != WIDTH for choice in logged_choices(self._run_dir.path, self._stored)):
@@ -95,7 +96,8 @@ class RunSettings:
 
     def split_samplers(self, reason: str) -> list[Choice]:
         """Turn off tensor parallelism and keep the GPUs. Return the choices."""
-        layout, plan = Layout.of(self.config).without_tensor_parallelism(), self._checked.plan
+        layout = Layout.of(self.config).without_tensor_parallelism()
+        plan = self._checked.plan
         choices = choices_of({WIDTH: 1, "rollout.num_samplers": layout.num_samplers}, reason, "fallback")
         self.choose(*choices)
         samplers = tuple(part for sampler in plan.samplers for part in sampler.split())

@@ -32,7 +32,8 @@ class SharedBaseline:
     """Reads and writes the shared files that match one run's evaluation of `config.model`."""
 
     def __init__(self, config: RunConfig, prompts: Sequence[Prompt], passes: Mapping[Role, SamplingSettings]) -> None:
-        self._run_path, self._num_prompts = config.run_path, len(prompts)
+        self._run_path = config.run_path
+        self._num_prompts = len(prompts)
         self._folder = (config.run_path / config.run.baseline_dir).resolve()
         model = _resolved_name(config.model)
         self.paths = {
@@ -42,7 +43,8 @@ class SharedBaseline:
 
     def load(self, branch: int) -> list[RecoveredGroups]:
         """Return the groups of each pass that a run has stored. `branch` is the number of rollbacks so far."""
-        found, rows = [], range(self._num_prompts)
+        found = []
+        rows = range(self._num_prompts)
         for role, path in self.paths.items():
             if path.is_file():
                 _LOG.info(f"Reusing the base model's completions in {path}.")

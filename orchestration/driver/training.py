@@ -93,7 +93,8 @@ def run_training(
     times.mark(IMPORTS)
     with StopSignals() as signals, temporary_offline_mode():
         run = check_run(config, overrides, resume)
-        resolved, checked = run.config, run.checked
+        resolved = run.config
+        checked = run.checked
         if run.resumed is None:
             run_dir = RunDir.create(resolved, checked.prompts_hash, overrides)
         else:
@@ -119,7 +120,8 @@ def run_training(
 
 def _announce(run: CheckedRun, path: Path) -> None:
     """Log the run's data, automatic choices and warnings, and store its first prompt in the run directory `path`."""
-    config, checked = run.config, run.checked
+    config = run.config
+    checked = run.checked
     choices = choices_in_force(config, path)
     summary = list(summary_lines(config, checked))
     if choices:

@@ -33,7 +33,8 @@ _LOG = logging.getLogger(__name__)
 
 MIN_INTERVAL_STEPS = 5
 """The steps between two checks, unless `sync.verify_every` is larger."""
-GROSS_NATS, GROSS_SHARE = 1.0, 0.1
+GROSS_NATS = 1.0
+GROSS_SHARE = 0.1
 """A difference is gross if it exceeds both `GROSS_NATS` and this share of the mean absolute log-probability."""
 FIRST_QUANTIZED_NATS = 0.5
 """This replaces `GROSS_NATS` in the first check of quantized samplers.
@@ -165,7 +166,8 @@ class WeightCheck:
         Raises:
             WeightSyncError: a sampler of the built-in vLLM engine does not compute with the learner's weights.
         """
-        expected, self._expected = self._expected, None
+        expected = self._expected
+        self._expected = None
         if expected is None or not np.isfinite(expected.logprobs).all():  # The update reports a broken learner.
             return
         began = time.monotonic()
@@ -227,7 +229,8 @@ def _score_on(
 
     calls = {one.sampler_id: one.actor.score_text.remote(text, seconds) for one in samplers}
     deadline = time.monotonic() + seconds + REPLY_SECONDS
-    scores, errors = {}, {}
+    scores = {}
+    errors = {}
     for sampler_id, call in calls.items():
         try:
             scores[sampler_id] = ray.get(call, timeout=max(0.0, deadline - time.monotonic()))

@@ -92,8 +92,11 @@ class WeightSync:
         `incarnation` is the number of restarts so far, including rollbacks. `of` selects the weights to send: those of
         the policy or of its moving average.
         """
-        self._config, self._learner, self._pool = config, learner, pool
-        self._incarnation, self._of = incarnation, of
+        self._config = config
+        self._learner = learner
+        self._pool = pool
+        self._incarnation = incarnation
+        self._of = of
         self.version = -1
         """Policy version that all ready samplers hold, or -1 before the first call of `publish`."""
         self._num_published = 0
@@ -172,7 +175,8 @@ class WeightSync:
         """
         import ray
 
-        (waiting, _), self._under_way = self._under_way or ((), None), None
+        (waiting, _) = self._under_way or ((), None)
+        self._under_way = None
         refs = {member: member.actor.wait_for_update.remote(REPLY_SECONDS) for member in waiting}
         if refs:
             ray.wait(list(refs.values()), num_returns=len(refs), timeout=2 * REPLY_SECONDS)
@@ -194,7 +198,8 @@ class WeightSync:
         A transfer uses a single backend, such as NCCL or Gloo, and this one uses the backend of `samplers[0]`. Samplers
         with another backend receive the weights in a later transfer.
         """
-        config, manifest = self._config, self._manifest
+        config = self._config
+        manifest = self._manifest
         assert manifest is not None
         backend = samplers[0].settings.weight_backend
         members = [one for one in samplers if one.settings.weight_backend == backend]
@@ -301,7 +306,9 @@ class Weights:
 
         In a run without a learner or without samplers, `publish` only advances the version number.
         """
-        self.version, self._scaling, self._is_overwritten = -1, scaling, False
+        self.version = -1
+        self._scaling = scaling
+        self._is_overwritten = False
         self.syncs: list[WeightSync] = []
         """One `WeightSync` per sampler pool. The learner sends to one pool at a time.
 

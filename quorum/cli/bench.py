@@ -30,6 +30,9 @@ NATURAL_WORKLOADS = ("natural", "natural-defaults", "gsm8k", "gsm8k-defaults")
 BENCHES = {
     RUN: ("run", "training speed of your CONFIG for each number of samplers, locally or on a cluster"),
     TUNE: ("tune", "the fastest settings for your CONFIG that leave its training unchanged"),
+    "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
+    "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer and vLLM"),
+    TRL_NATURAL: ("pipeline_trl_natural", "the same with the workloads of natural length"),
     "elastic": ("elastic", "adding and removing samplers in a live run, and the tokens saved by ending votes early"),
     "learn": ("learn", "one optimizer step at four model sizes, compared with TRL's trainer"),
     "pipeline": ("pipeline", "a whole step, compared with plain vLLM and a plain training loop"),
@@ -37,9 +40,6 @@ BENCHES = {
     GSM8K: ("pipeline_gsm8k", "the same with granite-4.0-350m on GSM8K, from the Hub or from --data"),
     "pipeline --schedule": ("schedule", "synchronous and asynchronous steps with simulated durations"),
     "pipeline --tools": ("slow_tools", "asynchronous training with slow tool calls, compared with instant ones"),
-    "pipeline --against trl": ("pipeline_trl", "a whole step, compared with TRL's GRPOTrainer and vLLM"),
-    TRL_NATURAL: ("pipeline_trl_natural", "the same with the workloads of natural length"),
-    "rollout": ("rollout", "tokens per second of 1, 2 and 4 samplers with random weights"),
     "rollout --calibrate": ("rollout_calibrate", "the cost model's predictions, compared with real generation times"),
     "scale": ("scale", "groups per second and driver CPU time with 1 to 1,024 simulated samplers"),
     "scale --layouts": ("scale_layouts", "simulated step times on 8 to 64 GPUs, and where the autoscaler settles"),
@@ -47,7 +47,7 @@ BENCHES = {
     "sync": ("sync", "weight sync, compared with a plain Gloo broadcast and a memory copy"),
     "vote": ("vote", "answers voted on per second, compared with a plain loop over math-verify"),
 }
-"""The available benchmarks, as {name and flags on the command line: (module, help text)}.
+"""The available benchmarks, as {name and flags on the command line: (module, help text)}. Everyday ones come first.
 
 Except for `run` and `tune`, a module is in `bench/components/` and defines `run(root, repeats, seed, **options)`.
 That function writes its files below `root` and returns the measurements by name, the most important first.

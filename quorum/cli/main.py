@@ -26,16 +26,12 @@ from ..utils.signals import HANDLED, exit_on_signal
 from ..utils.terminal import print_status
 
 COMMAND_GROUPS = {
-    "Set up": {
-        "install": ("install:install", "Install the pinned versions of vLLM, DeepSpeed and Ray."),
-        "doctor": ("doctor:doctor", "Check this machine and show how to fix what is missing."),
-        "data": ("data:app", "Prepare data sets, find overlap with test sets, make subsets."),
-        "plan": ("plan:plan", "Estimate a run's memory, GPU split and cost before it starts."),
-    },
     "Train": {
         "train": ("train:train", "Train a model on unlabeled prompts, or resume a run."),
+        "plan": ("plan:plan", "Estimate a run's memory, GPU split and cost before it starts."),
         "top": ("top:top", "Watch a run live: samplers, learner, last metrics, alarms."),
-        "scale": ("scale:scale", "Change the number of samplers of a live run."),
+        "report": ("runs:report", "Write a run's HTML report and print its summary."),
+        "eval": ("models:evaluate", "Evaluate a model: avg@n, maj@n, pass@k with 95% intervals."),
         "export": ("runs:export", "Write a checkpoint of a run as a Hugging Face directory."),
     },
     "Run jobs on a cluster": {
@@ -44,18 +40,22 @@ COMMAND_GROUPS = {
         "logs": ("submit:logs", "Print or follow the log of a submitted run."),
         "stop": ("submit:stop", "Save a checkpoint and stop a submitted run."),
         "resume": ("submit:resume", "Resume a submitted run. For a local run, use train --resume."),
+        "scale": ("scale:scale", "Change the number of samplers of a live run."),
+    },
+    "Measure throughput": {
+        "bench": ("bench:bench", "Measure the throughput of your run or of one component."),
+    },
+    "Set up": {
+        "install": ("install:install", "Install the pinned versions of vLLM, DeepSpeed and Ray."),
+        "doctor": ("doctor:doctor", "Check this machine and show how to fix what is missing."),
+        "data": ("data:app", "Prepare data sets, find overlap with test sets, make subsets."),
     },
     "Check whether training helps": {
-        "eval": ("models:evaluate", "Evaluate a model: avg@n, maj@n, pass@k with 95% intervals."),
-        "probe": ("models:probe", "Train briefly to predict whether a full run will help."),
-        "report": ("runs:report", "Write a run's HTML report and print its summary."),
         "inspect": ("runs:inspect", "Browse a run's rollouts in a local web page."),
         "review": ("review:review", "Judge about 50 answers to find out whether training helped."),
         "controls": ("experiment:controls", "Train a configuration and two controls, and compare them."),
-    },
-    "Measure": {
-        "bench": ("bench:bench", "Measure the throughput of your run or of one component."),
         "experiment": ("experiment:experiment", "Train and compare several configurations and seeds."),
+        "probe": ("models:probe", "Train briefly to predict whether a full run will help."),
     },
     "Advanced": {
         "vote": ("vote:vote", "Compare vote rules on stored rollouts."),
@@ -66,7 +66,7 @@ COMMAND_GROUPS = {
         "trust": ("runs:trust", "Approve the code and downloads that someone else's run uses."),
     },
 }
-"""The commands under each heading of `quorum --help`."""
+"""The commands under each heading of `quorum --help`. The everyday ones come first."""
 COMMANDS = {name: entry for group in COMMAND_GROUPS.values() for name, entry in group.items()}
 """Maps each command name to its "module:function" in this package and its one-line help."""
 LONG_COMMANDS = (
@@ -86,8 +86,8 @@ LONG_COMMANDS = (
 
 _EPILOG = """\b
 Examples:
-  quorum train guessing                                # the demo, on CPUs
   quorum train --model NAME --data prompts.csv         # your own prompts
+  quorum train guessing                                # the demo, on CPUs
   quorum train --resume runs/my-run                    # after Ctrl-C
   quorum submit my.yaml run.dir=/shared/runs/a --address http://HEAD:8265
 

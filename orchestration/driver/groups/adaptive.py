@@ -50,9 +50,11 @@ class AdaptiveSampling:
         self, config: RunConfig, history: LabelHistory | None = None, stored_weights: Sequence[float | None] = ()
     ) -> None:
         """Predict votes from `history`. In `train_only` mode, use the `stored_weights` instead, indexed by group ID."""
-        self._config, self._k = config, config.rollout.completions_per_prompt
+        self._config = config
+        self._k = config.rollout.completions_per_prompt
         self._section = None if config.run.mode == "train_only" else config.rollout.adaptive
-        self._history, self._stored_weights = history or LabelHistory(), stored_weights
+        self._history = history or LabelHistory()
+        self._stored_weights = stored_weights
         self._plans = WeakKeyDictionary[Group, SamplingPlan]()
         # The unanimous vote that is expected of a group, and how it compares with the prompt's history.
         self._expected = WeakKeyDictionary[Group, tuple[GroupVote, Visit]]()
@@ -104,7 +106,8 @@ class AdaptiveSampling:
             answer = group.tally.answers[0] if group.tally else expected_answer(self._config, self._plans[group], None)
             group.leave_out(fills_batch=self._expect(group, answer or "", step).receipt is not None)
         elif self._section is not None:
-            plan, tally = self._plans[group], group.collected_tally
+            plan = self._plans[group]
+            tally = group.collected_tally
             group.set_loss_weight(sampling_weight(self._config, plan, tally))
             if plan.is_full_size and (answer := expected_answer(self._config, plan, tally)) is not None:
                 self._expect(group, answer, step)
@@ -155,12 +158,14 @@ class AdaptiveSampling:
         if self._section is None:
             return None
         assert group.resolution is not None
-        streaks, lag = self._history.past(group.prompt.prompt_id).streaks, history_lag(self._config)
+        streaks = self._history.past(group.prompt.prompt_id).streaks
+        lag = history_lag(self._config)
         return updated_streaks(streaks, group.collected_tally, group.resolution, _mean_tokens(group), lag)
 
     def missing_votes(self, group: Group) -> Tally:
         """Return a vote for the expected answer from each completion of the group that was not generated."""
-        expected, size = self._expected[group][0].tally, _size(group)
+        expected = self._expected[group][0].tally
+        size = _size(group)
         return replace(expected, answers=expected.answers[size:], cluster=expected.cluster[size:])
 
     def with_estimates(
@@ -230,7 +235,10 @@ class AdaptiveSampling:
 
     def _measure(self, groups: Sequence[Group], observed: dict[Group, Visit]) -> dict[str, float]:
         """Compute a step's metrics from the real votes of the `observed` groups and the others' expected votes."""
-        votes, visits, lengths, num_truncated = list[GroupVote](), list[Visit](), list[float](), 0
+        votes = list[GroupVote]()
+        visits = list[Visit]()
+        lengths = list[float]()
+        num_truncated = 0
         for group in groups:
             if group in observed:
                 assert group.resolution is not None and group.receipt is not None

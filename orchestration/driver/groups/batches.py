@@ -44,9 +44,15 @@ class Batches:
         tracer: Tracer | None,
     ) -> None:
         """Continue from a checkpoint's `state` and `history`, reusing the `recovered` completions."""
-        config, checked, branch = run.config, run.checked, state.branch
-        self._run, self._config, self._log, self._history = run, config, log, history
-        self._voting, self._ledger = run.actors.voting, Ledger(run.run_dir.path, run.run_dir.info.incarnation)
+        config = run.config
+        checked = run.checked
+        branch = state.branch
+        self._run = run
+        self._config = config
+        self._log = log
+        self._history = history
+        self._voting = run.actors.voting
+        self._ledger = Ledger(run.run_dir.path, run.run_dir.info.incarnation)
         self._adaptive = AdaptiveSampling(config, history, checked.source.loss_weights if checked.source else ())
         schedule = LabelSchedule(*state.label_schedule) if state.label_schedule else None
         self.rollout = RolloutManager(
@@ -65,7 +71,8 @@ class Batches:
         If filters drop prompts from the batch, new prompts replace them in another round of generation. A step has at
         most `voting.batch.max_rounds` rounds.
         """
-        pool, vote = self._run.actors.pool, StepVote()
+        pool = self._run.actors.pool
+        vote = StepVote()
         self.rollout.host_seconds = 0.0
         if pool is not None:
             pool.take_idle_share()  # Reset the counter, so that time between steps is not included.
@@ -98,12 +105,14 @@ class Batches:
 
         A balanced vote includes the step's earlier rounds, which `vote` holds. Only their loss weights change.
         """
-        section, earlier = self._config.voting, list[Group]()
+        section = self._config.voting
+        earlier = list[Group]()
         if is_balanced(section):
             earlier = vote.groups
             for group in new:
                 group.set_round(vote.num_rounds - 1)
-        groups, tallies = [*earlier, *new], self.rollout.collect_tallies(new, step)
+        groups = [*earlier, *new]
+        tallies = self.rollout.collect_tallies(new, step)
         prompt_ids = [group.prompt.prompt_id for group in groups]
         pasts = prompt_histories(prompt_ids, section, self._history, self._run.checked.base_agreements)
         if uses_past_votes(section):
@@ -154,7 +163,8 @@ class Batches:
         for group, outcome in zip(vote.kept, outcomes, strict=True):
             group.end(outcome)
         self._log.flush()
-        branch, empty = self.scheduler.branch, vote.quarantined + vote.skipped
+        branch = self.scheduler.branch
+        empty = vote.quarantined + vote.skipped
         ended = sorted(vote.groups + empty, key=lambda group: group.key.group_id)
         self._ledger.append([_ledger_row(step, group) for group in ended])
         self._log.close_step(step, branch, Role.TRAIN, vote.groups, [group.key for group in empty])

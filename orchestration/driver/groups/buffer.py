@@ -131,7 +131,8 @@ class Buffer:
         Returns:
             (the chosen prompts, the unfinished prompts that `step` must wait for because they cannot be deferred).
         """
-        bound, per_step = self.max_off_policy_steps, self.prompts_per_step
+        bound = self.max_off_policy_steps
+        per_step = self.prompts_per_step
         finished = sorted(
             (group for group in self.in_flight if group.place is not None), key=lambda group: group.place or 0
         )

@@ -139,12 +139,15 @@ class Group:
 
     def submit(self, request: GroupRequest, log_step: int) -> None:
         self._enter(GroupState.REQUESTED)
-        self.request, self.log_step = request, log_step
+        self.request = request
+        self.log_step = log_step
 
     def receive(self, request: GroupRequest, receipt: RolloutMetadata, ref: Any) -> None:
         """Accept the completions that the samplers generated for `request`."""
         self._enter(GroupState.LOGGING)
-        self.request, self.receipt, self.ref = request, receipt, ref
+        self.request = request
+        self.receipt = receipt
+        self.ref = ref
 
     def store(self, ref: Any) -> None:
         """Record that the completions are on disk. `ref` may refer to a copy on the driver's node."""
@@ -187,7 +190,8 @@ class Group:
     def reweigh(self, decision: Decision[ScoreReceipt]) -> None:
         """Accept the weight that the group's label has after a later round of its step."""
         assert decision.end_state == self.end_state, f"A later round changed the outcome of {self.key}."
-        self.resolution, self.rewards = decision.resolution, decision.rewards
+        self.resolution = decision.resolution
+        self.rewards = decision.rewards
 
     def end(self, outcome: EndState) -> None:
         self._enter(GroupState.ENDED)
@@ -204,14 +208,17 @@ class Group:
         self.tally_future = future
 
     def finish_tally(self, tally: Tally) -> None:
-        self.tally, self.tally_future = tally, None
+        self.tally = tally
+        self.tally_future = None
 
     def set_loss_weight(self, weight: float) -> None:
-        self.loss_weight, self.rewards = weight, self.rewards and replace(self.rewards, loss_weight=weight)
+        self.loss_weight = weight
+        self.rewards = self.rewards and replace(self.rewards, loss_weight=weight)
 
     def leave_out(self, *, fills_batch: bool) -> None:
         """Give weight 0 to a group that lacks completions. The weights of other groups make up for it."""
-        self.loss_weight, self.fills_batch = 0.0, fills_batch
+        self.loss_weight = 0.0
+        self.fills_batch = fills_batch
 
 
 class Groups:

@@ -51,7 +51,8 @@ class PromptScheduler:
 
     def admit(self, step: int) -> None:
         """Start generating for as many new prompts as the buffer has space for. `step` counts the completed steps."""
-        free, ahead = self.buffer.num_free(self.config.run.num_steps - step), len(self.buffer.in_flight)
+        free = self.buffer.num_free(self.config.run.num_steps - step)
+        ahead = len(self.buffer.in_flight)
         requests = [request for _ in range(max(0, free)) for request in self._admit_next_group(step)]
         # Log each group under the last step that may take it, because a resume searches from its own step onwards.
         label = step + self.buffer.max_off_policy_steps
@@ -114,7 +115,8 @@ class PromptScheduler:
         if self.config.run.mode == "train_only":
             return {}
         keys = [request.key for request in requests if request.key.role is Role.TRAIN]
-        bound, per_step = self.buffer.max_off_policy_steps, self.buffer.prompts_per_step
+        bound = self.buffer.max_off_policy_steps
+        per_step = self.buffer.prompts_per_step
         return {key: self.weights.version + (ahead + i) // per_step - bound for i, key in enumerate(keys)}
 
     def _admit_next_group(self, step: int) -> list[GroupRequest]:

@@ -73,9 +73,14 @@ class RolloutManager:
             adaptive: decides how many completions each training prompt gets.
             schedule: gives the step for which `dispenser` is asked.
         """
-        self._config, self._actors, self._log = config, actors, log
-        self._check_signals, self._weights, self._tracer = check_signals, weights, tracer
-        self.groups, self.adaptive = Groups(), adaptive or AdaptiveSampling(config)
+        self._config = config
+        self._actors = actors
+        self._log = log
+        self._check_signals = check_signals
+        self._weights = weights
+        self._tracer = tracer
+        self.groups = Groups()
+        self.adaptive = adaptive or AdaptiveSampling(config)
         for pool in actors.pools:  # The pools outlive the log, which each restart replaces.
             pool.join = log.join
         self._votes = VoteScheduler(config, actors.voting, dispenser, self.groups, schedule)
@@ -188,10 +193,12 @@ class RolloutManager:
         requests = [request for key in missing if (request := self.groups[key].request) is not None]
         with GenerationTask(requests, self._actors.pools) as task:
             while missing:
-                began, is_generating = time.monotonic(), any(pool.num_unfinished for pool in self._actors.pools)
+                began = time.monotonic()
+                is_generating = any(pool.num_unfinished for pool in self._actors.pools)
                 self.poll(POLL_SECONDS)
                 self._check_signals()
-                missing, now = list_pending(), time.monotonic()
+                missing = list_pending()
+                now = time.monotonic()
                 self.host_seconds += 0.0 if is_generating else now - began
                 if now - task.refreshed_at >= COUNT_SECONDS:
                     task.refresh(set(missing))
@@ -261,7 +268,8 @@ class RolloutManager:
 
     def take_scoring_seconds(self) -> float:
         """Return the seconds that the learner spent on the vote's confidence scores since the previous call."""
-        seconds, self._scoring_seconds = self._scoring_seconds, 0.0
+        seconds = self._scoring_seconds
+        self._scoring_seconds = 0.0
         return seconds
 
     def collect_tallies(self, groups: Sequence[Group], step: int) -> list[Tally]:

@@ -38,7 +38,10 @@ class VoteScheduler:
         `dispenser` looks up labels in the ground truth or a label file, if the run uses them. `groups` tracks the
         completions of all prompts in progress.
         """
-        self._config, self._voting, self._dispenser, self._groups = config, voting, dispenser, groups
+        self._config = config
+        self._voting = voting
+        self._dispenser = dispenser
+        self._groups = groups
         self._schedule = schedule or LabelSchedule(config.rollout.prompts_per_step)
         self._source, _ = make_source(config.voting.labels)
         self._needs_scores = needs_scores(config)
@@ -95,7 +98,8 @@ class VoteScheduler:
                 group.start_tally(self._request(group))
 
     def _start_with_external_votes(self, key: GroupKey, jury: GroupKey) -> None:
-        group, judge = self._groups.get(key), self._groups.get(jury)
+        group = self._groups.get(key)
+        judge = self._groups.get(jury)
         if group is None or judge is None or group.has_tally_started:
             return
         if all(one.is_generated and not self.lacks_scores(one) for one in (group, judge)):

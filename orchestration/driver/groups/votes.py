@@ -127,15 +127,17 @@ def prompt_data(prompt: Prompt, section: VotingSection) -> PromptData | None:
 
 # ---- Errors for steps that provide nothing to train on
 
-MIN_GROUPS, MIN_COMPLETIONS = 8, 64
-"""The fewest prompts and completions that a step needs before missing answers are reported as an error.
-
-In a smaller step, missing answers could just be due to hard prompts.
-"""
+MIN_GROUPS = 8
+"""The fewest prompts that a step needs before missing answers are reported as an error."""
+MIN_COMPLETIONS = 64
+"""The same limit for completions. In a smaller step, missing answers could just be due to hard prompts."""
 ONE_IN = 20
 """Answer extraction counts as failing if fewer than one in this many completions has an answer."""
-NUM_EXAMPLES, HEAD, TAIL = 3, 60, 140
-"""How many completions the error about missing answers quotes, and how many characters from their start and end."""
+NUM_EXAMPLES = 3
+"""How many completions the error about missing answers quotes."""
+HEAD = 60
+TAIL = 140
+"""How many characters of a quoted completion come from its start (`HEAD`) and from its end."""
 _FINE = (Outcome.ANSWERED, Outcome.STOPPED)
 
 
@@ -157,7 +159,8 @@ def unread(config: RunConfig, vote: StepVote, log: WriteAheadLog) -> NothingToLe
     why = Counter({"rollout/truncated_share": sum(map(_num_truncated, vote.groups))})
     why.update(OUTCOME_METRICS[outcome] for tally in vote.tallies for outcome in tally.outcomes if outcome not in _FINE)
     [(metric, count)] = why.most_common(1)
-    examples, advice = _examples(vote, log), ADVICE[metric]
+    examples = _examples(vote, log)
+    advice = ADVICE[metric]
     shown = "".join(f"\n  | {_short(text)}" for text in examples)
     suggested = next(filter(None, map(suggest_extractor, examples)), None)
     is_unread = metric in ("vote/unparsed_share", "vote/ineligible_share")

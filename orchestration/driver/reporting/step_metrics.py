@@ -54,7 +54,9 @@ class StepClock:
         values = {f"time/{name}_seconds": 0.0 for name in self.PHASES}
         for span in self.spans:
             values[f"time/{span.name}_seconds"] += span.ended - span.began
-        step, between, self._between = time.monotonic() - self.began, self._between, {}
+        step = time.monotonic() - self.began
+        between = self._between
+        self._between = {}
         return {**values, "time/wait_seconds": step - sum(values.values()), "time/step_seconds": step, **between}
 
 
@@ -69,7 +71,8 @@ def rollout_metrics(drawn: Sequence[RolloutMetadata], seconds: float) -> dict[st
     """
     if not drawn:
         return {"rollout/num_groups": 0.0, "rollout/num_generated_tokens": 0.0}
-    num_completions, num_tokens = count_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
+    num_completions = count_completions(drawn)
+    num_tokens = sum(receipt.num_tokens for receipt in drawn)
     recovered = [receipt for receipt in drawn if receipt.sampler_id == RECOVERED]
     fresh = num_tokens - sum(receipt.num_tokens for receipt in recovered)
     return {

@@ -50,8 +50,13 @@ class StepReporter:
         `guard` sees every row of metrics before it is written. `rollout` and `tracer` supply the timings for the
         timeline, which is not written if `tracer` is None.
         """
-        self._run, self._config, self._guard, self._rollout, self._tracer = run, run.config, guard, rollout, tracer
-        self._branch, self._incarnation = state.branch, run.run_dir.info.incarnation
+        self._run = run
+        self._config = run.config
+        self._guard = guard
+        self._rollout = rollout
+        self._tracer = tracer
+        self._branch = state.branch
+        self._incarnation = run.run_dir.info.incarnation
         info = run.run_dir.info
         self._metrics = MetricsWriter(run.run_dir.path, run.config, info.copy_id or info.run_id)
         self._num_done = self._next_audited = state.step
@@ -97,7 +102,8 @@ class StepReporter:
             synced: The metrics of the step's weight sync, or an empty dictionary if no weights were sent.
         """
         self._num_done = step + 1
-        times, scoring = clock.metrics(), self._rollout.take_scoring_seconds()
+        times = clock.metrics()
+        scoring = self._rollout.take_scoring_seconds()
         times["time/rollout_seconds"] -= scoring
         times["time/learn_seconds"] += scoring
         is_ahead = self._config.rollout.max_off_policy_steps > 0  # The samplers then generate during the whole step.
@@ -156,7 +162,8 @@ class StepReporter:
             The metrics of the latest step logged by this call, or an empty dictionary if there were no new results.
         """
         newest: dict[str, float] = {}
-        audit, deadline = self._run.audit, time.monotonic() + seconds
+        audit = self._run.audit
+        deadline = time.monotonic() + seconds
         while audit is not None and self._next_audited < self._num_done:
             left = max(0.0, deadline - time.monotonic())
             found = audit.wait_for(self._next_audited, Role.TRAIN, left, (self._branch, self._incarnation))
@@ -175,10 +182,12 @@ class StepReporter:
         `drawn` holds the generation metadata of each prompt, and `times` holds the step's `time/` metrics. `began` is
         the monotonic time at which the step began.
         """
-        pool, scaling = self._run.actors.pool, self._run.scaling
+        pool = self._run.actors.pool
+        scaling = self._run.scaling
         if pool is None:
             return {}
-        idle_share, timings = pool.take_idle_share(), {one: one.take_timings(began) for one in pool.alive}
+        idle_share = pool.take_idle_share()
+        timings = {one: one.take_timings(began) for one in pool.alive}
         load = StepLoad(
             lengths=[receipt.lengths for receipt in drawn],
             timings=[timing for of_sampler in timings.values() for timing in of_sampler],
@@ -189,7 +198,8 @@ class StepReporter:
         )
         if scaling is not None:
             scaling.after_step(step + 1, load)
-        lost, requeued = pool.supervisor.num_lost, pool.num_requeued
+        lost = pool.supervisor.num_lost
+        requeued = pool.num_requeued
         values = {
             "rollout/num_samplers": float(pool.num_ready),
             "rollout/num_lost": float(lost - self._num_lost),
@@ -200,12 +210,15 @@ class StepReporter:
             **utilization.batch_metrics(self._config, timings),
             **utilization.cost_metrics(load, None if scaling is None else scaling.cost),
         }
-        self._num_lost, self._num_requeued = lost, requeued
+        self._num_lost = lost
+        self._num_requeued = requeued
         if not drawn:
             return values
         ages = [group.age for group in vote.groups]
-        completions, tokens = count_completions(drawn), sum(receipt.num_tokens for receipt in drawn)
-        self._completions, self._tokens = self._completions + completions, self._tokens + tokens
+        completions = count_completions(drawn)
+        tokens = sum(receipt.num_tokens for receipt in drawn)
+        self._completions = self._completions + completions
+        self._tokens = self._tokens + tokens
         return values | {
             "rollout/staleness_mean": sum(ages) / len(ages),
             "rollout/staleness_max": float(max(ages)),

@@ -106,7 +106,8 @@ def utilization_metrics(plan: ResourcePlan, values: Mapping[str, float], needed:
     seconds = values["time/learn_seconds"]
     idle = max(0.0, 1 - (seconds + values["time/sync_seconds"]) / values["time/step_seconds"])
     found = {"learn/idle_share": idle}
-    sampler_idle, num_samplers = values.get("rollout/idle_share"), values.get("rollout/num_samplers", 0.0)
+    sampler_idle = values.get("rollout/idle_share")
+    num_samplers = values.get("rollout/num_samplers", 0.0)
     if sampler_idle is not None and num_samplers and not plan.colocate:
         all_idle = num_samplers * sampler_idle + plan.num_ranks * idle
         found["time/bubble_share"] = all_idle / (num_samplers + plan.num_ranks)
@@ -120,7 +121,9 @@ def batch_metrics(config: RunConfig, timings: Mapping[SamplerHandle, Sequence[Re
 
     A sampler's batch size is averaged over the passes of its longest request. A sampler without work counts as 0.
     """
-    rollout, sizes, shares = config.rollout, [], []
+    rollout = config.rollout
+    sizes = []
+    shares = []
     dispatched = max(rollout.dispatch.max_completions_per_sampler, rollout.completions_per_prompt)
     for sampler, finished in timings.items():
         if not finished and not sampler.is_idle:

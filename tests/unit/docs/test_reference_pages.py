@@ -39,11 +39,13 @@ def test_cli_page_is_up_to_date() -> None:
     assert read_page("reference/cli.md") == cli_page.page(), "run: python scripts/cli_page.py"
 
 
-def test_presets_page_is_up_to_date_and_describes_every_preset() -> None:
+def test_presets_page_is_up_to_date_and_describes_every_preset_for_users() -> None:
     page = read_page("reference/presets.md")
     assert page == presets_page.page(), "run: python scripts/presets_page.py"
     described = " ".join(re.findall(r"^\| (.*) \| \w.*\. \|$", page, re.MULTILINE))
-    assert sorted(re.findall(r"presets/(\S+)\.yaml", described)) == preset_names()
+    shown = re.findall(r"presets/(\S+)\.yaml", described)
+    assert shown[0] == "guessing"
+    assert sorted([*shown, "bench", "eval", "mini/base", "paper/base"]) == preset_names()
 
 
 def test_api_page_names_import_and_include_every_export() -> None:
