@@ -10,7 +10,6 @@ There are three kinds of match:
 
 from __future__ import annotations
 
-import math
 import re
 import unicodedata
 from array import array
@@ -20,6 +19,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from .similarity_index import SimilarityIndex
 from .write import Example, PreparedSet, read_prepared, write_prepared
 
 Kind = Literal["exact", "near", "ngram"]
@@ -190,93 +190,6 @@ def overlaps(
 
     matches = ((one, strongest(normalized(one.prompt))) for one in examples)
     return [_match(match[0], one, against[match[2]], name, match[1]) for one, match in matches if match is not None]
-
-
-class SimilarityIndex:
-    """An index for finding the most similar text by the Jaccard similarity of n-grams, stored as 64-bit hashes.
-
-    Two texts that are similar enough must share at least one of their rarest n-grams. The index compares only such
-    pairs, which is fast and misses no match (prefix filtering, Bayardo et al. 2007).
-
-    Templated texts have no rare n-grams. If too many texts have an n-gram, they are therefore filed under a *path* of
-    it and a second one, and so on. The first k n-grams that two similar texts share lie early in both texts' orders.
-    """
-
-    _MAX_TEXTS = 16  # A path with more texts is extended.
-    _MAX_PATHS = 64  # No text is filed under more paths of one length.
-    # Number of hash buckets for counting n-gram frequencies. Collisions affect speed but not results.
-    _BUCKETS = 1 << 22
-
-    def __init__(self, sets: Sequence[array[int]], threshold: float) -> None:
-        """Create an empty index. `sets` holds the n-grams of every text that may be added later.
-
-        `threshold` is the minimum Jaccard similarity of a match.
-        """
-        self.sets, self._threshold = sets, threshold
-        self._counts = array("L", [0]) * self._BUCKETS
-        for grams in sets:
-            for gram in grams:
-                self._counts[gram % self._BUCKETS] += 1
-        self._having: dict[tuple[int, ...], list[int]] = {}
-        self._extended: set[tuple[int, ...]] = set()
-
-    def add(self, number: int) -> None:
-        """Make a text searchable. `number` is its position in the list `sets` that was passed to the constructor."""
-        self._file_below((), number, self._rarest_first(self.sets[number]))
-
-    def _file_below(self, parent: tuple[int, ...], number: int, ordered: list[int]) -> None:
-        """File a text under each of its paths that extends `parent`, or under `parent` if that is not possible."""
-        length = len(parent) + 1
-        num_spare = self._num_spare(ordered)
-        if parent and (length > len(ordered) - num_spare or math.comb(num_spare + length, length) > self._MAX_PATHS):
-            self._having.setdefault(parent, []).append(number)
-            return
-        for path in self._extensions(parent, ordered):
-            if path in self._extended:
-                self._file_below(path, number, ordered)
-                continue
-            numbers = self._having.setdefault(path, [])
-            numbers.append(number)
-            if len(numbers) > self._MAX_TEXTS:
-                self._extended.add(path)
-                for other in self._having.pop(path):
-                    self._file_below(path, other, self._rarest_first(self.sets[other]))
-
-    def nearest(self, grams: array[int]) -> tuple[float, int] | None:
-        """Find the indexed text that is most similar to a query text, which is given as its hashed n-grams.
-
-        Return (Jaccard similarity, index of the text), or None if no text reaches the threshold. Ties go to the lowest
-        index.
-        """
-        own = frozenset(grams)
-
-        def similarity(number: int) -> float:
-            shared = len(own.intersection(self.sets[number]))
-            return shared / (len(own) + len(self.sets[number]) - shared)
-
-        ordered = self._rarest_first(grams)
-        candidates: set[int] = set()
-        paths = self._extensions((), ordered)
-        while paths:
-            path = paths.pop()
-            candidates.update(self._having.get(path, ()))
-            if path in self._extended:
-                paths += self._extensions(path, ordered)
-        highest, place = max(((similarity(number), -number) for number in candidates), default=(0.0, 0))
-        return (highest, -place) if highest >= self._threshold else None
-
-    def _rarest_first(self, grams: array[int]) -> list[int]:
-        return sorted(grams, key=lambda gram: (self._counts[gram % self._BUCKETS], gram))
-
-    def _num_spare(self, ordered: list[int]) -> int:
-        """Return how many of a text's n-grams a similar text may lack."""
-        return len(ordered) - math.ceil(self._threshold * len(ordered) - 1e-9)  # tolerates rounding, as in 0.9 * 10
-
-    def _extensions(self, path: tuple[int, ...], ordered: list[int]) -> list[tuple[int, ...]]:
-        """Return `path` with each n-gram that could be the next one that the text shares with a similar text."""
-        start = ordered.index(path[-1]) + 1 if path else 0
-        end = self._num_spare(ordered) + len(path) + 1
-        return [(*path, gram) for gram in ordered[start:end]]
 
 
 class _Contamination:
