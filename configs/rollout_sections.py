@@ -23,6 +23,8 @@ from .sections import (
 )
 from .tool_sections import ToolAddresses, ToolCallSection
 
+_WEIGHT_QUANTIZERS = ("quantization", "quantization_config")
+
 
 class DispatchSection(Section):
     """Settings for distributing prompts among the samplers. They do not affect the sampled tokens."""
@@ -192,7 +194,7 @@ class RolloutSection(Section):
     @property
     def has_quantized_weights(self) -> bool:
         """Whether the engine quantizes the weights that it receives."""
-        return any(self.engine.options.get(name) for name in ("quantization", "quantization_config"))
+        return any(self.engine.options.get(name) for name in _WEIGHT_QUANTIZERS)
 
     @property
     def has_quantized_cache(self) -> bool:
@@ -202,7 +204,7 @@ class RolloutSection(Section):
     @property
     def quantizing_options(self) -> list[str]:
         """The dotted names of the engine options that quantize the samplers' weights or KV cache."""
-        names = [name for name in ("quantization", "quantization_config") if self.engine.options.get(name)]
+        names = [name for name in _WEIGHT_QUANTIZERS if self.engine.options.get(name)]
         if self.has_quantized_cache:
             names.append("kv_cache_dtype")
         return [f"rollout.engine.options.{name}" for name in names]

@@ -2,6 +2,10 @@
 
 Each episode is one coroutine that alternates between the engine and the tools, so a slow call delays no other episode.
 A turn's prompt is the previous turn's prompt, its sampled tokens and the tools' output. No text is tokenized twice.
+
+Tool outputs are kept beside the sampled tokens. The learner inserts them only into its inputs, so no loss needs a mask.
+They count against the length limit, so memory plans hold. Calls continue during a weight update. A sampler that waits
+for a tool is busy, and cannot sleep.
 """
 
 from __future__ import annotations

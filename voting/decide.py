@@ -1,4 +1,12 @@
-"""Defines the order of a step's vote for training, `quorum replay` and `quorum.vote`."""
+"""Defines the order of a step's vote for training, `quorum replay` and `quorum.vote`.
+
+A completion can be excluded from training in these places, in order:
+
+1. `resolve.py` drops its group.
+2. This module drops a group that stopped after its first wave.
+3. `rewards/subset.py` omits it, or `rewards/rewards.py` masks it as unscored.
+4. `learner/batching.py` masks it as too long, or `learner.non_finite=skip` skips its update.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Generic, NamedTuple, TypeVar

@@ -2,6 +2,8 @@
 
 The result is called a tally. The main functions are generators. They yield a request (`Ask`) for any job that needs a
 worker process. `job_runner.Asker` runs the job and sends back its result.
+
+A completion agrees with a label exactly when its answer and the label are in the same cluster.
 """
 
 from __future__ import annotations

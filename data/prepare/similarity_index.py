@@ -16,6 +16,7 @@ from array import array
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Sequence
+from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -77,6 +78,8 @@ class SimilarityIndex:
                 self._features[gram % _BUCKETS] += mark
         self._having: dict[FeaturePath, list[int]] = {}
         self._extended: set[FeaturePath] = set()
+        self._refiled = cache(lambda number: self._describe(sets[number]))
+        """Describes a text whose path is being extended. That happens often to a templated text."""
 
     def add(self, number: int) -> None:
         """Make a text searchable. `number` is its position in the list `sets` that was passed to the constructor."""
@@ -123,7 +126,7 @@ class SimilarityIndex:
             if len(numbers) > _MAX_TEXTS:
                 self._extended.add(path)
                 for other in self._having.pop(path):
-                    self._file_below(path, other, self._describe(self.sets[other]))
+                    self._file_below(path, other, self._refiled(other))
 
     def _describe(self, grams: array[int]) -> _Text:
         sizes = Counter(sorted([self._features[gram % _BUCKETS] for gram in grams]))

@@ -99,7 +99,7 @@ def find_fault(
     is_stale = limits.has_moved and difference > limits.stale
     measured = f"Its log-probabilities of a fixed text differ from the learner's by {difference:.3g} nats per token"
     is_broken = is_gross and (is_first_sync or not is_stale)
-    if is_broken and quantizing_options:
+    if is_broken and quantizing_options and not limits.noise:  # A passed first check has cleared the rounding.
         return WeightSyncError(
             f"Sampler {sampler_id} is quantized, and computes too differently from the learner to train this model. "
             f"{measured}, and the limit is {limits.gross:.3g}. The likely cause is that the model has outliers, which "

@@ -504,7 +504,8 @@ class Planner:
         """Return the changes to training that clearly beat the layout `fastest`, given the `staler_layouts`."""
         limit = self.given.length_limit if self.given and not self.mean_tokens else None
         timed = []
-        for change in (*more_updates(config), *shorter_limit(config, limit), *smaller_cache(config)):
+        caches = smaller_cache(config, self.shape, self.hardware.device)
+        for change in (*more_updates(config), *shorter_limit(config, limit), *caches):
             other = changed(config, {**fastest[0], **change.values})
             if fits_in_memory(other, self.shape, self.hardware):
                 step = self._after(config, other).step(other)

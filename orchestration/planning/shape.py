@@ -299,6 +299,8 @@ class Device:
     """The bandwidth to host memory, in bytes per second in each direction."""
     nvlink: float = 0.0
     """The bandwidth of NVLink in the same unit, or 0 if it does not usually connect all GPUs of a node."""
+    has_fp8: bool = True
+    """Whether the GPU computes in FP8, which needs compute capability 8.9."""
 
     @property
     def link(self) -> float:
@@ -317,14 +319,14 @@ DEVICES = {
     "h20": Device("H20", 96, flops=148e12, bandwidth=4e12, host_link=64e9, nvlink=450e9),
     "b200": Device("B200", 180, flops=2250e12, bandwidth=7.7e12, host_link=64e9, nvlink=900e9),
     "gb200": Device("GB200", 186, flops=2500e12, bandwidth=8e12, host_link=225e9, nvlink=900e9),
-    "a100": Device("A100 SXM 80 GB", 80, flops=312e12, bandwidth=2.039e12, host_link=32e9, nvlink=300e9),
-    "a100-40gb": Device("A100 SXM 40 GB", 40, flops=312e12, bandwidth=1.555e12, host_link=32e9, nvlink=300e9),
-    "a100-pcie": Device("A100 PCIe 80 GB", 80, flops=312e12, bandwidth=1.935e12, host_link=32e9),
-    "a100-pcie-40gb": Device("A100 PCIe 40 GB", 40, flops=312e12, bandwidth=1.555e12, host_link=32e9),
+    "a100": Device("A100 SXM 80 GB", 80, flops=312e12, bandwidth=2.039e12, host_link=32e9, nvlink=300e9, has_fp8=False),
+    "a100-40gb": Device("A100 SXM 40 GB", 40, flops=312e12, bandwidth=1.555e12, host_link=32e9, nvlink=300e9, has_fp8=False),
+    "a100-pcie": Device("A100 PCIe 80 GB", 80, flops=312e12, bandwidth=1.935e12, host_link=32e9, has_fp8=False),
+    "a100-pcie-40gb": Device("A100 PCIe 40 GB", 40, flops=312e12, bandwidth=1.555e12, host_link=32e9, has_fp8=False),
     "l40s": Device("L40S", 48, flops=362e12, bandwidth=0.864e12, host_link=32e9),
     "l4": Device("L4", 24, flops=121e12, bandwidth=0.3e12, host_link=32e9),
-    "a10g": Device("A10G", 24, flops=70e12, bandwidth=0.6e12, host_link=32e9),
-    "a6000": Device("RTX A6000", 48, flops=155e12, bandwidth=0.768e12, host_link=32e9),
+    "a10g": Device("A10G", 24, flops=70e12, bandwidth=0.6e12, host_link=32e9, has_fp8=False),
+    "a6000": Device("RTX A6000", 48, flops=155e12, bandwidth=0.768e12, host_link=32e9, has_fp8=False),
 }
 """The known GPU types, keyed by their `--device-name`."""
 

@@ -21,6 +21,7 @@ from quorum.registry import built_in_name
 from quorum.utils.terminal import counted
 
 from .fit_suggestions import ENGINE_OPTIONS
+from .shape import Device, ModelShape
 
 HEADING = "Faster settings that change training"
 CAUTION = "The savings are estimates and do not add up. Try one in a new run, and compare the accuracy."
@@ -155,9 +156,14 @@ def shorter_limit(config: RunConfig, limit: LengthLimit | None) -> Iterator[Chan
     yield Change("length", f"A length limit of {limit.tokens:,} tokens", values, price)
 
 
-def smaller_cache(config: RunConfig) -> Iterator[Change]:
-    """Yield the change to a KV cache in FP8 with an importance correction, if the other settings allow one."""
-    if config.rollout.has_quantized_cache:
+def smaller_cache(config: RunConfig, shape: ModelShape, device: Device | None) -> Iterator[Change]:
+    """Yield the change to a KV cache in FP8 with an importance correction, if the run and the GPU allow one.
+
+    Latent attention gets no such advice. Its prefill does not read the cache, so the weight check misses the rounding.
+    """
+    is_latent = any(mixer.is_latent for mixer, _ in shape.mixers)
+    lacks_fp8 = device is not None and not device.has_fp8
+    if config.rollout.has_quantized_cache or is_latent or lacks_fp8:
         return
     wanted: dict[str, Any] = {ENGINE_OPTIONS: {**config.rollout.engine.options, "kv_cache_dtype": "fp8"}}
     if config.learner.importance.mode == "off":

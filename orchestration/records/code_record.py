@@ -49,9 +49,14 @@ class _Version(BaseModel, extra="allow"):
 _VERSIONS = TypeAdapter(list[_Version])
 
 
+def code_hashes(config: RunConfig) -> dict[str, dict[str, str]]:
+    """Return the current hashes of each piece of the user's code by its title."""
+    return {title: _digests(_hashes(address)) for title, address in _addresses(config).items()}
+
+
 def record_code(path: Path, config: RunConfig, incarnation: int) -> None:
     """Add the current hashes to the record of the run in `path`, unless they equal the latest ones."""
-    code = {title: _digests(_hashes(address)) for title, address in _addresses(config).items()}
+    code = code_hashes(config)
     versions = _read(path)
     if code and (not versions or versions[-1].hashes != code):
         versions.append(_Version(incarnation=incarnation, hashes=code))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from operator import attrgetter
 
-from quorum.configs.schema import RunConfig
+from quorum.configs.schema import DataSource, RunConfig
 
 from .run_reader import RunReader
 
@@ -19,7 +20,15 @@ def had_no_gradient(run: RunReader, num_steps: float = math.inf) -> bool:
 
 def is_verified(run: RunReader, step: int) -> bool:
     """Return whether the model after `step` steps was scored against held-out answers."""
-    return any(row["step"] == step for row in run.evaluations)
+    config = run.config
+    is_held_out = any(not _is_trained_on(source, config) for source in config.evaluation.data)
+    return is_held_out and any(row["step"] == step for row in run.evaluations)
+
+
+def _is_trained_on(source: DataSource, config: RunConfig) -> bool:
+    """Return whether the run trains on all rows of `source`, as test-time training does."""
+    rows = attrgetter("path", "split", "seed", "task_options", "size")
+    return any(rows(trained) == rows(source) and trained.part in ("all", source.part) for trained in config.data.train)
 
 
 def review_command(config: RunConfig, name: str) -> str:

@@ -9,12 +9,14 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
+from quorum.data.ground_truth.answer_kinds import AnswerKind, answer_kind
 from quorum.migration import counts_ties_as_wrong, migrated_prompt_score
 from quorum.orchestration.monitoring.vote_metrics import majority_of
 from quorum.orchestration.records.export_evidence import had_no_gradient
 from quorum.orchestration.records.group_table import row_groups
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_reader import RunReader
+from quorum.orchestration.setup.choosers.selection import CONTROL_RULES
 
 from ..registry import built_in_name
 from ..stats import Interval, paired_difference, question_key, selected_interval, source_mean
@@ -69,8 +71,8 @@ def lacks_signal(run: RunReader) -> bool:
 
 
 def is_control(run: RunReader) -> bool:
-    """Return whether a run's rewards ignore its pseudo-labels."""
-    return built_in_name("rule", run.config.voting.rule.name) in CONTROLS.values()
+    """Return whether a run's rule is a control, which does not reward agreement with the pseudo-label."""
+    return built_in_name("rule", run.config.voting.rule.name) in CONTROL_RULES
 
 
 def wrong_labels_caveat(run: RunReader) -> str:
@@ -79,7 +81,8 @@ def wrong_labels_caveat(run: RunReader) -> str:
     counts = {step: count for step, count in run.series("audit/num_labels").items() if step in accuracies}
     total = round(sum(counts.values()))
     right = round(sum(count * accuracies[step] for step, count in counts.items()))
-    if 2 * right >= total or is_control(run):
+    is_free_text = answer_kind(run.config.voting) is AnswerKind.TEXT  # Such labels rarely match in full.
+    if 2 * right >= total or is_control(run) or is_free_text:
         return ""
     return f"most pseudo-labels were wrong ({right:,} of {total:,} matched the ground truth)"
 

@@ -21,6 +21,8 @@ from quorum.orchestration.setup.sampling import train_sampling
 from quorum.voting.balance import is_balanced
 from quorum.voting.resolve import needs_scores, resolve
 
+from quorum.orchestration.records.group_table import closed_files
+
 from .. import __version__
 from ..errors import ConfigError
 from ..types import GroupKey, Prompt, Role
@@ -126,6 +128,7 @@ def _label_all(session: ModelSession, path: Path) -> list[dict[str, Any]]:
     stored = session.log.recover(0, [Role.LABEL], 0)
     if stored:
         _LOG.info(f"Reusing the stored completions of {len(stored):,} prompts.")
+    closed = closed_files(session.path, Role.LABEL)
     rows: list[dict[str, Any]] = []
     with storage_errors(path):
         num_written = pq.read_metadata(path).num_rows if path.exists() else 0
@@ -133,7 +136,7 @@ def _label_all(session: ModelSession, path: Path) -> list[dict[str, Any]]:
         for step, prompts in enumerate(track(batches, "batches", len)):
             start = step * GROUPS_AT_ONCE
             session.display.phase("label", f"{start}/{len(session.prompts)} prompts")
-            labeled = _label_batch(session, prompts, step, start, stored)
+            labeled = _label_batch(session, prompts, step, start, stored, is_closed=step in closed)
             rows += [row | {"question_hash": hashes[row["prompt_id"]]} for row in labeled]
             if len(rows) >= GROWTH_BEFORE_REWRITE * num_written:
                 write_labels(path, rows, _provenance(session.config))
@@ -150,11 +153,14 @@ def _label_batch(
     step: int,
     first_id: int,
     stored: Mapping[GroupKey, RecoveredGroup | None],
+    *,
+    is_closed: bool,
 ) -> list[dict[str, Any]]:
     """Generate and save completions for `prompts`, vote on them, and return one row of the label table per prompt.
 
     `step` is the number of this batch, and `first_id` is the position of its first prompt in the data. A prompt gets no
     row if its generation fails repeatedly or the samplers reject it. The `stored` groups are not generated again.
+    `is_closed` says that an earlier attempt has written the batch's Parquet file.
     """
     config = session.config
     rollout, sampling = session.rollout, train_sampling(config)
@@ -177,8 +183,10 @@ def _label_batch(
                 "num_distinct_answers": len(group.collected_tally.sizes),
             }
         )
-    session.log.close_step(step, 0, Role.LABEL, groups)
-    session.log.flush()
+    has_new_groups = any(request.key not in stored for request in requests)
+    if has_new_groups or not is_closed:
+        session.log.close_step(step, 0, Role.LABEL, groups)
+        session.log.flush()
     return rows
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from quorum.configs.identity import config_identity
+from quorum.orchestration.records.code_record import code_hashes
 from quorum.orchestration.setup.checked_run import CheckedRun
 
 from ..errors import ConfigError, DataError
@@ -44,5 +45,6 @@ def _request(run: CheckedRun) -> dict[str, Any]:
     for prompt in run.checked.evaluation.prompts:
         prompts.update(prompt.prompt_id.encode() + prompt.token_ids.tobytes())
     inputs = {"the prompts": prompts.hexdigest(), "the model": asdict(run.inputs)["models"], "Quorum's rules": RULES}
-    request: dict[str, Any] = json.loads(json.dumps(config_identity(run.config) | inputs))
+    code = {f"the {title}": hashes for title, hashes in code_hashes(run.config).items()}
+    request: dict[str, Any] = json.loads(json.dumps(config_identity(run.config) | inputs | code))
     return request

@@ -1,7 +1,7 @@
 """Progress and time left of long work.
 
 Code that does long work counts it in a `Task`, which prints nothing. A `Heartbeat` reports the process's open tasks
-from a thread, so that the output continues during blocking calls.
+from a thread, so that the output continues during blocking calls. That thread never calls Ray.
 """
 
 from __future__ import annotations

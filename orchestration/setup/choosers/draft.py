@@ -1,4 +1,7 @@
-"""Holds a run whose settings are being chosen, and the facts on which the choices depend."""
+"""Holds a run whose settings are being chosen, and the facts on which the choices depend.
+
+No chooser may change a setting that the user has set.
+"""
 
 from __future__ import annotations
 

@@ -134,7 +134,10 @@ def updates_advice(draft: Draft, num_prompts: int) -> str | None:
 def cache_advice(draft: Draft) -> str | None:
     """Name the planned gain of an FP8 KV cache for a resolved run, if it is worth the risk."""
     config = draft.config
-    change = next(smaller_cache(config), None) if config.run.mode == "train" else None
+    limit = draft.limit
+    if config.run.mode != "train" or limit is None or limit.hardware is None:
+        return None
+    change = next(smaller_cache(config, limit.shape, limit.hardware.device), None)
     speedup = change and _speedup(draft, change.values, 1)
     if not change or not speedup or 1 / speedup > 1 - MIN_SAVED_SHARE:
         return None

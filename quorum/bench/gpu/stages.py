@@ -255,6 +255,20 @@ def share_of_peak(
 # and with CUDA graphs. Quorum's sampler generates seeded groups and keeps their log-probabilities, as in training.
 
 
+def _rate_settings(root: Path, device: str, is_tiny: bool, max_model_len: int) -> SamplerSettings:
+    """Save a model with random weights, and return the settings of a sampler for it."""
+    shape = SHAPES["tiny" if is_tiny else "qwen2.5-1.5b"]
+    return SamplerSettings(
+        sampler_id="rate",
+        model=str(save_model(root / "model", shape, dtype="bfloat16", device=device)),
+        dtype="bfloat16",
+        max_model_len=max_model_len,
+        device="cuda" if device == "cuda" else "cpu",
+        num_threads=usable_cores(),
+        weight_backend="nccl" if device == "cuda" else "gloo",
+    )
+
+
 def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figures:
     """Compare the tokens per second of Quorum's sampler with those of a baseline.
 
@@ -264,17 +278,8 @@ def engine_rate(root: Path, device: str, is_tiny: bool, *, beside: str) -> Figur
     prompts, k, prompt_tokens, tokens = (4, 2, 16, 16) if is_tiny else (64, 16, 256, 512)
     requests = [make_request(number, k, 0, tokens, prompt_tokens) for number in range(prompts)]
     on_gpu = {"gpu_memory_utilization": 0.85, "max_num_batched_tokens": 8192} if device == "cuda" else {}
-    shape = SHAPES["tiny" if is_tiny else "qwen2.5-1.5b"]
-    settings = SamplerSettings(
-        sampler_id="rate",
-        model=str(save_model(root / "model", shape, dtype="bfloat16", device=device)),
-        dtype="bfloat16",
-        max_model_len=prompt_tokens + tokens,
-        device="cuda" if device == "cuda" else "cpu",
-        num_threads=usable_cores(),
-        weight_backend="nccl" if device == "cuda" else "gloo",
-        engine_options={"max_num_seqs": 512, **on_gpu},
-    )
+    settings = _rate_settings(root, device, is_tiny, prompt_tokens + tokens)
+    settings = replace(settings, engine_options={"max_num_seqs": 512, **on_gpu})
     ours = _rate(settings, serve_sampler, requests)
     if beside == "invariant":
         # Batch-invariant mode uses Triton kernels, which need a GPU.
@@ -288,16 +293,7 @@ def fp8_cache(root: Path, device: str, is_tiny: bool) -> Figures:
     """Measure the speedup of long completions from an FP8 KV cache, and the gap of the demo's run with that cache."""
     prompts, k, prompt_tokens, tokens = (4, 2, 16, 16) if is_tiny else (12, 16, 256, 6144)
     requests = [make_request(number, k, 0, tokens, prompt_tokens) for number in range(prompts)]
-    shape = SHAPES["tiny" if is_tiny else "qwen2.5-1.5b"]
-    settings = SamplerSettings(
-        sampler_id="rate",
-        model=str(save_model(root / "model", shape, dtype="bfloat16", device=device)),
-        dtype="bfloat16",
-        max_model_len=prompt_tokens + tokens,
-        device="cuda" if device == "cuda" else "cpu",
-        num_threads=usable_cores(),
-        weight_backend="nccl" if device == "cuda" else "gloo",
-    )
+    settings = _rate_settings(root, device, is_tiny, prompt_tokens + tokens)
     rates = {}
     for dtype in ("auto", "fp8"):
         rates[dtype] = _rate(replace(settings, engine_options={"kv_cache_dtype": dtype}), serve_sampler, requests)
