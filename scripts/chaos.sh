@@ -8,8 +8,8 @@ export RESUME_SEED=$seed CHAOS_SEED=$seed TRANSFER_PHASES="init start update fin
 SIGTERM_TRIALS=$(awk -v minutes="$minutes" 'BEGIN {print int(minutes * 2 / 3) + 1}') # 40 minutes give 27 trials.
 export SIGTERM_TRIALS
 .venv/bin/python -m pytest -v -n 2 --dist loadgroup --no-loadscope-reorder \
-  tests/integration/test_chaos.py \
-  tests/integration/test_exits.py::test_sigterm_to_all_processes_always_leaves_a_checkpoint \
-  tests/integration/test_rank_actors.py::test_surviving_samplers_get_every_version_through_repeated_kills \
-  tests/integration/test_resume_exact.py::test_kills_resumes_and_wrong_ground_truth_do_not_change_the_results
+  tests/integration/faults/test_chaos.py \
+  tests/integration/faults/test_exits.py::test_sigterm_to_all_processes_always_leaves_a_checkpoint \
+  tests/integration/faults/test_rank_actors.py::test_surviving_samplers_get_every_version_through_repeated_kills \
+  tests/integration/main_paths/test_resume_exact.py::test_kills_resumes_and_wrong_ground_truth_do_not_change_the_results
 .venv/bin/python -m tests.integration.long_chaos "$minutes" "$seed"

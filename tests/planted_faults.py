@@ -1,6 +1,6 @@
 """Deliberate bugs that `make test` must detect, one of each kind that the suite protects against.
 
-`tests/integration/test_planted_faults.py` plants each in a copy of the project and runs the tests that should fail.
+`tests/integration/planted_faults/test_planted_faults.py` plants each in a copy of the project and runs the tests that should fail.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ class Fault(NamedTuple):
     """The test file or test in `make test` that must fail."""
 
 
-_UNIT, _STACK = "tests/unit", "tests/integration"
+_UNIT, _INTEGRATION = "tests/unit", "tests/integration"
 FAULTS = (
     Fault(
         "a combination of settings hides the answer from the vote",
         "rollout/engines/vllm_completions.py",
         "        if stop not in request.sampling.stop:\n",
         "        if stop:\n",
-        f"{_STACK}/test_pairwise.py",
+        f"{_INTEGRATION}/engines/test_pairwise.py",
     ),
     Fault(
         "a finished group is lost",
@@ -54,28 +54,28 @@ FAULTS = (
         "rollout/pool.py",
         "            work.losses += is_lost\n",
         "            work.losses += is_lost\n            continue\n",
-        f"{_UNIT}/rollout/test_pool.py::test_replacement_regenerates_identical_groups",
+        f"{_INTEGRATION}/engines/test_sampler_pool.py::test_replacement_regenerates_identical_groups",
     ),
     Fault(
         "samplers answer with old weights",
         "rollout/transfer/receiver.py",
         "            load(tensors)\n",
         "            pass\n",
-        f"{_STACK}/test_in_flight.py",
+        f"{_INTEGRATION}/engines/test_in_flight.py",
     ),
     Fault(
         "prefixes cached under old weights are used",
         "rollout/engines/vllm.py",
         "            self._salt = stamp\n",
         "            self._salt = None\n",
-        f"{_STACK}/test_in_flight.py",
+        f"{_INTEGRATION}/engines/test_in_flight.py",
     ),
     Fault(
         "master weights stay on the GPU until the first update",
         "learner/zero.py",
         "        held = [*self._masters(), ",
         "        held = [*self._engine.basic_optimizer.state, ",
-        f"{_STACK}/test_learner_stack.py::test_offloading_between_steps_does_not_change_the_results",
+        f"{_INTEGRATION}/main_paths/test_learner_stack.py::test_offloading_between_steps_does_not_change_the_results",
     ),
     Fault(
         "a token is older than the bound",
@@ -138,7 +138,7 @@ FAULTS = (
         "learner/checkpoint.py",
         'if hash_file(file) != manifest["files"][name]:',
         'if not hash_file(file) and manifest["files"][name]:',
-        f"{_STACK}/test_relayout.py::test_a_wrong_byte_in_any_file_is_noticed",
+        f"{_INTEGRATION}/main_paths/test_relayout.py::test_a_wrong_byte_in_any_file_is_noticed",
     ),
     Fault(
         "the baseline of an advantage is wrong",
@@ -159,7 +159,7 @@ FAULTS = (
         "learner/batching.py",
         "return np.full(table.num_tokens.shape, 1.0 / share.num_tokens)",
         "return np.full(table.num_tokens.shape, 1.0 / table.num_tokens.sum())",
-        f"{_STACK}/test_objective.py::test_real_ranks_agree_with_a_plain_learner_over_two_steps",
+        f"{_INTEGRATION}/main_paths/test_objective.py::test_real_ranks_agree_with_a_plain_learner_over_two_steps",
     ),
     Fault(
         "the guard sees no collapse",

@@ -24,7 +24,7 @@ from tests.support.rollouts import make_request
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 MARKS = {"vllm": (pytest.mark.stack, pytest.mark.timeout(900), pytest.mark.xdist_group("engine"))}
 HOSTED = ("hosted fake", "hosted vllm")
-MARKS["hosted vllm"] = (*MARKS["vllm"], pytest.mark.all)
+MARKS["hosted vllm"] = (*MARKS["vllm"], pytest.mark.slow)
 OPTIONS = {"fake": {"max_thinking_tokens": 80, "seconds_per_token": 0.006}}
 SAMPLING = SamplingSettings(num_completions=4, temperature=0.8, top_p=0.9, max_completion_tokens=24)
 REQUEST = make_request(5, version=3, sampling=SAMPLING)

@@ -27,7 +27,7 @@ HELD = {
 """Maps each file and expression to the library class of the object that the expression holds."""
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_library_calls_match_installed_signatures() -> None:
     fitting, problems = 0, []
     for path in sources("quorum", "configs", "data", "rollout", "voting", "learner", "orchestration"):

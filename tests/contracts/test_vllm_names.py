@@ -143,7 +143,7 @@ USED = {
             CPUAttentionBackendImpl.do_kv_cache_update(layer, key, value, kv_cache, slot_mapping)
         """,
     },
-    # For the replaced kernels, tests/integration/test_cpu_kernels.py checks the arguments and the results.
+    # For the replaced kernels, tests/integration/main_paths/test_cpu_kernels.py checks the arguments and the results.
     "rollout/cpu_platform/batch.py": {
         f"{_RUNNER}.input_batch": """
             prepare_prefill_inputs prepare_pos_seq_lens combine_sampled_and_draft_tokens get_num_sampled_and_rejected

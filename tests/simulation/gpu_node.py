@@ -3,7 +3,7 @@
 Engines and ranks book the planner's bytes for real model shapes, and a booking that does not fit fails as in CUDA.
 The driver, the sampler pool, `Sampler`, the sleep logic of `VllmEngine`, `Rank`, its choice of tensors to offload and
 the offload itself are the real code. vLLM's workers, the models and the weight transfer are simulated.
-`tests/integration/test_resident_memory.py` compares the simulated models' memory with that of real ranks.
+`tests/integration/planning/test_resident_memory.py` compares the simulated models' memory with that of real ranks.
 """
 
 from __future__ import annotations

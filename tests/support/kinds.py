@@ -10,7 +10,7 @@ import pytest
 
 def others(*cases: Any) -> list[Any]:
     """Mark `parametrize` cases to run only in `make test-all`. A tuple holds one value per parameter."""
-    return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.all) for case in cases]
+    return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.slow) for case in cases]
 
 
 def with_main_path(cases: Collection[str], chosen: str) -> list[Any]:

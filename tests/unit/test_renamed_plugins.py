@@ -84,7 +84,7 @@ def test_conflicts_are_found_after_the_module_has_registered_the_name(tmp_path, 
     del sys.modules["renamed_grpo"]
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_the_planner_counts_the_critic_of_any_estimator_that_needs_one(monkeypatch):
     monkeypatch.setitem(ALGORITHMS, "mine", Entry(Algorithm(print, level="token", needs_critic=True)))
     shape = shape_of("Qwen/Qwen2.5-Math-1.5B")

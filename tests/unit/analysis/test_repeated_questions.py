@@ -67,7 +67,7 @@ def test_review_probe_and_experiment_count_each_question_once(repeated):
     assert len(read_run("vote", 0, repeated.path).last_scores) == QUESTIONS
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_equal_models_rarely_get_a_clear_verdict(repeated):
     ids = [prompt_id(repeated.config, row) for row in range(QUESTIONS * 32)]
 

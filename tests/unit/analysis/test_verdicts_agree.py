@@ -78,7 +78,7 @@ def first_sentences(config: RunConfig) -> dict[str, str]:
     return {name: text.split(". ")[0].lower() for name, text in texts.items()}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "share"),
     [

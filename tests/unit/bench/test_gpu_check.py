@@ -105,7 +105,7 @@ def ran(here: Path) -> list[str]:
     return (here / "ran").read_text().split()
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_bounds_decide_the_exit_code_and_finished_stages_are_not_repeated(
     tmp_path: Path, check: Check, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -128,7 +128,7 @@ def test_bounds_decide_the_exit_code_and_finished_stages_are_not_repeated(
     assert ran(tmp_path) == ["fast", "slow", "fail", "fail"]
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_killing_the_check_kills_its_running_stage(tmp_path: Path, check: Check) -> None:
     first = subprocess.Popen([sys.executable, "-c", "import fake_check; fake_check.main(200.0, '--only', 'hang')"])
     end = time.monotonic() + WAIT_SECONDS
@@ -141,7 +141,7 @@ def test_killing_the_check_kills_its_running_stage(tmp_path: Path, check: Check)
     assert not (tmp_path / "r.json").exists()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_stage_times_out_and_is_not_recorded_if_the_budget_interrupts_it(tmp_path: Path, check: Check) -> None:
     assert check("hang", "--budget=2", limit=3.0) == 75
     assert not (tmp_path / "r.json").exists()
@@ -156,7 +156,7 @@ def test_unrelated_file_is_not_overwritten(tmp_path: Path, check: Check) -> None
     assert (tmp_path / "r.json").read_text() == "[1]"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_without_a_gpu_the_check_ends_with_4() -> None:
     words = [sys.executable, "-m", "quorum.bench.gpu_check"]
     env = {**os.environ, "PYTHONPATH": str(ROOT), "PATH": "/nowhere"}

@@ -44,7 +44,7 @@ def side(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BenchProce
     del sys.modules["toy_side"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_exit_ends_all_descendant_processes(side: BenchProcess) -> None:
     pids = [side.ask("start one"), side.ask("start another")]
     side.__exit__()

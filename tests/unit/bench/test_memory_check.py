@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 INFLATED = Measured(held=100, peak=900, buckets=0, missed=400)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "missed"), [("here", 0), ("in a thread", 4000), ("never", 0)])
 def test_only_a_release_in_another_thread_counts_as_missed(release, missed):
     tensors = []

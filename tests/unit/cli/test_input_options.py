@@ -100,7 +100,7 @@ def test_benchmark_has_the_same_split_and_repeatable_options(monkeypatch):
     assert load_config("stable", options["overrides"]).run.dir == "runs/bench"
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_plan_takes_the_options_for_cpus_and_gpus(capsys):
     words = ["plan", "stable", "--model", MODEL, "--data", "sub/p.csv"]
     words += ["data.max_prompt_tokens=16", "rollout.max_completion_tokens=8"]

@@ -17,7 +17,7 @@ from tests.support.run_builder import close_step, make_run
 COMMAND = [sys.executable, "-m", "quorum", "inspect"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_inspect_serves_until_ctrl_c_and_reports_a_port_in_use(tmp_path: Path) -> None:
     run = tmp_path / "run"
@@ -41,7 +41,7 @@ def test_inspect_serves_until_ctrl_c_and_reports_a_port_in_use(tmp_path: Path) -
             server.kill()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_inspect_reports_a_missing_run_without_a_traceback(tmp_path: Path) -> None:
     made = subprocess.run([*COMMAND, str(tmp_path / "no-run")], capture_output=True, text=True, timeout=60)
     assert made.returncode == 3 and "no-run" in made.stderr and "Traceback" not in made.stderr

@@ -125,7 +125,7 @@ def test_the_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert re.fullmatch(r"quorum \d+\.\d+\.\d+\n", capsys.readouterr().out)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_closed_output_pipe_is_not_an_error() -> None:
     reading, writing = os.pipe()
     os.close(reading)

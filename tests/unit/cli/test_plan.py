@@ -44,7 +44,7 @@ def test_plan_reports_size_cost_and_the_fastest_gpu_split(model: str) -> None:
     assert "estimated" in made["rates"]["source"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_host_memory_is_checked_only_if_it_is_given(model: str) -> None:
     def problems(*words: str) -> list[str]:
         return json.loads(plan("srt", model, "learner.zero_stage=2", "--json", *words))["problems"]
@@ -119,7 +119,7 @@ def test_invalid_rates_are_refused_by_field_name(tmp_path: Path, text: str, want
         read_rates(str(path))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("gpus", [8, 64])
 def test_tensor_parallelism_and_spreading_are_recommended_at_every_size(tmp_path: Path, gpus: int) -> None:
     (tmp_path / "config.json").write_text(json.dumps(PUBLISHED["qwen2.5-7b"]))
@@ -134,7 +134,7 @@ def test_tensor_parallelism_and_spreading_are_recommended_at_every_size(tmp_path
     assert json.loads(plan(*words, *settings, "--json"))["configured"]["seconds"] == fastest["seconds"]
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_planning_with_the_advised_overrides_gives_the_advised_time(model: str) -> None:
     words = ("srt", model, "--gpus", "16", "--mean-tokens", "500", "--json")
     tradeoffs = json.loads(plan(*words))["tradeoffs"]
@@ -166,7 +166,7 @@ def auto(tmp_path: Path) -> list[str]:
     return ["auto", f"model.path={tmp_path}", "data.train.0.path=unused.jsonl", "rollout.max_completion_tokens=3072"]
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_printed_layouts_use_all_gpus_on_top_of_auto(auto: list[str]) -> None:
     printed = plan(*auto, "run.num_steps=100")  # With one update per rollout, the plan has advice to give.
     assert "Set:" in printed and "  with " in printed and re.search("has set .*tensor_parallel_size=4", printed)
@@ -174,7 +174,7 @@ def test_printed_layouts_use_all_gpus_on_top_of_auto(auto: list[str]) -> None:
         assert num_gpus(load_config("auto", [*auto[1:], *words.split()])) == 8, words
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_auto_is_planned_at_the_measured_tensor_parallel_size(auto: list[str], tmp_path: Path) -> None:
     run = timed_run(tmp_path / "run", rollout={"prompts_per_step": 8, "num_samplers": 4, "tensor_parallel_size": 2})
     printed = plan(*auto, "--rates", str(run.path))

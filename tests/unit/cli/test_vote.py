@@ -84,7 +84,7 @@ def test_missing_ground_truth_hides_accuracies_but_does_not_change_votes(
     assert not list(tmp_path.glob(".*tmp"))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_table_input_uses_its_answer_column(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = [
         {"prompt_id": "a", "completions": ["so 1/2", "0.5", "0.5", "3"], "answer": "1/2"},
@@ -145,7 +145,7 @@ def test_output_never_overwrites_an_input(tmp_path: Path, out: str) -> None:
     assert (rows.read_text(), answers.read_text()) == before
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_verifier_applies_only_from_a_preset(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "run"
     config = make_run(folder, references=["3"])

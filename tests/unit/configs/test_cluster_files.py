@@ -351,7 +351,7 @@ def test_slurm_script_exits_when_the_head_dies_during_the_run(stand_ins, tmp_pat
     assert done.returncode == 4 and "head on n1 has exited" in done.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_slurm_script_submits_nothing_while_nodes_are_missing(stand_ins, tmp_path):
     (tmp_path / "nodes").write_text("2\n")
     done = slurm(stand_ins | {"QUORUM_JOIN_SECONDS": "3"}, "my.yaml", "run.dir=/shared/a")

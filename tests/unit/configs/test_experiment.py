@@ -30,7 +30,7 @@ def write(folder, **changes):
     return path
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", experiment_names())
 def test_every_run_of_every_shipped_experiment_has_a_valid_configuration(name):
     found, experiment = load_experiment(name, FIGURES)

@@ -72,7 +72,7 @@ def test_changing_ranks_or_zero_stage_is_allowed_but_not_bitwise_reproducible():
     assert bit_differences(config(), new) == ["learner.num_ranks", "learner.zero_stage"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_identity_hash_is_the_same_in_every_process():
     code = (
         "from quorum.configs.identity import config_identity_hash; from quorum.configs.load import load_config; "

@@ -46,7 +46,7 @@ def problems_of(source, overrides=(), registries=None):
     return list(caught.value.problems)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", preset_names())
 def test_every_preset_parses_and_round_trips(name, tmp_path):
     config = load_config(

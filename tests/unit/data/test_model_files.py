@@ -111,7 +111,7 @@ def test_bfloat16_copy_of_a_quantized_model_is_suggested(path, copy):
     assert bfloat16_copy(path) == copy
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_lines_in_the_refusal_of_mxfp4_weights_convert_them(tmp_path, monkeypatch):
     torch = pytest.importorskip("torch")
     from safetensors.torch import load_file, save_file

@@ -21,7 +21,7 @@ def test_list_that_holds_one_chat_is_that_chat(store) -> None:
         read_prompt(store([CHAT, CHAT]), "row 1")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_any_allowed_value_of_each_argument_is_correct(tmp_path) -> None:
     truth = [{"m.f": {"x": [1, [2, 3]], "box": [{"unit": ["cm", "mm"]}, ""]}}, {"g": {}}]
     right = ["[m.f(x=1), g()]", "[g(), m.f(x=[2, 3], box={'unit': 'mm'})]", "[m.f(x=1.0, box={'unit': 'cm'}), g()]"]

@@ -42,7 +42,7 @@ def test_suggestions_for_other_trainers_names_match_the_table() -> None:
     assert set(names) - known == set()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_trl_names_are_fields_of_grpo_config() -> None:
     trl = pytest.importorskip("trl")
     fields = set(trl.GRPOConfig.__dataclass_fields__) | {

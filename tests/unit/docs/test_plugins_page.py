@@ -42,14 +42,14 @@ def test_the_page_has_two_modules_a_notebook_a_command_and_two_configurations() 
     assert (len(PYTHON), len(COMMANDS), len(CONFIGURATIONS)) == (3, 1, 2)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_notebook_runs_with_and_without_an_event_loop(folder: Path) -> None:
     (folder / "cell.py").write_text(PYTHON[1])
     run = "runpy.run_path('cell.py')"
     printed(folder, f"import asyncio, runpy\n{run}\nasync def notebook():\n    {run}\nasyncio.run(notebook())")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_command_compares_the_example_rules(folder: Path) -> None:
     rows = [
         {"prompt_id": "a", "completions": ["Answer: 1, 2", "Answer: 2,1", "Answer: 3"], "answer": "1,2"},
@@ -70,7 +70,7 @@ def test_the_command_compares_the_example_rules(folder: Path) -> None:
     assert votes[3]["rewards"] == [0, 1, 1]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "asked", "answer", "setting"),
     [
@@ -96,7 +96,7 @@ def test_a_configuration_finds_its_module_without_torch(
     assert f"did you mean {setting}?" in done.stderr
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_algorithm_and_the_loss_compute_what_the_page_says(folder: Path) -> None:
     """Ratios of 1 and 1.2 with advantages of 1 and -1 give the losses -1 and 1.2 + 0.04 / 0.4.
 

@@ -76,7 +76,7 @@ def test_upgrading_page_lists_every_alias() -> None:
         assert f"| `{name}` | {section}{dot}{alias} |" in page
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("model", model_table.MODELS)
 def test_table_of_large_models_is_up_to_date(model: str) -> None:

@@ -12,7 +12,7 @@ from quorum.experiments.stored_runs import stored_runs
 from tests.unit.docs.pages import ROOT
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["methods", "batch-size", "headline", "adaptive"])
 def test_the_summary_follows_from_the_published_runs(tmp_path, source):
     """After an intended change to the guard, `quorum experiment methods --publish` updates the summary in seconds."""

@@ -18,7 +18,7 @@ print(voted.rewards.tolist())
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_examples_run(tmp_path: Path) -> None:
     (module, notebook), [configuration] = blocks(PAGE, "python"), blocks(PAGE, "yaml")
     (tmp_path / "my_rewards.py").write_text(module)

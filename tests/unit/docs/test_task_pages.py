@@ -12,7 +12,7 @@ from quorum.voting.extractors.tool_call import extract_tool_call
 from tests.unit.docs.pages import blocks, read_page
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, 1])
 def test_example_prints_the_documented_output(number: int, capsys: pytest.CaptureFixture[str]) -> None:
     page = read_page("how-to/vote-on-other-answers.md")

@@ -54,7 +54,7 @@ def test_run_status_moves_from_new_to_begun_to_done(tmp_path: Path) -> None:
         assert run.status() == "done"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("word", ["learner.warmup_steps=9", "run.num_steps=3", "data.train.0.size=100"])
 def test_directory_with_a_different_configuration_is_rejected_naming_the_setting(tmp_path: Path, word: str) -> None:
     leave(runs_in(tmp_path)[0], "done")

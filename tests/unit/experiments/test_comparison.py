@@ -40,14 +40,14 @@ def simulated_outcomes(num_seeds: int, lead: float, deviation: float) -> Counter
     return outcomes
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.parametrize("deviation", [0.03, 0.15])
 @pytest.mark.parametrize("num_seeds", [2, 3, 5])
 def test_equal_arms_rarely_get_a_verdict(num_seeds: int, deviation: float) -> None:
     assert simulated_outcomes(num_seeds, 0.0, deviation)["undecided"] >= 930
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_five_seeds_usually_find_a_lead_of_ten_points() -> None:
     assert simulated_outcomes(5, 0.1, 0.03)["better"] >= 800
 

@@ -14,7 +14,7 @@ from quorum.orchestration.setup.resolve import resolve
 MODEL = str(Path(__file__).parents[3] / "data/demo/guessing")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("overrides", "updates", "steps"), [([], 4, 10), (["run.num_steps=16"], 1, 16)])
 def test_trial_has_the_settings_of_the_full_run(tmp_path, monkeypatch, overrides, updates, steps) -> None:
     data = tmp_path / "prompts.jsonl"

@@ -69,7 +69,7 @@ def figures():
     return json.loads((RESULTS / "summary.json").read_text())["experiments"]["mine"]["figures"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_experiment_resumes_from_published_curves_with_identical_results(trainer):
     experiment("mine.yaml", publish=True)
     whole = {path.name: path.read_bytes() for path in RESULTS.iterdir()}
@@ -99,7 +99,7 @@ def test_stopped_experiment_gives_one_instruction_to_resume(trainer):
     assert stopped.value.__notes__ == ["Run the same command again to resume the experiment."]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_published_runs_are_reused_only_with_publish_and_the_same_settings(trainer):
     experiment("mine.yaml", publish=True)
     experiment("mine.yaml", out=Path("again"))
@@ -124,7 +124,7 @@ def test_arms_publish_separately_and_record_the_command_without_arm_options(trai
     assert set(pq.read_table(RESULTS / "mine.parquet")["arm"].to_pylist()) == {"soft"}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_curves_without_run_metadata_are_ignored_and_a_broken_file_is_rejected(trainer):
     RESULTS.mkdir(parents=True)
     (RESULTS / "mine.parquet").write_text("version https://git-lfs")

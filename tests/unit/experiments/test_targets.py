@@ -120,7 +120,7 @@ def test_targets_file_covers_exactly_the_paper_presets() -> None:
         assert one and (not isinstance(one, str) or one.startswith("none: ")), name
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_targets_can_be_measured_by_their_presets() -> None:
     for name, one in load_targets().items():
         config = load_run_config(name)

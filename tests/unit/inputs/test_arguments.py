@@ -200,7 +200,7 @@ show()
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_function_from_a_script_loads_elsewhere_and_its_hash_ignores_only_the_layout():
     outputs = []
     for seed, text in enumerate([SCRIPT, SCRIPT.replace("):\n", "):\n# A comment\n")]):

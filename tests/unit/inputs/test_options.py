@@ -49,7 +49,7 @@ def test_copies_of_a_question_stay_on_one_side():
     assert {row % 100 for row in train}.isdisjoint(row % 100 for row in held_out)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_split_depends_on_the_sources_seed_but_not_on_answers_or_the_runs_seed():
     plain = ["Question", *(f"q{i}" for i in range(2500))]
     answered = ["Question,answer", *(f"q{i},{i % 2 or ''}" for i in range(2500))]

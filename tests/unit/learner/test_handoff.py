@@ -85,7 +85,7 @@ def sent_per_rank(num_ranks):
     return [np.mean([rank.counts[name] for rank in ranks[1:]]) for name in ("calls", "bytes")]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_rank_gets_as_many_calls_and_bytes_among_1024_ranks_as_among_8():
     (few_calls, few_bytes), (many_calls, many_bytes) = sent_per_rank(8), sent_per_rank(1024)
     assert few_calls == many_calls == 3

@@ -23,7 +23,7 @@ from tests.simulation.in_process_ray import in_process_ray  # noqa: E402
 from tests.support.integration.learner_processes import make_config  # noqa: E402
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_stopped_process_is_killed_too(tmp_path: Path) -> None:
     rank = subprocess.Popen(["sleep", "60"])
     try:
@@ -73,13 +73,13 @@ def start_slowly(folder: Path, monkeypatch: pytest.MonkeyPatch, sign: str | None
         return LearnerRanks.start(config)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("sign", ["report", "reads"])
 def test_a_slow_start_may_exceed_its_timeout_while_it_makes_progress(tmp_path, monkeypatch, sign):
     assert start_slowly(tmp_path, monkeypatch, sign).start_seconds
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_hung_start_times_out_despite_occasional_reads(tmp_path, monkeypatch):
     with pytest.raises(RankFailure, match="no progress for 1 s.*deadlines.start_seconds.*rank 0: loading") as caught:
         start_slowly(tmp_path, monkeypatch, None)

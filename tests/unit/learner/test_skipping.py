@@ -114,7 +114,7 @@ def test_only_distinct_completions_with_an_advantage_and_a_sample_are_computed(s
     assert (share.num_without_gradient == 0) == (stage == 3)
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.parametrize("kl", [{"measure": True}, {"coefficient": 0.1}])
 def test_sampled_metrics_are_unbiased_and_reproducible(kl):
     world, settings = make_world(), {"kl": kl, "importance": {"mode": "truncate"}}

@@ -273,7 +273,7 @@ def test_per_prompt_extractor_applies_unless_the_rule_sets_one() -> None:
     assert [row["answers"] for row in named] == [["9"], ["9"]]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_compat_rules_compute_rewards_and_stop_their_workers() -> None:
     before = servers()
     found = rollouts([r"\boxed{0.5}", r"\boxed{0.5}", r"\boxed{1/2}"])
@@ -327,7 +327,7 @@ def test_preset_option_loads_settings_from_another_run(tmp_path: Path) -> None:
     assert same.section.extractor.name == "auto"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_table_gives_its_columns_to_the_vote_and_the_grader(tmp_path: Path, capsys) -> None:
     queries = ["SELECT name FROM staff", "SELECT s.name FROM staff s"]
     row = {"completions": queries, "db": create_staff(tmp_path / "a.db"), "answer": queries[0] + " ORDER BY age"}

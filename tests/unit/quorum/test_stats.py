@@ -8,7 +8,7 @@ import pytest
 from quorum.stats import mean_interval, paired_difference, seed_interval, t_quantile
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(5,), (16,), (30,), (200,), (8, 100)])
 @pytest.mark.parametrize(("lost", "gained"), [(0.1, 0.1), (0.02, 0.3), (0.0, 0.05), (0.02, 0.02)])
 def test_interval_covers_the_true_difference(sizes: tuple[int, ...], lost: float, gained: float) -> None:

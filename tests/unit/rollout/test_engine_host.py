@@ -87,7 +87,7 @@ def test_frozen_or_dead_host_is_noticed_although_its_child_lives(monkeypatch) ->
     asyncio.run(run())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("create", "message"), [(partial(int, "x"), "ValueError: invalid literal"), (partial(os._exit, 1), "has exited")]
 )

@@ -154,7 +154,7 @@ async def test_newer_version_needs_allows_newer_and_older_version_is_rejected(sa
         await sampler.generate(make_request(version=4, allows_newer=True))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @on_sampler(seconds_per_group=2.0, fail_updates=(1, 3))
 async def test_after_a_failed_update_running_groups_wait_for_the_next_one_or_are_abandoned(sampler: Sampler) -> None:
     running = asyncio.ensure_future(sampler.generate(make_request()))
@@ -211,7 +211,7 @@ async def test_health_check_detects_a_frozen_engine(sampler: Sampler) -> None:
     running.cancel()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @on_sampler(seconds_per_group=5, sync_seconds=0.1)
 async def test_update_waits_for_abandon_which_also_aborts_waiting_groups(
     sampler: Sampler,

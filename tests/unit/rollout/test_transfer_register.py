@@ -5,7 +5,7 @@ from importlib.metadata import entry_points
 import pytest
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_importing_the_package_imports_neither_vllm_nor_torch() -> None:
     code = (
         "import sys, quorum.rollout.transfer, quorum.rollout.pool, quorum.rollout.engines;"

@@ -38,12 +38,12 @@ def test_files_of_stack_tests_are_imported_only_when_they_can_be_selected() -> N
 
 
 def test_a_word_selects_the_file_of_that_name_or_else_all_that_contain_it() -> None:
-    assert runner.files_named("chaos") == ["tests/integration/test_chaos.py"]
-    assert "tests/integration/test_nodes_run.py" not in runner.files_named("run")
-    assert "tests/integration/test_nodes_run.py" in runner.files_named("s_run")
+    assert runner.files_named("chaos") == ["tests/integration/faults/test_chaos.py"]
+    assert "tests/integration/clusters/test_nodes_run.py" not in runner.files_named("run")
+    assert "tests/integration/clusters/test_nodes_run.py" in runner.files_named("s_run")
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_only_failed_parts_are_repeated_until_the_source_changes(tmp_path, monkeypatch, capfd) -> None:
     (tmp_path / "tests").mkdir()
     (tmp_path / "pytest.ini").touch()

@@ -109,7 +109,7 @@ def test_external_votes_are_pooled_with_the_group() -> None:
     assert made.rewards.tolist() == [0, 0, 1, 0]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_vote_reuses_worker_processes_across_calls(threads: None) -> None:
     end_all()
     before = servers()
@@ -124,7 +124,7 @@ def test_vote_reuses_worker_processes_across_calls(threads: None) -> None:
     assert left_after([*kept]) == []
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_kept_workers_stop_when_idle_or_when_their_owner_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     end_all()
     monkeypatch.setattr(warm, "IDLE_SECONDS", 0.5)

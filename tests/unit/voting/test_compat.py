@@ -274,7 +274,7 @@ _MATHEMATICAL = [
 ]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_srt_compat_matches_official_rewards_with_math_verify() -> None:
     groups = [_group(responses, group_id=i) for i, responses in enumerate(_MATHEMATICAL)]
     with pool_of(cpu_seconds=5, preload=("quorum.voting.answers.mathematics:warm_up",)) as pool:

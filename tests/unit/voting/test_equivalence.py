@@ -116,7 +116,7 @@ def test_single_distinct_answer_needs_no_worker() -> None:
     assert finish(cluster(0, ["a", " a ", None, " "], _USERS)).answers == ("a", "a", None, None)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_is_comparable_rejects_dangerous_answers_and_accepts_ordinary_ones() -> None:
     assert not any(is_comparable(answer) for answer in ("}{", "{", "10^{10^{10}}", "(" * 99, "9" * 5000, "\x00"))
     assert all(is_comparable(answer) for answer in ("7", "xy", r"\frac{1}{2}", "x=3", "1,000", r"\{1\}", "listen"))

@@ -47,7 +47,7 @@ def test_these_extractors_are_linear_by_default() -> None:
     )
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", _LINEAR)
 @pytest.mark.parametrize(
     "piece",
@@ -61,7 +61,7 @@ def test_linear_extractors_take_linear_time(name: str, piece: str, length: int) 
     assert takes_linear_time(make_extractor(Plugin(name=name)), piece, length)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("opening", ["The answer is ", "The answer is $", "\\boxed{", "**", "<answer>"])
 @pytest.mark.parametrize("piece", ["(", "* ", "*.", "$", "} ", "\n", "C and ", "x. "])
 @pytest.mark.parametrize("name", ["auto", "boxed", "boxed_raw", "choice", "final_answer"])
@@ -73,7 +73,7 @@ def test_a_long_statement_takes_linear_time(name: str, opening: str, piece: str,
     assert takes_linear_time(make_extractor(Plugin(name=name)), piece, length, opening)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_backtracking_pattern_does_not_take_linear_time() -> None:
     extract = make_extractor(Plugin(name="regex", options={"pattern": r"(\d+)%"}))
     assert not takes_linear_time(extract, "1", 8_000)

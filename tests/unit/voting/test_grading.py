@@ -81,7 +81,7 @@ def combinations():
         for equivalence in EQUIVALENCES:
             if (equivalence == "sql") == (extractor == "sql"):
                 is_main = equivalence in ("exact", "sql")
-                yield pytest.param(extractor, equivalence, marks=() if is_main else pytest.mark.all)
+                yield pytest.param(extractor, equivalence, marks=() if is_main else pytest.mark.slow)
 
 
 @pytest.mark.parametrize(("extractor", "equivalence"), list(combinations()))

@@ -71,7 +71,7 @@ def test_the_configured_extractor_keeps_its_options_when_a_prompt_names_it() -> 
         assert made.tally(_group("it is 7"), "reasoning_gym").answers == ("7",)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_group_that_hangs_does_not_delay_the_others() -> None:
     groups = [boxed_group([f"{i}/7", rf"\frac{{{2 * i}}}{{14}}", "x+1"], group_id=i) for i in range(2, 22)]
     groups[9] = boxed_group(["7", HANGING, "7", "3"], group_id=11)
@@ -94,7 +94,7 @@ def test_a_group_that_hangs_does_not_delay_the_others() -> None:
     assert tallies[9].outcomes == (ANSWERED, TIMED_OUT, ANSWERED, ANSWERED)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_hanging_groups_do_not_change_the_result_of_a_slow_valid_answer() -> None:
     extractor = {"name": "regex", "options": {"pattern": "(a+)+$", "group": 0}}
     slow = _group("a" * 20 + "b", "aa")
@@ -119,7 +119,7 @@ def test_a_voter_tallies_and_rewards_without_ray_and_without_processes() -> None
     assert asyncio.run(voter.ping()) == {"pids": [os.getpid()], "num_settled": 0}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_voter_starts_and_stops_its_workers() -> None:
     voter = Voter(section_of(equivalence="math_verify"))
     _, *pids = asyncio.run(voter.ping())["pids"]
@@ -212,7 +212,7 @@ def sameness(plugins: None) -> Iterator[Voted]:
         yield made
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_custom_extractor_receives_its_options(reader: Voted) -> None:
     group = _group("x = 7", "no # 8", "=", "y = 7 ")
     assert reader.tally(group).answers == ("7", "no # 8", None, "7")
@@ -230,7 +230,7 @@ def test_custom_extractor_failure_affects_only_that_completion(reader: Voted) ->
     assert made.sizes == (2, 1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_group_over_its_time_budget_times_out_while_others_continue() -> None:
     service = {"group_seconds": 2.0, "cpu_seconds": 30.0, "num_workers": 2}
     texts = [("sleep", "= 7"), ("= 7", "hang"), ("= 3", "= 3")]
@@ -252,7 +252,7 @@ def test_custom_equivalence_clusters_on_a_match_in_either_direction(sameness: Vo
         assert (made.cluster, made.outcomes) == ((0, 0, 1, 1, 2, 2), (ANSWERED,) * 6)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_answers_that_break_a_custom_equivalence_abstain(sameness: Voted) -> None:
     made = sameness.tally(boxed_group(["7", "hang", "raise", "exit", "fill", "7", "8"]))
     assert made.outcomes == (ANSWERED, TIMED_OUT, ERROR, ERROR, ERROR, ANSWERED, ANSWERED)

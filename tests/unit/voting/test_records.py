@@ -112,7 +112,7 @@ def test_a_finished_record_with_many_equal_items_is_not_a_loop() -> None:
     assert clusters([json.dumps({"tags": ["B-PER"] + ["O"] * 60})]) == (0,)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_oversized_and_deeply_nested_text_abstains_within_cpu_and_memory_limits() -> None:
     call = '{"name": "f", "arguments": {"a": %s}}'
     texts = [call % ("[" * 50 + "1" + "]" * 50), call % ("[" + "1," * 10**6 + "1]"), call % ("9" * 50_000)]

@@ -93,7 +93,7 @@ def test_draft_in_the_reasoning_is_ignored(block: str) -> None:
         assert read(block % call + "No tool can do that.") == (None, "")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_vote_takes_types_from_each_prompts_tools() -> None:
     stored = json.loads(encode_columns(Row("row 1", "0", {"tools": TOOLS}, ("tools",)), ["tools"]))["tools"]
     tools = [stored, json.dumps(TOOLS), [{"name": "post.mail", "parameters": {"zip": {"type": "str"}}}], None]

@@ -177,7 +177,7 @@ def test_a_given_label_matches_only_its_own_class() -> None:
     assert result.rewards.tolist() == [0, 1]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("extractor", "rule", "size"),
     [

@@ -56,7 +56,7 @@ def _is_decided(answers: Sequence[str | None], k: int, section: VotingSection) -
     return finish(is_decided([Finished(boxed(answer), "stop") for answer in answers], k, section, BOXED, EXACT))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_majority_is_decided_exactly_when_remaining_votes_cannot_change_it() -> None:
     for num_finished, remaining in product(range(6), range(4)):
         new = [f"new {i}" for i in range(remaining)]
@@ -203,7 +203,7 @@ def test_voter_reports_when_a_group_is_decided() -> None:
     assert asyncio.run(voter.decided([*seven, (1, "it is 7", "stop")], 7, "boxed")) is False
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_extraction_timeout_prevents_early_stopping() -> None:
     hanging = CATASTROPHE[1]
     section = section_of(

@@ -173,7 +173,7 @@ def test_group_page_links_to_adjacent_prompts_and_is_available_as_json(tmp_path:
     assert found["answers"][0]["completions"][0]["completions"] == [0, 1]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_thousands_of_long_completions_are_paginated(tmp_path: Path) -> None:
     answers: dict[int, list[str | None]] = {0: [f"{'x' * 8000} {number}" for number in range(4096)]}
     began = time.monotonic()

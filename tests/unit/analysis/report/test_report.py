@@ -264,7 +264,7 @@ def test_durations_are_formatted_in_seconds_minutes_or_hours() -> None:
     assert [clock(value) for value in (0.4, 59.6, 3599, 7300)] == ["0 s", "1 min 00 s", "59 min 59 s", "2 h 01 min"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_report_does_not_import_training_libraries(finished: Path) -> None:
     code = (
         "import sys; from quorum.analysis.report.report import story, write_report\n"

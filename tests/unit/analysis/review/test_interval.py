@@ -30,7 +30,7 @@ def simulate(size: int, rate: float, mix: tuple[float, float], repeats: int) -> 
     return float(np.mean((low <= truth + 1e-12) & (truth - 1e-12 <= high))), float(np.mean(high - low))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [20, 200, 2000])
 def test_interval_covers_the_true_change_in_every_population(size: int) -> None:
     populations = product((0.01, 0.15, 0.45, 1.0), MIXES)

@@ -46,7 +46,7 @@ def call(capsys: pytest.CaptureFixture[str], *words: object) -> tuple[dict, str]
     return json.loads(out.splitlines()[-1].removeprefix("RESULT ")), out + err
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("gained", "lost", "verdict", "step"), [(30, 4, "better", 4), (4, 30, "worse", 0), (3, 0, "undecided", 0)]
 )
@@ -84,7 +84,7 @@ def test_equivalent_answers_agree_and_a_missing_answer_is_wrong(tmp_path: Path) 
     assert (final.num_changed, final.num_gained, final.num_lost, final.num_newly_answered) == (2, 1, 1, 1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_queries_are_compared_by_their_results_and_shown_with_them(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "t.db")) as database:
         database.executescript("CREATE TABLE t (a, b); INSERT INTO t VALUES (7, 'x;y')")

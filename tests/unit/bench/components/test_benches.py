@@ -50,7 +50,7 @@ PUBLISHED = {
 """The parameter count of each model, from the index of its published weights."""
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_shape_has_the_parameter_count_of_the_published_model(name: str) -> None:
     pytest.importorskip("transformers")
@@ -219,7 +219,7 @@ def test_hosted_samplers_run_concurrently_with_one_group_each() -> None:
     assert names == ["a", "a", "b", "b"] and seconds == pytest.approx(0.1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_every_record_and_query_of_the_vote_benchmark_votes(tmp_path: Path, monkeypatch) -> None:
     """`structured_rates` raises an error if any completion abstains."""
     monkeypatch.setattr("quorum.bench.components.vote.STRUCTURED_PROMPTS", 4)

@@ -30,7 +30,7 @@ def test_training_prompts_have_no_answers_and_test_prompts_are_held_out(project,
     assert len({row["prompt"] for row in train + test}) == 456
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("task", TASKS)
 def test_every_reference_casts_a_vote_under_the_settings_of_its_preset(project, task, monkeypatch):
     monkeypatch.chdir(project)

@@ -292,7 +292,7 @@ def test_unknown_end_marker_is_reported_until_it_is_a_stop_string(tmp_path):
     assert not load(tmp_path, [{"prompt": "Q?"}], chat_template=template, stop=["<|done|>"]).facts.notes
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_no_released_template_is_said_to_lack_a_header():
     pytest.importorskip("trl")
     tokenizer = made_up_tokenizer()

@@ -29,7 +29,7 @@ def chatml():
     return made_up_tokenizer(CHATML)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_prompts_have_the_tokens_of_the_first_release(tmp_path):
     pytest.importorskip("trl")
     known = json.loads(GOLDEN.read_text(encoding="utf-8"))

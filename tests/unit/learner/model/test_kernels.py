@@ -62,7 +62,7 @@ def in_use(policy):
     return {name for name, is_used in flags.items() if is_used}
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [*FAMILIES, "gemma2", "gpt2"])
 def test_right_kernels_pass_the_check_with_every_family_and_change_no_weight(monkeypatch, caplog, family):
     model = make_family(family, vocab_size=1100, pad_token_id=1099, max_position_embeddings=512)
@@ -83,7 +83,7 @@ def test_right_kernels_pass_the_check_with_lora_and_checkpointing(monkeypatch):
     assert in_use(select(model)) == set(KERNELS)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kernel", "fault"),  # The gradient of the float32 logits does not come from the kernel.
     [(kernel, fault) for kernel in KERNELS for fault in FAULTS if (kernel, fault) != (FLOAT32_LOGITS, FAULTS[-1])],
@@ -281,7 +281,7 @@ def copy_fake(tensor, memo):
     return torch.nn.Parameter(copied) if isinstance(tensor, torch.nn.Parameter) else copied
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Qwen3.5-122B-A10B", "Qwen3-30B-A3B", "gpt-oss-20b"])
 def test_the_check_of_a_large_mixture_needs_less_than_20_gb(name, monkeypatch, record_property):
     """Count the tensors of the float32 passes, which are the largest, for a model that is trained in full."""

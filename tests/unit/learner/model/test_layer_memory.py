@@ -70,7 +70,7 @@ def test_packed_attention_on_a_gpu_needs_the_same_bytes_per_token_at_any_length(
     assert devices.DEVICES["cpu"] == cpu and not devices.disabled_kernels
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_each_kind_of_layer_has_its_own_size():
     layers = LayerMemory(config_of(FAMILIES["Qwen3.5"]))
     *recurrent, attention = layers.per_token("bfloat16", "cuda", 1000).saved
@@ -102,7 +102,7 @@ def test_layers_are_kept_from_the_last_one_backwards(spare, num_kept):
     assert count_kept_layers([1, 5, 2, 9], spare) == num_kept
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("model", "has_kernels"),

@@ -184,7 +184,7 @@ def test_policy_follows_the_bottleneck_within_its_limits(
 CASES = [(seed, *case) for seed, case in enumerate(product((0.7, 1.1, 0.3, 0.0), (0, 1, 3), ("spread", "never")))]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "sigma", "staleness", "split"), [CASES[0], CASES[3], *others(*CASES[1:3], *CASES[4:])]
 )

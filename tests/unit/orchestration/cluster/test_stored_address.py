@@ -62,7 +62,7 @@ def test_the_job_servers_address_does_not_count_as_the_cluster(tmp_path, head, a
     assert addresses(start(tmp_path, "auto", "cluster.device=cpu")) == {"local"}
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_job_uses_its_own_cluster_if_the_stored_one_has_ended(tmp_path, head, address, monkeypatch):
     run = start(tmp_path, address, "cluster.device=cpu")
     monkeypatch.setenv(JOB_CONFIG, "{}")

@@ -35,7 +35,7 @@ def clear_captured_log():
     LOG.clear()
 
 
-pytestmark = [pytest.mark.stack, pytest.mark.all, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
+pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("ray")]
 METAS = (TensorMeta("a", "bfloat16", (2, 3)), TensorMeta("b", "float32", (4,)))
 
 

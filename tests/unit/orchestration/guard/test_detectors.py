@@ -221,7 +221,7 @@ def alarm(seed: int, num_evaluations: int, peak: int | None = None, *detectors: 
     return None
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *others(2, 3, 4)])
 def test_unchanged_policy_raises_no_alarm(seed: int) -> None:
     assert alarm(seed, 80) is None
@@ -236,7 +236,7 @@ def test_slow_decline_is_detected_before_accuracy_falls_by_ten_percent(seed: int
     assert found is not None and 24 < found <= 32
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_estimated_noise_matches_the_spread_of_repeated_evaluations() -> None:
     generator = np.random.default_rng(0)
     policy = shares(generator)

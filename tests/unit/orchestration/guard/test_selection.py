@@ -91,7 +91,7 @@ def test_the_selection_does_not_inflate_the_verdict():
     assert false_gains(200, 60, 10) <= 0.05 < false_gains(100, 60, 10, is_widened=False)
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_prompts", "num_candidates"), [(30, 4), (100, 1), (100, 4), (200, 10)])
 def test_equal_candidates_are_rarely_said_to_have_improved(num_prompts, num_candidates):
     rate = false_gains(1000, num_prompts, num_candidates)

@@ -149,9 +149,9 @@ def test_a_run_that_lost_its_node_waits_for_its_resources(tmp_path: Path, driver
     assert (process.returncode, len(attempts(tmp_path))) == (0, 3)
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("how", "has_copy"), [("--resume", True), ("--resume", False), pytest.param("--again", True, marks=pytest.mark.all)]
+    ("how", "has_copy"), [("--resume", True), ("--resume", False), pytest.param("--again", True, marks=pytest.mark.slow)]
 )
 def test_retried_job_on_an_empty_disk_resumes_from_the_remote_copy(
     tmp_path: Path, driver: list[str], how: str, has_copy: bool
@@ -172,7 +172,7 @@ def test_retried_job_on_an_empty_disk_resumes_from_the_remote_copy(
         assert attempts(tmp_path) == [" ".join(words)]
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_unreachable_store_is_retried_and_no_new_run_starts(tmp_path: Path, driver: list[str]) -> None:
     (tmp_path / "store").write_text("a file in place of the store's folder")
     words = ["demo", f"run.dir={tmp_path}/a", f"run.copy_to=file://{tmp_path}/store/a"]

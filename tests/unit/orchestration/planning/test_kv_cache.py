@@ -53,7 +53,7 @@ def test_recurrent_layers_take_the_same_memory_at_any_length():
     assert cache.state_bytes == 32 * 32 * 128 * 128 * 4
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("option", "dtype"), [("auto", "bfloat16"), ("fp8", "uint8")])
 def test_a_block_has_the_size_of_vllms_pages(option, dtype):
     torch = pytest.importorskip("torch")

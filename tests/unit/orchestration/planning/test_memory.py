@@ -141,7 +141,7 @@ def test_colocated_suggestion_has_one_rank_per_sampler_worker(large: ModelShape)
     assert not after.cluster.colocate or workers == after.learner.num_ranks
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_error_says_when_no_setting_makes_the_run_fit(large: ModelShape) -> None:
     words = explain_memory_shortfall(make_config(num_ranks=1, zero_stage=3), large, Hardware(gpus=64, gpu_bytes=1e9))
     assert words is not None and "No setting makes it fit" in words

@@ -21,7 +21,7 @@ def large():
     return make_shape("7B", PUBLISHED["qwen2.5-7b"])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("prompt", "recomputed"), [(24, 3), *others((2, 0), (24, 0))])
 def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, prompt, recomputed):
     """The prompt of 24 tokens is shared among completions, and that of 2 tokens is too short to be shared."""

@@ -24,7 +24,7 @@ def _skip_asynchronous_layouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorum.orchestration.planning.tradeoffs.STALENESSES", ())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*SAMPLE, *others(*sorted(set(PRESETS) - set(SAMPLE)))])
 def test_a_paper_preset_fits_one_node_of_eight_gpus(name: str) -> None:
     pytest.importorskip("transformers")

@@ -40,7 +40,7 @@ def wait_until(is_so: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_store_outage_is_logged_once_and_the_upload_catches_up(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -75,7 +75,7 @@ def test_interrupted_run_keeps_its_error_and_warns_of_an_incomplete_upload(
     assert (store / "a" / "ledger.jsonl").exists()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_incomplete_upload_fails_the_run_and_a_resume_completes_it(tmp_path: Path) -> None:
     run, store = tmp_path / "run", tmp_path / "store"
     store.write_text("a file in place of the store's folder")
@@ -110,7 +110,7 @@ register_implementation("slow", Slow)
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_final_upload_outlasts_the_timeout_while_bytes_move(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, _, _ = make_run(tmp_path)
     (tmp_path / "sitecustomize.py").write_text(SLOW_STORE)
@@ -128,7 +128,7 @@ def test_process_killed_just_before_the_final_upload_is_restarted(tmp_path: Path
     assert process.stop(SECONDS) and (store / "a" / "ledger.jsonl").exists()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_killed_copying_process_is_restarted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     run, store, url = make_run(tmp_path)
     with caplog.at_level(logging.INFO, "quorum"):
@@ -141,7 +141,7 @@ def test_killed_copying_process_is_restarted(tmp_path: Path, caplog: pytest.LogC
     assert "ended and is restarted" in caplog.text
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_copying_process_ignores_sigterm_and_exits_with_the_driver(tmp_path: Path) -> None:
     run, store, url = make_run(tmp_path)
     code = f"from quorum.orchestration.records.copy_process import *; p = CopyProcess(Path({str(run)!r}), {url!r}); "

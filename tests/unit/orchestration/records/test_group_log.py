@@ -249,7 +249,7 @@ except StorageError as error:
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_full_disk_is_a_storage_error_and_loses_nothing_written_before(tmp_path: Path) -> None:
     words = [sys.executable, "-c", FULL_DISK, str(tmp_path)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60, cwd=ROOT, check=True)

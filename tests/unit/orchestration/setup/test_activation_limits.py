@@ -29,7 +29,7 @@ def test_activations_that_never_fit_get_a_warning_and_the_most_frugal_settings(t
     assert any(note.startswith(MAY_NOT_FIT) for note in run.checked.notes)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_optimizer_state_that_does_not_fit_is_refused(tmp_path, monkeypatch):
     with pytest.raises(ResourceError, match="does not fit on GPUs"):
         check_run("replication", words_for(tmp_path, monkeypatch, mib=16000))

@@ -75,7 +75,7 @@ def test_the_zero_stage_keeps_dithering_out_of_the_samplers_weights():
     assert laid_out(config, planner_for(SMALL, device="h100-pcie")).learner.zero_stage == 2
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_readmes_layouts_are_fast_and_its_scaled_run_gains(tmp_path):
     readme, path = (ROOT / "README.md").read_text("utf-8"), tmp_path / "my.yaml"
     path.write_text(readme.partition("# my.yaml\n")[2].partition("```")[0])
@@ -90,12 +90,12 @@ def test_the_readmes_layouts_are_fast_and_its_scaled_run_gains(tmp_path):
     assert before > 1.2 * after and f"{before:.0f} s before, {after:.0f} s after" in comment
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_auto_is_clearly_faster_than_one_sampler_per_gpu_in_simulation():
     assert compare_auto(load_config("srt"), planner_for(mean=900), range(1, 2))["auto_speedup"] >= 1.35
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_the_planner_predicts_most_published_figures_as_the_manual_shows():
     fitted, held_out = read_runs(RUNS), read_runs(RUNS.with_stem("published-runs-held-out"))
     close, total = map(int, score(fitted).split(" of "))

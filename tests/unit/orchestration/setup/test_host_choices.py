@@ -15,7 +15,7 @@ def resolved(folder, *overrides):
     return run.config
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_large_job_gets_voting_workers_and_a_limited_kl_sample(tmp_path, monkeypatch):
     use_machine(monkeypatch)
     use_cluster(monkeypatch, gpus_of(*H100, 64))
@@ -24,7 +24,7 @@ def test_a_large_job_gets_voting_workers_and_a_limited_kl_sample(tmp_path, monke
     assert config.learner.max_kl_sample_tokens == 262_144
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cores", "override", "expected"),
     [(96, "run.seed=0", 3), (2, "run.seed=0", 1), (96, "voting.service.max_replicas=2", 1)],

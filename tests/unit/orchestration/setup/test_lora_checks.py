@@ -103,7 +103,7 @@ def test_adapter_that_cannot_be_sent_separately_is_refused(tmp_path):
         check_lora(config_for(tmp_path, "[q_proj]", "sync.lora=adapters"), is_resumed=False)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("target", "said"), [("embed_tokens", "only linear layers"), ("lm_head", "shares its weight")])
 def test_preflight_refuses_a_new_run_but_only_warns_a_resumed_one(tmp_path, target, said):
     words = [f"run.dir={tmp_path / 'run'}", "learner.lora.rank=4", f"learner.lora.target_modules=[q_proj,{target}]"]

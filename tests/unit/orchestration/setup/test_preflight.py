@@ -180,7 +180,7 @@ def test_preset_too_large_for_one_gpu_is_rejected_with_a_fix(dry_run) -> None:
     assert code == 0 and "colocate: true" in output and "learner rank" in output, output
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_eight_gpus_are_colocated_and_slower_layouts_get_a_note(dry_run) -> None:
     code, output = dry_run(8, "rollout.prompts_per_step=4")  # The longest completion dominates a small step.
     assert code == 0 and "8 GPUs, each shared by a rank and a sampler worker" in output, output

@@ -69,7 +69,7 @@ def test_answer_column_is_found_despite_case_and_spaces(tmp_path: Path) -> None:
     assert answer_notes([DataSource(path=str(path), columns={"answer": "Gold Answer"})]) == []
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gemma3", "got_ocr2"])
 @pytest.mark.parametrize("is_installed", [False, True])
 def test_vision_model_runs_on_text_or_is_refused_without_torchvision(

@@ -50,7 +50,7 @@ def changes(run: Path, file: Path, *overrides: str) -> list[str]:
     return [note.removeprefix("This resume changes ") for note in notes if note.startswith("This resume changes")]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("readers", [1, 2, 3])
 def test_old_run_keeps_the_settings_of_its_first_command_line(tmp_path: Path, readers: int) -> None:
     first = ["checkpoint.keep_best=2", "guard.on_alarm=[rollback]", "report.sinks=[wandb]", "voting.extractor=boxed"]

@@ -16,7 +16,7 @@ def section(*names, **settings):
     return VotingSection(rewards=[f"tests.support.reward_examples:{name}" for name in names], **settings)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_each_failure_becomes_a_note():
     settings = section("length", "compute_score", "crash", "spin", service={"reward_seconds": 2})
     missing, crashed, late = trial_notes(settings, [make_prompt()])

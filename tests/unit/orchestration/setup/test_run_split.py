@@ -202,7 +202,7 @@ def test_stored_prompt_is_recognized_by_its_words(prompt, question, is_same):
     assert has_words_of(prompt, question) == is_same
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_checked_run_carries_the_split_that_its_directory_stores():
     model = str(Path(__file__).parents[4] / "data/demo/base")
     words = with_options(

@@ -72,7 +72,7 @@ def test_the_expected_limit_triples_the_assumed_ninetieth_percentile(mean, limit
     assert expected_limits(32768, mean)[0].value == limit
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_plan_takes_the_pilots_limit_and_shows_the_time_at_other_lengths(tmp_path):
     plan = planned("auto", thinking_inputs(tmp_path, SMALL), mean=1500)
     assert (plan.config.rollout.max_completion_tokens, plan.config.evaluation_completion_tokens) == (9216, 32768)
@@ -81,7 +81,7 @@ def test_a_plan_takes_the_pilots_limit_and_shows_the_time_at_other_lengths(tmp_p
     assert list(seconds) == sorted(set(seconds))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_plan_reports_a_limit_beyond_the_context_and_lists_an_fp8_cache(tmp_path):
     plan = planned("auto", [*thinking_inputs(tmp_path, SMALL, 16384), "rollout.max_completion_tokens=16384"])
     [problem] = plan.problems

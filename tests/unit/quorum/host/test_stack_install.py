@@ -178,7 +178,7 @@ def test_install_error_reports_the_cause_from_pip(monkeypatch):
         stack_install._install(["own==1"])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.stack
 def test_deepspeed_installs_with_gpus_but_no_cuda_toolkit():
     """DeepSpeed's setup checks whether each operator could be compiled, even if it builds none."""

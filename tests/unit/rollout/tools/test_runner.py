@@ -99,7 +99,7 @@ def test_null_is_accepted_only_where_the_default_is_none(tmp_path, monkeypatch):
     assert [execute(f"{file}:find", one, 99).status for one in given] == ["ok", "malformed", "malformed"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_blocked_calls_delay_no_other_and_die_when_cancelled(running, tmp_path):
     async def scenario():
         async with running(max_concurrent=17, timeout_seconds=1000) as call:

@@ -112,7 +112,7 @@ def test_lookalike_amounts_stay_apart():
     assert not any(GroundTruth(truth, extract).matches(answer) for truth, answer in pairs)
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_pound_does_not_join_sterling_and_ounces():
     [group] = vote([[rf"\boxed{{{answer}}}" for answer in ("£1", "1 pound", "16 oz")]], VALUE)
     assert group.tally.cluster[0] != group.tally.cluster[2]
@@ -129,7 +129,7 @@ def test_local_notation_is_graded_by_each_reading():
         assert [pair for pair in right + wrong if grader.grade(pair[0], pair[1:]) == [True]] == right
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_label_rewards_a_local_notation_but_not_its_other_reading():
     jury = Jury("ground_truth", revealed=(RevealedLabel(prompt_id="0", answer="2500", provenance="ground_truth"),))
     [group] = vote([["2.500", "2.5", "2500"]], VALUE, labels="ground_truth", juries=[jury])

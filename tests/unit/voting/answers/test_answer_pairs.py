@@ -48,13 +48,13 @@ def verdicts() -> list[bool]:
     return _verdicts(list(_READER))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_only_known_pairs_are_misjudged(verdicts: list[bool]) -> None:
     wrong = {pair for pair, verdict in zip(_READER, verdicts, strict=True) if verdict != _READER[pair]}
     assert wrong == _KNOWN | _NUMERALS
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_comparison_is_symmetric(verdicts: list[bool]) -> None:
     other_way = _verdicts([(second, first) for first, second in _READER])
     judged = zip(_READER, verdicts, other_way, strict=True)

@@ -48,7 +48,7 @@ def test_right_answer_is_graded_right(equivalence: str) -> None:
         assert [pair for pair in PAIRS if grader.grade(pair[0], [pair[1], None]) != [True, False]] == []
 
 
-@pytest.mark.parametrize("equivalence", [*EQUIVALENCES[:-1], pytest.param("math_verify", marks=pytest.mark.all)])
+@pytest.mark.parametrize("equivalence", [*EQUIVALENCES[:-1], pytest.param("math_verify", marks=pytest.mark.slow)])
 def test_given_label_rewards_the_right_answer(equivalence: str) -> None:
     groups = [[f"\\boxed{{{answer}}}", "\\boxed{8}", "\\boxed{8}"] for _, answer in PAIRS]
     labels = [RevealedLabel(prompt_id="0", answer=typed, provenance="ground_truth") for typed, _ in PAIRS]

@@ -236,7 +236,7 @@ def _ours(first: str, second: str) -> bool:
     return numbers_equal(one, other, 6)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(_exact | _decimals, _exact | _decimals)
 def test_numbers_are_compared_as_math_verify_compares_them(first: str, second: str) -> None:
@@ -269,7 +269,7 @@ _LIMIT = 1000
 """The default `max_answer_characters` of the equivalence. Longer answers are never parsed."""
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "piece", ["(", "^{10", "1^", "^ ", "- ", "9", "x", r"\frac{", "!) ", "{}", r"\\", "^{1a", ")^2", "**"]
 )
@@ -278,7 +278,7 @@ def test_is_comparable_takes_linear_time(piece: str, length: int) -> None:
     assert takes_linear_time(is_comparable, piece, length)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_parsing_hostile_answers_never_raises() -> None:
     for answer in hostile_answers(2500, seed=3):
         key = normalize(answer)
@@ -286,7 +286,7 @@ def test_parsing_hostile_answers_never_raises() -> None:
             assert read(key) == read(key)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_expensive_answers_are_rejected_before_parsing() -> None:
     burning = {"nested_brackets": "(" * 21, "towers": "9^{9^{9}}", "huge_numbers": "2^{1000000}", "digits": "1" * 1001}
     assert all(is_too_expensive(answer) for answer in burning.values())
@@ -310,7 +310,7 @@ print(json.dumps([[sympy.srepr(found) for found in mathematics.parsed(text)] for
 """
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_fast_parse_gives_the_same_expressions() -> None:
     fast, plain = (
         subprocess.run(

@@ -63,7 +63,7 @@ def test_long_texts_take_linear_time(piece: str) -> None:
     assert takes_linear_time(lambda text: numeric_value(f"1{text}x"), piece, 300 * len(piece))
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @given(texts)
 def test_parsing_never_raises_and_equality_is_reflexive(text: str) -> None:
     for percent in ("share", "number"):

@@ -58,7 +58,7 @@ def test_an_expression_with_more_than_letters_and_operators_is_not_evaluated(tex
     assert not earns_full_score("polynomial_multiplication", text, text)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "task", ["ab", "chain_sum", "syllogism", "quantum_lock", "game_of_life_halting", "word_ladder", "boxnet"]
 )

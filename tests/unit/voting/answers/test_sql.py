@@ -116,7 +116,7 @@ def reformatted(draw, words: list[str]) -> str:
     return draw(st.sampled_from(frames)).format(query)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(data=st.data(), column=st.sampled_from(["name", "count(*)", "avg(age)"]), age=st.integers(20, 44))
 def test_reformatting_never_changes_a_vote(voting: Voting, staff: str, data, column: str, age: int) -> None:
@@ -131,7 +131,7 @@ VALUES = st.one_of(
 )
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(data=st.data(), rows=st.lists(st.tuples(VALUES, VALUES), min_size=1, max_size=8))
 def test_a_changed_result_always_changes_the_vote(voting: Voting, tmp_path_factory, data, rows) -> None:
@@ -176,7 +176,7 @@ def test_which_results_are_equal(voting: Voting, staff: str, first: str, second:
     assert made.cluster == (0, 0 if are_equal else 1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_row_order_always_counts_on_request(voting: Voting, staff: str) -> None:
     queries = (NAMES, f"{NAMES} ORDER BY name DESC")
     with sql_voting(ordered=True) as ordered:
@@ -250,7 +250,7 @@ def test_failing_constant_and_unrepeatable_queries_abstain(voting: Voting, staff
     assert tally(voting, staff, query, query, NAMES).outcomes == (Outcome.INVALID, Outcome.INVALID, Outcome.ANSWERED)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_endless_and_memory_hungry_queries_abstain_under_the_cap(staff: str) -> None:
     queries = [
@@ -425,7 +425,7 @@ def test_date_functions_on_a_large_table_run_in_sqlite(tmp_path: Path, monkeypat
         assert run(f"CASE WHEN age < 2999 THEN date(city) ELSE {late} END") == ("invalid", None)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_column_order_is_ignored_on_request(tmp_path: Path, ordered: bool) -> None:
     path = create_staff(tmp_path / "a.db", [("a", "b", 1), ("b", "c", 1), ("c", "a", 1)])
@@ -436,7 +436,7 @@ def test_column_order_is_ignored_on_request(tmp_path: Path, ordered: bool) -> No
     assert made.cluster == (*[0] * 24, 1, 2, 3)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_folder_stands_for_its_database(voting: Voting, tmp_path: Path) -> None:
     create_staff(tmp_path / "other.db", STAFF[:1])
     assert tally(voting, str(tmp_path), NAMES).answers[0].startswith("1 row:")

@@ -60,7 +60,7 @@ def test_different_answers_in_one_style_stay_distinct_or_abstain(name: str, kind
     assert merged == {}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ANSWERS)
 def test_same_answer_is_extracted_from_every_style(kind: str) -> None:
     extractors = [make_extractor(Plugin(name=name)) for name in READERS]

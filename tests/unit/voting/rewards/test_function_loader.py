@@ -36,7 +36,7 @@ def write(path, text=SCORE):
     Path(path).write_text(text)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_files_with_the_same_name_stay_apart_and_can_import_their_neighbors(tmp_path):
     write("my code:1/math.py", "import math, neighbor\nscore = lambda solution_str: math.sqrt(neighbor.AREA)")
     write("my code:1/neighbor.py", "AREA = 9")
@@ -115,7 +115,7 @@ def test_parameter_with_the_name_of_the_answer_column_gets_the_pseudo_label():
     assert vote([[r"\boxed{7}"] * 2], resumed.voting)[0].rewards.tolist() == [7, 7]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_printed_text_is_shown_escaped_and_shortened(capsys):
     write("mine.py", "def score(completions):\n    print('\\x1b' + 'x' * 5000)\n    return [1]")
     vote([["1"]], rewards=["mine.py:score"])

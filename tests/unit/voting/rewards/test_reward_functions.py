@@ -46,7 +46,7 @@ def matches(completions, solution, **kwargs):
 # ---- Signatures
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_trl_rewards_run_unchanged():
     rewards = pytest.importorskip("trl.rewards")
     [named] = vote([THIRDS], rewards=TRL_TERMS)
@@ -55,7 +55,7 @@ def test_trl_rewards_run_unchanged():
     assert named.rewards.tolist() == [1.5, 1, 0.5, 0]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_label_template_lets_trl_parse_latex():
     pytest.importorskip("trl.rewards")
     term = {"function": "trl.rewards:accuracy_reward", "label_template": "${label}$"}
@@ -63,7 +63,7 @@ def test_label_template_lets_trl_parse_latex():
     assert voted.rewards.tolist() == [1, 1, 0]
 
 
-@pytest.mark.all
+@pytest.mark.slow
 def test_values_equal_those_of_grpo_trainer():
     trl = pytest.importorskip("trl")
     from accelerate import PartialState
@@ -95,7 +95,7 @@ def test_values_equal_those_of_grpo_trainer():
     assert np.array([voted.terms[name] for name in names], dtype=np.float32).T.tolist() == expected.tolist()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [f"{EXAMPLES}:compute_score", reward_examples.compute_score])
 @pytest.mark.parametrize("column", ["points", "extra_info.points"])
 def test_verl_function_runs_unchanged(function, column):
@@ -250,7 +250,7 @@ def test_verifier_overturns_a_wrong_majority():
         vote([MAJORITY], verifier=lambda solution_str: -1)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["fields", "consensus"])
 def test_only_accepted_answer_earns_the_most_partial_credit(rule):
     records = ['{"a": 1, "b": 2}', '{"a": 1, "b": 2}', '{"a": 3, "b": 2}']
@@ -293,7 +293,7 @@ def test_result_of_a_vote_rule_is_checked(monkeypatch, hook, no_signal):
             rewards(result)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_exception_names_the_function_and_the_line():
     with pytest.raises(
         VotingError, match=r"compute_score raised KeyError: 'points' \(.*reward_examples.py, line \d+\)"
@@ -301,7 +301,7 @@ def test_exception_names_the_function_and_the_line():
         vote([MAJORITY], rewards=[f"{EXAMPLES}:compute_score"])
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "message"), [("spin", "did not return within 0.5 s"), ("crash", "crashed")])
 def test_function_that_hangs_or_crashes_leaves_no_process(name, message):
     with Voting(VotingSection(rewards=[f"{EXAMPLES}:{name}"], service={"reward_seconds": 0.5})) as voting:
@@ -311,7 +311,7 @@ def test_function_that_hangs_or_crashes_leaves_no_process(name, message):
     assert pids and left_after(pids) == []
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_timeout_kills_the_processes_that_a_function_started(tmp_path):
     term = {"function": f"{EXAMPLES}:wait_for_child", "options": {"pid_file": str(tmp_path / "pid")}}
     with pytest.raises(VotingError, match="did not return within"):
@@ -339,7 +339,7 @@ def test_callable_that_blocks_times_out():
     release.set()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ask_server", "ask_server_with_label"])
 def test_groups_wait_for_a_server_concurrently(name):
     barrier = threading.Barrier(4, timeout=20)  # The server answers only when all four groups have asked.

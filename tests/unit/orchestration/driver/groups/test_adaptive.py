@@ -132,7 +132,7 @@ CASES = {
 }
 
 
-@pytest.mark.all
+@pytest.mark.slow
 @pytest.mark.parametrize(("overrides", "streak", "jury"), CASES.values(), ids=CASES)
 def test_gradient_has_the_expectation_of_full_sampling(overrides, streak, jury):
     """The test enumerates every outcome of one prompt, so the expectations are exact."""

@@ -135,7 +135,7 @@ def test_audit_process_scores_finished_files_and_exits_on_request(process: tuple
     assert started.failure is None
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_warning_about_ground_truth_reaches_the_driver_once_and_without_the_answer(run: Path, caplog) -> None:
     config = make_run(run)
     close_step(run, config, 0, TRAIN, Role.TRAIN)
@@ -170,7 +170,7 @@ def test_audit_killed_after_the_stop_timeout_is_not_reported_as_failed(process: 
     assert not started.stop(timeout=0.01) and started.failure is None
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_audit_command_scores_a_finished_run_once_and_exits(run: Path) -> None:
     close_step(run, make_run(run), 0, TRAIN, Role.TRAIN)
     command = [sys.executable, "-m", "quorum.orchestration.monitoring.audit.audit", str(run)]

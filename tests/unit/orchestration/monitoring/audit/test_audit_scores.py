@@ -41,7 +41,7 @@ def mathematical() -> Iterator[Grader]:
         yield grader
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_grader_uses_the_configured_equivalence(mathematical: Grader) -> None:
     assert mathematical.grade("1/2", ["0.5", "\\frac{2}{4}", "2", None, ""]) == [True, True, False, False, False]
     with Grader(VotingSection.model_validate({"equivalence": "exact"})) as exact:
@@ -50,7 +50,7 @@ def test_grader_uses_the_configured_equivalence(mathematical: Grader) -> None:
         assert exact.grade("7", []) == []
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_grader_uses_math_verify_when_the_equivalence_is_raw() -> None:
     with Grader(VotingSection.model_validate({"equivalence": "raw"})) as grader:
         assert grader.grade("\\frac{1}{2}", ["\\dfrac12", " 0.5 ", "2"]) == [True, True, False]
@@ -60,7 +60,7 @@ def test_answer_that_times_out_is_wrong_and_does_not_affect_others(mathematical:
     assert mathematical.grade("7", ["7", "9^{9^{9^{9}}}", "7.0"]) == [True, False, True]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_closing_the_grader_stops_its_worker_processes() -> None:
     grader = Grader(MATH)
     grader.grade("1/2", ["0.5"])
@@ -217,7 +217,7 @@ def test_transitions_fail_without_ground_truth_or_with_only_one_evaluation(tmp_p
         transitions(tmp_path / "single")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_training_transitions_compare_first_and_last_occurrence_of_each_prompt(tmp_path: Path) -> None:
     steps: dict[int, Answers] = {
         0: {0: ["7", "7"]},

@@ -81,7 +81,7 @@ def test_a_list_is_one_record_and_a_source_can_name_the_extractor(tmp_path: Path
     assert evaluate(tmp_path, {}, rows, texts, extractor="json")[0] == [0.25]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_null_fields_that_parquet_adds_to_tool_calls_are_ignored(tmp_path: Path) -> None:
     calls = [{"name": "weather", "arguments": {"city": "Rome"}}, {"name": "sleep", "arguments": {"hours": 3}}]
     texts = ["[weather(city='Rome')]", f"<tool_call>{json.dumps(calls[0])}</tool_call>", "[sleep(hours=3)]", "No."]
@@ -104,7 +104,7 @@ def test_free_text_is_scored_by_similarity_to_the_whole_reference(tmp_path: Path
     assert accuracies == [0.5] and 0.75 < metrics["eval/reference_similarity"] < 0.95
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_reference_query_runs_on_the_prompts_own_database(tmp_path: Path) -> None:
     first, second = create_staff(tmp_path / "a.db"), create_staff(tmp_path / "b.db", [("<b>", "Rome", 38)])
     voting = {"extractor": "sql", "equivalence": {"name": "sql", "options": {"column": "db"}}, "columns": ["db"]}
