@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 DOCS = Path(__file__).parents[1] / "docs"
 CHART = DOCS / "images/accuracy.svg"
 GREEDY, AVERAGE = "eval/greedy_accuracy", "eval/average_accuracy"
-SMALL_UPDATES = "SmolLM2, small updates (the preset stable)"
+SMALL_UPDATES = "SmolLM2, small updates"
 PANELS = {
     "granite-4.0-350m, small updates": [("GSM8K", "gsm8k", "vote")],
     SMALL_UPDATES: [

@@ -60,8 +60,9 @@ evaluation:
 
 ## All settings
 
-The tables below list every setting by its dotted name. Quorum [fits some unset settings](../explanation/defaults.md) to the
-run, such as `checkpoint.export` and `guard.on_alarm`. Its choice then replaces the listed default.
+The tables below list every setting by its dotted name.
+Quorum [fits some unset settings](../explanation/defaults.md) to the run, such as `checkpoint.export` and
+`guard.on_alarm`. Its choice then replaces the listed default.
 
 A setting that selects a plug-in takes either a name, as in `rule: soft`, or a name with options, as in
 `rule: {name: soft, options: {weight: mean_logprob}}`. You can also [write your own](../how-to/write-plugins.md).

@@ -320,7 +320,9 @@ DEVICES = {
     "b200": Device("B200", 180, flops=2250e12, bandwidth=7.7e12, host_link=64e9, nvlink=900e9),
     "gb200": Device("GB200", 186, flops=2500e12, bandwidth=8e12, host_link=225e9, nvlink=900e9),
     "a100": Device("A100 SXM 80 GB", 80, flops=312e12, bandwidth=2.039e12, host_link=32e9, nvlink=300e9, has_fp8=False),
-    "a100-40gb": Device("A100 SXM 40 GB", 40, flops=312e12, bandwidth=1.555e12, host_link=32e9, nvlink=300e9, has_fp8=False),
+    "a100-40gb": Device(
+        "A100 SXM 40 GB", 40, flops=312e12, bandwidth=1.555e12, host_link=32e9, nvlink=300e9, has_fp8=False
+    ),
     "a100-pcie": Device("A100 PCIe 80 GB", 80, flops=312e12, bandwidth=1.935e12, host_link=32e9, has_fp8=False),
     "a100-pcie-40gb": Device("A100 PCIe 40 GB", 40, flops=312e12, bandwidth=1.555e12, host_link=32e9, has_fp8=False),
     "l40s": Device("L40S", 48, flops=362e12, bandwidth=0.864e12, host_link=32e9),

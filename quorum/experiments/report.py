@@ -21,12 +21,14 @@ from quorum.configs.identity import result_fields, result_hash
 from quorum.migration import migrated_curves
 from quorum.orchestration.guard.replay import Replay
 from quorum.orchestration.monitoring.audit.audit import SCORE
+from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.run_dir import read_info
 from quorum.orchestration.records.run_reader import EVALUATIONS_FILE, RunReader
 
 from ..analysis.charts import HEIGHT, WIDTH, Series, line_chart, number, share
-from ..analysis.evaluation import has_earlier_tie_rule, read_evaluation
+from ..analysis.evaluation import Evaluation, has_earlier_tie_rule, read_evaluation
 from ..analysis.report.report_page import card, page, prose, section, table
+from ..analysis.rescoring import RescoredRun
 from ..errors import ConfigError, DataError
 from ..stats import mean_interval, seed_interval
 from ..types import Role
@@ -34,7 +36,7 @@ from ..utils.outputs import has_columns, has_text, require_replaceable
 from ..utils.storage import replacing, write_atomic
 from .costs import COST_METRICS
 from .figures import ACCURACY, GREEDY, RunCurves, Runs, arm_curve, decide, gains, in_points, mean_cost_curve, read_run
-from .runner import FOLDER, ArmRun, Cell, cells_of, matrix_rows, measured_row
+from .runner import FOLDER, ArmRun, Cell, cells_of, matrix_rows
 from .stored_runs import Stored, curves_table
 from .verdicts import NOTE, TABLE_HEAD, Verdicts, judge_arms
 
@@ -756,7 +758,18 @@ def _read_done(
         found = replace(found, model=str(arm_dir(Path(), run.parent.arm, run.parent.seed) / "model"))
     if experiment.arms[run.arm].distill is None:
         return found
-    offline = measured_row(run.path)
+    offline = read_offline(run.path, regrade=regrade)
     if offline is None:
         return None
-    return found.ending(run.config.run.num_steps, offline).with_last(read_evaluation(RunReader(run.path / FOLDER), 0))
+    row, evaluation = offline
+    return found.ending(run.config.run.num_steps, row).with_last(evaluation)
+
+
+def read_offline(run_path: Path, *, regrade: bool) -> tuple[Row, Evaluation] | None:
+    """Return the scores of the model that `quorum distill` trained for a run, or None if it is not evaluated yet."""
+    measured = RunReader(run_path / FOLDER)
+    if not measured.evaluations:
+        return None
+    if regrade:
+        measured = RescoredRun(measured.path)
+    return measured.evaluations[0], read_evaluation(measured, 0)

@@ -599,8 +599,3 @@ def _finish(run: ArmRun, section: DistillSection, manifest: ManifestSection, say
         distill(run.path, model, options, say=lambda text: say(f"{run.name}: {text}"))
     if not is_measured(measured):
         measure(config_for(run.measured_config, model, measured), manifest.temperatures[:1], manifest.completions)
-
-
-def measured_row(run_path: Path) -> Mapping[str, Any] | None:
-    """Return the evaluation scores of the model that `quorum distill` trained for a run, or None if there are none."""
-    return next((row for row in RunReader(run_path / FOLDER).evaluations if not row["step"]), None)

@@ -16,12 +16,11 @@ from quorum.configs.schema import RunConfig
 from quorum.configs.secrets import refuse_secrets
 from quorum.data.prompts.loading import PromptSet
 from quorum.orchestration.monitoring.audit.auditor import write_pass_rates
+from quorum.orchestration.records.group_table import closed_files
 from quorum.orchestration.records.log_client import RecoveredGroup
 from quorum.orchestration.setup.sampling import train_sampling
 from quorum.voting.balance import is_balanced
 from quorum.voting.resolve import needs_scores, resolve
-
-from quorum.orchestration.records.group_table import closed_files
 
 from .. import __version__
 from ..errors import ConfigError

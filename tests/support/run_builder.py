@@ -48,6 +48,14 @@ def make_run(path: Path, references: Sequence[str | None] = ("7", "8", "9"), **c
     return config
 
 
+def other_training_file(path: Path) -> dict[str, Any]:
+    """Return a `data` section for `make_run` with which the evaluation file counts as held out. The rows are equal."""
+    link = path.parent / "training" / "sums.jsonl"
+    link.parent.mkdir(parents=True)
+    link.symlink_to(path.parent / "sums.jsonl")
+    return {"train": [{"path": str(link)}]}
+
+
 def prompt_id(config: RunConfig, index: int) -> str:
     """Return the prompt ID of row `index` in the run's data file."""
     return prompt_id_of(source_identities(config.data.train)[0], str(index))

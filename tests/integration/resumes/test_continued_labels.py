@@ -16,6 +16,9 @@ def test_only_the_same_request_continues_and_it_reuses_the_stored_completions(tm
     data = tmp_path / "prompts.jsonl"
     lines = [json.dumps({"prompt": f"{number} + 1", "answer": str(number + 1)}) for number in range(12)]
     data.write_text("\n".join(lines))
+    plugin = tmp_path / "label_plugin.py"
+    plugin.write_text("")
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(label_model, "GROUPS_AT_ONCE", 4)
     resolve = label_model.resolve
     calls = []
@@ -28,7 +31,7 @@ def test_only_the_same_request_continues_and_it_reuses_the_stored_completions(tm
 
     def label(name, temperature=1.0):
         model = str(ROOT / "data/demo/base")
-        words = ["rollout.engine.name=fake", "rollout.num_samplers=1"]
+        words = ["rollout.engine.name=fake", "rollout.num_samplers=1", "run.plugins=[label_plugin]"]
         options = {"num_completions": 4, "temperature": temperature, "overrides": words, "live": False}
         return label_model.label(model, str(data), out=tmp_path / name, **options)
 
@@ -42,10 +45,15 @@ def test_only_the_same_request_continues_and_it_reuses_the_stored_completions(tm
     with pytest.raises(ConfigError, match="differ in the prompts"):
         label("out")
     data.write_text("\n".join(lines))
+    plugin.write_text("EDITED = True")
+    with pytest.raises(ConfigError, match="differ in the plug-in module label_plugin"):
+        label("out")
+    plugin.write_text("")
 
     continued = label("out")
     assert "Reusing the stored completions of 8 prompts" in (tmp_path / "out/run.log").read_text()
     assert pq.read_table(continued.path).to_pylist() == pq.read_table(label("whole").path).to_pylist()
+    assert len(list((tmp_path / "out/groups").glob("label-step-*.parquet"))) == 3
     assert continued.num_prompts == len(pq.read_table(continued.pass_rates)) == 12
     with pytest.raises(ConfigError, match="exists"):
         label("out")

@@ -13,7 +13,8 @@ from quorum.configs.experiment import ExperimentConfig
 from quorum.configs.schema import Plugin
 from quorum.experiments.comparison import RunScores, compare_runs
 from quorum.experiments.figures import ACCURACY, RunCurves, decide, read_run
-from quorum.experiments.report import Provenance, Results, markdown, write
+from quorum.experiments.report import Provenance, Results, markdown, read_offline, write
+from quorum.experiments.runner import FOLDER
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from tests.support.run_builder import evaluate, make_run, store_ties_as_wrong
 
@@ -88,6 +89,14 @@ def test_arms_with_other_questions_under_the_same_ids_are_not_compared() -> None
     results = results_of(vote=[100], other=[160])
     runs = {arm: [replace(one, questions={n: arm + n for n in NAMES})] for arm, [one] in results.runs.items()}
     assert "other cannot be compared with vote" in markdown(replace(results, runs=runs))
+
+
+def test_earlier_distilled_model_is_graded_again(tmp_path: Path) -> None:
+    assert read_offline(tmp_path, regrade=True) is None
+    evaluate(make_run(tmp_path / FOLDER, ["7", "7"]), 0, ["RRww", "Rwx-"], "Rw")
+    store_ties_as_wrong(tmp_path / FOLDER)
+    assert read_offline(tmp_path, regrade=False)[0]["eval/majority_accuracy"] == 0
+    assert read_offline(tmp_path, regrade=True)[0]["eval/majority_accuracy"] == pytest.approx(5 / 12)
 
 
 def test_earlier_run_is_graded_again_without_changing_it(tmp_path: Path) -> None:

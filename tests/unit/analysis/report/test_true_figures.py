@@ -18,7 +18,15 @@ from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.vote_metrics import tied_chances, vote_metrics
 from quorum.orchestration.records.selection_record import Selection, write_selection
 from quorum.types import Role
-from tests.support.run_builder import audit, close_step, evaluate, make_run, make_tally, store_ties_as_wrong
+from tests.support.run_builder import (
+    audit,
+    close_step,
+    evaluate,
+    make_run,
+    make_tally,
+    other_training_file,
+    store_ties_as_wrong,
+)
 from tests.support.votes import decide
 
 
@@ -79,7 +87,7 @@ def test_mostly_wrong_labels_come_first(tmp_path: Path, labels: str, rule: str, 
     ],
 )
 def test_every_summary_names_the_export_and_whether_it_is_verified(tmp_path, truth, settings, selected, holds) -> None:
-    path = finished(tmp_path / "run", truth=truth, **settings)
+    path = finished(tmp_path / "run", truth=truth, data=other_training_file(tmp_path / "run"), **settings)
     if selected is not None:
         write_selection(path, Selection(step=selected, basis="eval/health", candidates=[0, 1], ruled_out={}))
     page = write_report(path).read_text()
@@ -88,6 +96,15 @@ def test_every_summary_names_the_export_and_whether_it_is_verified(tmp_path, tru
         assert ("unverified" in text) == (f"quorum review {path}" in text) == (truth is None)
         assert ("--prompts FILE" in text) == ("evaluation" in settings)
     assert "`quorum" not in page
+
+
+def test_scores_on_training_prompts_do_not_verify_the_export(tmp_path: Path) -> None:
+    assert "unverified" in story(finished(tmp_path / "run"))
+
+
+def test_free_text_labels_are_not_called_wrong(tmp_path: Path) -> None:
+    path = finished(tmp_path / "run", "7111", voting={"extractor": "text", "rule": "consensus"})
+    assert "pseudo-labels were wrong" not in " ".join(story(path).split())
 
 
 def test_unfinished_run_claims_no_export(tmp_path: Path) -> None:

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorum.data.prepare.overlap import OverlapOptions, SimilarityIndex, duplicates, overlaps
+from quorum.data.prepare.overlap import OverlapOptions, duplicates, overlaps
+from quorum.data.prepare.similarity_index import SimilarityIndex
 from quorum.data.prepare.write import Example
 
 SENTENCE = "a train leaves the old station at nine and drives forty miles an hour to the sea"
@@ -84,3 +85,31 @@ def test_the_index_misses_no_match_among_texts_without_rare_n_grams(threshold):
         best, place = max(scores, default=(0, 0))
         assert index.nearest(index.sets[number]) == ((best, -place) if best >= threshold else None)
         index.add(number)
+
+
+def templated(rng, num_slots, num_values):
+    """Return the n-grams of a text in which each slot has three that depend on its value, and five fixed ones."""
+    values = [rng.randrange(1, num_values + 1) for _ in range(num_slots)]
+    grams = [(slot, place, value if place < 3 else 0) for slot, value in enumerate(values) for place in range(8)]
+    return array("q", map(hash, grams))
+
+
+def test_the_index_misses_no_match_of_a_text_that_has_only_parts_of_a_slot():
+    rng = random.Random(0)
+    sets = [templated(rng, 6, 3) for _ in range(300)]
+    index = SimilarityIndex(sets, 0.75)
+    for number in range(len(sets)):
+        index.add(number)
+    for _ in range(100):
+        own = set(rng.sample(templated(rng, 6, 4), 45))
+        best, place = max((len(own & {*one}) / len(own | {*one}), -place) for place, one in enumerate(sets))
+        assert index.nearest(array("q", own)) == ((best, -place) if best >= 0.75 else None)
+
+
+def test_a_long_template_leaves_few_texts_to_compare():
+    rng = random.Random(0)
+    sets = [templated(rng, 16, 20) for _ in range(1600)]
+    index = SimilarityIndex(sets, 0.9)
+    for number in range(len(sets)):
+        index.add(number)
+    assert len(index.candidates(sets[0])) < 50

@@ -12,7 +12,7 @@ from quorum.orchestration.driver import export_model
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.run_dir import RunDir
 from quorum.types import Role
-from tests.support.run_builder import close_step, evaluate, make_run
+from tests.support.run_builder import close_step, evaluate, make_run, other_training_file
 
 MODEL = Path(__file__).parents[4] / "data/demo/guessing"
 
@@ -38,7 +38,7 @@ def test_export_without_the_base_model_is_refused(tmp_path: Path, monkeypatch: p
 )
 def test_card_says_which_model_it_holds_and_whether_it_is_verified(tmp_path, truth, grad_norm, selected, is_trained):
     path = tmp_path / "run"
-    config = make_run(path, [truth], model={"path": str(MODEL)})
+    config = make_run(path, [truth], model={"path": str(MODEL)}, data=other_training_file(path))
     close_step(path, config, 0, {0: ["7", "7"]}, Role.TRAIN)
     MetricsWriter(path).log(0, 0, 0, {"learn/num_updates": 1.0, "learn/grad_norm": grad_norm})
     for step in (0, 1):

@@ -102,8 +102,9 @@ def test_a_gross_gap_of_quantized_samplers_stops_the_run_with_its_cause(rig, opt
     assert raised.value.kind is not FailureKind.DEVICE  # Safe mode would keep the option.
     run.run(0, 0.3, is_first_sync=True)
     run.run(5, 0.6)
-    with pytest.raises(WeightSyncError, match="is quantized"):
+    with pytest.raises(WeightSyncError, match="does not compute") as raised:
         run.run(10, 1.5)
+    assert raised.value.kind is FailureKind.DEVICE
 
 
 def test_other_engines_draw_one_warning(rig, caplog):

@@ -1,6 +1,7 @@
 """Tests of the completion limit that `auto` gives a thinking model on GPUs, and of the plans that follow the pilot."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,9 @@ from quorum.configs.sections import changed
 from quorum.errors import ConfigError
 from quorum.orchestration.planning.estimate import Planner, Rates
 from quorum.orchestration.planning.fit_suggestions import Hardware, fits_in_memory
-from quorum.orchestration.planning.shape import find_device, read_shape
+from quorum.orchestration.planning.kv_cache import TokenMixer
+from quorum.orchestration.planning.shape import DEVICES, find_device, read_shape
+from quorum.orchestration.planning.tradeoffs import smaller_cache
 from quorum.orchestration.setup.choosers.draft import Draft
 from quorum.orchestration.setup.choosers.token_limits import expected_limits
 from quorum.orchestration.setup.choosers.updates import cache_advice
@@ -127,3 +130,13 @@ def test_more_ranks_are_advised_only_if_the_gpus_allow_them(tmp_path, num_ranks,
     speeds = {"sampler_tokens_per_second": 1e6, "learner_tokens_per_second": 100, "pass_seconds": 1e-4}
     rates = Rates(**speeds, mean_completion_tokens=500)
     assert advice in Planner(read_shape(config.model), hardware, rates).advice(config)
+
+
+def test_no_fp8_cache_is_advised_without_fp8_or_for_latent_attention(tmp_path):
+    words = thinking_inputs(tmp_path, "Qwen/Qwen3-4B-Base")
+    config = resolve("auto", words, Machine.of(hardware_of("h100", 8))).config
+    shape = read_shape(config.model)
+    latent = replace(shape, mixers=((TokenMixer(4096, 1, 576, is_latent=True), shape.layers),))
+    assert list(smaller_cache(config, shape, DEVICES["h100"]))
+    assert not list(smaller_cache(config, shape, DEVICES["a100"]))
+    assert not list(smaller_cache(config, latent, DEVICES["h100"]))
