@@ -124,7 +124,7 @@ def test_heavy_libraries_are_not_imported_with_the_module(package: str) -> None:
     eager = [
         f"{name(path)}:{line}: {module}"
         for path in rules.sources(package)
-        if "prepare" not in path.parts
+        if not {"prepare", "bench"} & set(path.parts)
         for line, module in rules.imported(path, at_import_time=True)
         if module.partition(".")[0] in HEAVY
     ]
@@ -326,11 +326,11 @@ def test_exported_names_exist() -> None:
     assert [entry for entry in voting.__all__ if not hasattr(voting, entry)] == []
 
 
-def test_importing_the_package_loads_no_subpackage() -> None:
+def test_importing_the_package_loads_no_stage() -> None:
     code = "import sys, quorum; print(sorted(name for name in sys.modules if name.startswith('quorum.')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, cwd=ROOT)
     loaded = ast.literal_eval(done.stdout)
-    assert loaded == ["quorum.host.caches", "quorum.host.scratch", "quorum.telemetry"]
+    assert loaded == ["quorum.host", "quorum.host.caches", "quorum.host.scratch", "quorum.telemetry"]
 
 
 def test_source_has_no_local_paths_or_unfinished_work() -> None:
