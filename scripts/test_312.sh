@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 .venv/bin/python scripts/lock.py --check
 if ! python=$(scripts/find_python.sh 3.12); then
-  echo "test-312: skipped the tests of the base package"
+  echo "Skipped the tests of the base package, because Python 3.12 was not found."
   exit 0
 fi
 environment=.venv-312
@@ -17,6 +17,6 @@ wanted=(--constraint "$environment/constraints.txt" . pytest pytest-timeout pyte
   --index-strategy unsafe-best-match "${wanted[@]}") ||
   "$environment/bin/python" -m pip install -qq --disable-pip-version-check "${wanted[@]}"
 "$environment/bin/python" -m pytest -q -n logical --maxprocesses 8 --import-mode=importlib \
-  -m "not stack and not ci and not all and not gpu" \
+  -m "not stack and not slow" \
   tests/unit/quorum tests/unit/configs tests/unit/data \
   tests/unit/voting/test_{extract,tally,election,rules,prompt_weights}.py tests/contracts/test_vote_rules.py

@@ -77,30 +77,40 @@ _MODULE_MARKS = re.compile(r"^pytestmark = (\[.*?\]$|[^\[].*?$)", re.MULTILINE |
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Skip importing files whose tests are all deselected. Importing Ray, vLLM and DeepSpeed is slow."""
-    if collection_path.suffix != ".py" or not collection_path.name.startswith("test_"):
+    expression = config.option.markexpr
+    is_conjunction = " or " not in expression and "(" not in expression
+    if not is_conjunction or not collection_path.match("test_*.py"):
         return None
-    wanted, text = str(config.option.markexpr), collection_path.read_text(encoding="utf-8")
-    if " or " in wanted or "(" in wanted:  # Only in a plain conjunction does one term decide.
-        return None
-    marks, kinds = " ".join(_MODULE_MARKS.findall(text)), ("stack", "ci", "all", "release", "gpu", "main_path")
-    is_excluded = any(f"not {kind}" in wanted and f"mark.{kind}" in marks for kind in kinds)
-    first = wanted.partition(" ")[0]
-    helpers = {"all": "others(", "main_path": "with_main_path("}
-    has_mark = f"mark.{first}" in text or (first in helpers and helpers[first] in text)
-    return True if is_excluded or (first in kinds and not has_mark) else None
+    terms = expression.split(" and ")
+    text = collection_path.read_text(encoding="utf-8")
+    if "stack" in terms and "mark.stack" not in text:
+        return True
+    module_marks = re.findall(r"mark\.(\w+)", " ".join(_MODULE_MARKS.findall(text)))
+    if any(f"not {mark}" in terms for mark in module_marks):
+        return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:  # With --dist loadgroup, one worker gets a whole file, and all files that share an engine.
+    for item in items:
         if item.get_closest_marker("xdist_group") is None:
-            item.add_marker(pytest.mark.xdist_group("main" if "main_run" in item.fixturenames else item.path.stem))
+            item.add_marker(pytest.mark.xdist_group(_group_of(item)))
     _sort(items)
     if any(item.get_closest_marker("gpu") for item in items) and detect_device() == "cpu":
         skip = pytest.mark.skip(reason="no CUDA device on this machine")
         for item in items:
             if item.get_closest_marker("gpu"):
                 item.add_marker(skip)
+
+
+def _group_of(item: pytest.Item) -> str:
+    """Return the name of the tests that one worker runs together under `--dist loadgroup`."""
+    if "main_run" in item.fixturenames:
+        return "main"
+    if item.get_closest_marker("stack"):  # A separate group keeps these tests behind those without the stack.
+        return f"{item.path.stem}-stack"
+    return item.path.stem
 
 
 def pytest_collection_finish() -> None:

@@ -1,6 +1,7 @@
 """Deliberate bugs that `make test` must detect, one of each kind that the suite protects against.
 
-`tests/integration/planted_faults/test_planted_faults.py` plants each in a copy of the project and runs the tests that should fail.
+`tests/integration/planted_faults/test_planted_faults.py` plants each in a copy of the project and runs the tests that
+should fail.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ class Fault(NamedTuple):
     """The test file or test in `make test` that must fail."""
 
 
-_UNIT, _INTEGRATION = "tests/unit", "tests/integration"
+_UNIT = "tests/unit"
+_INTEGRATION = "tests/integration"
 FAULTS = (
     Fault(
         "a combination of settings hides the answer from the vote",

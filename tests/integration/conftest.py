@@ -1,8 +1,10 @@
-"""Fixtures for tests of complete runs."""
+"""Fixtures that integration tests in several folders share."""
 
+import contextlib
+import gc
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -67,3 +69,16 @@ def trained(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[.
 def undisturbed(main_run: MainRun) -> Path:
     """Return the directory of the fault-free run. Its extra monitoring does not affect its results."""
     return main_run.path
+
+
+@pytest.fixture
+def make_rig(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
+    """Provide a function that builds a rig for weight transfers on a fake CUDA."""
+    from tests.support.integration.transfer_rig import Rig  # It imports vLLM, which would slow down test collection.
+
+    with contextlib.ExitStack() as stack:
+        gc.freeze()  # A full collection after importing vLLM can pause all threads for longer than the short timeouts.
+        stack.callback(gc.unfreeze)
+        yield lambda *arguments, **options: stack.enter_context(
+            contextlib.closing(Rig(monkeypatch, *arguments, **options))
+        )

@@ -13,6 +13,8 @@ from typing import Any
 ARCHIVE = Path(__file__).parents[1] / "data/run-5283677.tar.gz"
 NEXT_GROUPS = ARCHIVE.with_name("run-5283677-step-3.parquet")
 """The completions of the step after the checkpoint. vLLM 0.36 would draw others from the same seeds."""
+DEBIAN_ARCHIVE = ARCHIVE.with_name("run-python-3.11.2.tar.gz")
+"""One step of two ZeRO-2 ranks under Debian 12's Python, which pickles the ZeRO stage as a call of `getattr`."""
 
 
 def extract(path: Path, folder: Path) -> None:

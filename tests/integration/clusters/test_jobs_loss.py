@@ -11,9 +11,9 @@ import pytest
 from quorum.orchestration.records.checkpoint import latest_checkpoint
 from quorum.orchestration.records.run_dir import read_info
 from quorum.rollout import watchdog
-from tests.integration.main_paths.test_jobs import PROMPTS, STEPS, submit
 from tests.support.integration.job_cluster import RAY, JobCluster, job_cluster
 from tests.support.integration.run_helpers import ROOT, history, wait_for_ledger
+from tests.support.integration.submitted_runs import PROMPTS, STEPS, submit
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(1200), pytest.mark.xdist_group("jobs")]
 

@@ -112,7 +112,7 @@ def cluster(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         yield HostCluster(tmp_path, hosts)
 
 
-@pytest.fixture(params=["miniature", pytest.param("pretrained", marks=pytest.mark.slow)])
+@pytest.fixture(params=["miniature", "pretrained"])
 def task(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The preset and overrides that name the model and the prompts."""
     if request.param == "miniature":

@@ -50,7 +50,7 @@ ray.shutdown()
 
 
 def test_series_have_the_dashboard_names_and_stay_visible_between_steps() -> None:
-    root = Path(__file__).resolve().parents[2]
+    root = Path(__file__).resolve().parents[3]
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT], cwd=root, capture_output=True, text=True, timeout=110, check=False
     )

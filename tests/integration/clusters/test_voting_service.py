@@ -22,7 +22,7 @@ from tests.support.worker_processes import left_after
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.xdist_group("ray")]
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 DEADLINES = DeadlineSection(start_seconds=120, vote_seconds=60, stop_seconds=20)
 
 

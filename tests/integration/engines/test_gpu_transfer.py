@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import itertools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,18 +25,6 @@ SHORT_SECONDS = 1.0
 """`deadlines.sync_seconds` in tests that wait for it. Other tests set it far above the rig's patience."""
 MARGIN_SECONDS = 6.0
 """The rig's margin for late answers, and as much again for a busy machine."""
-
-
-@pytest.fixture
-def make_rig(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeRig]:
-    from tests.support.integration.transfer_rig import Rig  # It imports vLLM, which would slow down test collection.
-
-    with contextlib.ExitStack() as stack:
-        gc.freeze()  # A full collection after importing vLLM can pause all threads for longer than the short timeouts.
-        stack.callback(gc.unfreeze)
-        yield lambda *arguments, **options: stack.enter_context(
-            contextlib.closing(Rig(monkeypatch, *arguments, **options))
-        )
 
 
 def plant_fault(rig: Any, sampler: Any, fault: str) -> None:
@@ -65,18 +52,6 @@ def plant_fault(rig: Any, sampler: Any, fault: str) -> None:
 def assert_learner_is_intact(rig: Any) -> None:
     assert len(set(rig.ranks.num_gathers)) == 1
     assert rig.nccl.misuses == []
-
-
-@pytest.mark.parametrize("num_workers", [pytest.param(1, marks=pytest.mark.main_path), 2])
-@pytest.mark.parametrize("backend", ["nccl", "ipc"])
-def test_every_worker_receives_each_version(make_rig: MakeRig, backend: str, num_workers: int) -> None:
-    rig = make_rig(backend)
-    samplers = [rig.add_sampler(slot, num_workers) for slot in range(2 // num_workers)]
-    for version in range(3):
-        rig.sync.publish(version)
-        assert all(map(rig.has_weights, samplers))
-    assert len(rig.nccl.communicators) == (3 if backend == "nccl" else 0)
-    assert not rig.ipc.held
 
 
 @pytest.mark.parametrize(

@@ -1,18 +1,16 @@
-"""End-to-end tests of `quorum bench run`: on a local Ray, as a Ray job, and with `--tune`."""
+"""End-to-end tests of `quorum bench run`, on a local Ray and as a Ray job."""
 
 from __future__ import annotations
 
 import json
-import os
 from pathlib import Path
 
 import pytest
 
 from quorum.bench.models import write_prompts
 from quorum.orchestration.records.jsonl import read_rows
-from quorum.rollout.watchdog import marked
 from tests.support.integration.job_cluster import job_cluster
-from tests.support.integration.run_helpers import ROOT, quorum, seconds_until_gone
+from tests.support.integration.run_helpers import ROOT, quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.xdist_group("jobs")]
 
@@ -28,7 +26,6 @@ def arguments(folder: Path) -> list[str]:
     ]
 
 
-@pytest.mark.main_path
 def test_one_live_run_is_scaled_down_and_warm_up_steps_are_discarded(tmp_path: Path) -> None:
     done = quorum(*arguments(tmp_path), "--keep", str(tmp_path / "kept"), timeout=400)
     assert done.code == 0, done.output
@@ -52,19 +49,3 @@ def test_job_runs_on_the_cluster_and_the_client_stores_result_and_chart(tmp_path
     assert [point["samplers"] for point in stored["figures"]["points"]] == [1, 2]
     assert "measured, samplers 2" in (tmp_path / "chart.html").read_text()
     assert list((tmp_path / "runs").iterdir()) == [], "the benchmark leaves nothing next to run.dir"
-
-
-@pytest.mark.exclusive  # Beside another test, starting two trials can take the whole budget.
-def test_tuning_with_the_real_stack_trains_the_same_and_keeps_its_budget(tmp_path: Path) -> None:
-    poor = ("learner.gradient_checkpointing=true", "learner.max_tokens_per_micro_batch=64", "learner.zero_stage=3")
-    small = ("rollout.num_samplers=1", "rollout.prompts_per_step=8", "report.audit=false")
-    options = ("--tune", "--budget", "3", "--steps", "1", "--keep", str(tmp_path))
-    done = quorum("bench", "run", "demo", *poor, *small, *options, env=os.environ | {"TUNE_TEST": str(tmp_path)})
-    assert done.code == 0 and done.seconds < 240, done.output
-    seconds_until_gone(marked(f"TUNE_TEST={tmp_path}"), 10)
-    guess = done.result["trials"][1]
-    assert "failure" not in guess and "learner.num_ranks=1" in guess["changes"], done.output
-    before, after = (list(read_rows(tmp_path / f"trial-{number}/metrics.jsonl")) for number in (1, 2))
-    for name in ("rollout/num_generated_tokens", "learn/grad_norm"):
-        values = [row[name] for row in before if name in row]
-        assert len(values) == 2 and [row[name] for row in after if name in row] == pytest.approx(values, rel=1e-3)

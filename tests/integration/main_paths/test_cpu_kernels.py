@@ -72,7 +72,6 @@ print(hashlib.sha256(result.numpy()).hexdigest())
 """
 
 
-@pytest.mark.slow
 def test_newly_compiled_attention_gives_the_same_bits_as_cached_attention(tmp_path):
     environment = os.environ | {"NUMBA_CACHE_DIR": str(tmp_path)}
     first = subprocess.check_output([sys.executable, "-c", ATTENTION_HASH], env=environment, timeout=250)

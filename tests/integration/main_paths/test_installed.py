@@ -150,7 +150,6 @@ def test_a_model_is_downloaded_once_and_before_the_actors_start(trained, project
     assert json.loads((project / "runs/command/start.json").read_text())["phases"]["models"] > 2
 
 
-@pytest.mark.slow
 def test_a_script_of_the_project_trains(python, project):
     words = ("run.dir=runs/script", *PLUGGED, *SIMULATED, "report.audit=false")
     assert "runs/script" in run(project, python, "train.py", *words)

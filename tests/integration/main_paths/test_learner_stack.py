@@ -193,7 +193,7 @@ class RoomyRank(Rank):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("zero_stage", [3, *others(2)])
+@pytest.mark.parametrize("zero_stage", [3, 2])
 def test_keeping_activations_does_not_change_the_results(tmp_path, zero_stage):
     deep = make_model(tmp_path / "deep", num_hidden_layers=4)
     config = make_config(deep, zero_stage=zero_stage, gradient_checkpointing=True)

@@ -12,7 +12,6 @@ from quorum.learner.rank import Rank  # noqa: E402
 from tests.support.integration.learner_batches import batches, distance, read_weights  # noqa: E402
 from tests.support.integration.learner_probes import FrozenBaseRank  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -40,7 +39,7 @@ def trained(model, tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("zero_stage", "precision", "tolerance"),
-    [(2, "float32", 1e-4), (3, "bfloat16", 0.3), *others((3, "float32", 1e-4), (1, "bfloat16", 0.3))],
+    [(2, "float32", 1e-4), (3, "bfloat16", 0.3), (3, "float32", 1e-4), (1, "bfloat16", 0.3)],
 )
 def test_every_layout_trains_the_same_adapters_and_publishes_the_base_models_names(
     model, trained, tmp_path, zero_stage, precision, tolerance
@@ -56,7 +55,6 @@ def test_every_layout_trains_the_same_adapters_and_publishes_the_base_models_nam
     assert distance(read_weights(tmp_path / "model"), read_weights(trained), start) <= tolerance
 
 
-@pytest.mark.slow
 def test_zero_3_trains_the_adapters_of_a_layer_whose_input_has_no_gradient(model, trained, tmp_path):
     train(model, tmp_path / "model", zero_stage=3, gradient_checkpointing=False)
     assert distance(read_weights(tmp_path / "model"), read_weights(trained), read_weights(model)) <= 1e-4

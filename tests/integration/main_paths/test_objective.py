@@ -146,7 +146,7 @@ def bad_batch(rewards):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("zero_stage", "num_ranks"), [(2, 2), (3, 3), *others((0, 2), (1, 2))])
+@pytest.mark.parametrize(("zero_stage", "num_ranks"), [(2, 2), (3, 3), (0, 2), (1, 2)])
 def test_a_skipped_update_leaves_weights_and_optimizer_as_they_were_on_all_ranks(
     model, tmp_path, zero_stage, num_ranks
 ):
@@ -217,7 +217,7 @@ def test_nan_sampler_logprobs_end_the_run_even_if_bad_updates_are_skipped(model)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("zero_stage", [2, *others(3)])
+@pytest.mark.parametrize("zero_stage", [2, 3])
 def test_a_critic_and_an_adaptive_coefficient_continue_from_a_checkpoint_bit_for_bit(model, tmp_path, zero_stage):
     """Compare the weights and all statistics, including the critic's loss, the KL and the KL coefficient."""
     kl = {"coefficient": 0.1, "target": 1e-4, "horizon": 20}

@@ -1,25 +1,19 @@
-"""Checkpoints load under every supported Python, whichever wrote them, and loading one executes nothing."""
+"""A checkpoint that another Python wrote can be loaded, and loading one executes nothing."""
 
 import os
-import time
 
 import pytest
 
-from quorum import read_metrics
-from tests.support.integration.newest_python import newest_python
-from tests.support.integration.run_helpers import ROOT, finish, quorum, start
-from tests.support.stored_run import extract
+from tests.support.integration.run_helpers import quorum
+from tests.support.stored_run import DEBIAN_ARCHIVE, extract
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(1800)]
-
-ARCHIVE = ROOT / "tests/data/run-python-3.11.2.tar.gz"
-"""One step of two ZeRO-2 ranks under Debian 12's Python, which pickles the ZeRO stage as a call of `getattr`."""
 
 
 @pytest.fixture
 def project(tmp_path):
     """Return a folder with the stored run `runs/debian`, its model and its prompts."""
-    extract(ARCHIVE, tmp_path)
+    extract(DEBIAN_ARCHIVE, tmp_path)
     shard = next(tmp_path.glob("runs/debian/checkpoints/step-000001/learner/zero/zero_pp_rank_1_*optim_states.pt"))
     assert b"getattr" in shard.read_bytes()
     return tmp_path
@@ -36,15 +30,6 @@ def test_checkpoint_of_debians_python_exports_the_trained_weights(project):
     base = load_file(project / "base/model.safetensors")
     assert all(weight.equal(trained[name]) for name, weight in exported.items())
     assert not all(weight.equal(base[name].to(weight)) for name, weight in exported.items())
-
-
-@pytest.mark.slow
-def test_newest_python_resumes_a_run_of_the_oldest(project):
-    python = newest_python()
-    began = time.monotonic()
-    done = finish(start("train", "--resume", "runs/debian", "run.num_steps=2", cwd=project, python=python), began)
-    assert done.code == 0, done.output[-3000:]
-    assert read_metrics(project / "runs/debian")["step"].to_pylist() == [0, 1]
 
 
 class Call:

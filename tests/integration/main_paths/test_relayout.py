@@ -15,7 +15,6 @@ from quorum.errors import LearnerError  # noqa: E402
 from quorum.learner.rank import Rank  # noqa: E402
 from tests.support.integration.learner_batches import batches, distance, read_weights  # noqa: E402
 from tests.support.integration.learner_processes import Ranks, make_config  # noqa: E402
-from tests.support.kinds import others  # noqa: E402
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(240)]
 
@@ -55,7 +54,10 @@ def saved(model, tmp_path_factory):
         ("2x2", "2x1"),
         ("2x2", "3x2"),
         ("3x2", "3x1"),
-        *others(("2x1", "2x2"), ("3x1", "3x2"), ("0x2", "1x2"), ("3x2", "0x1")),
+        ("2x1", "2x2"),
+        ("3x1", "3x2"),
+        ("0x2", "1x2"),
+        ("3x2", "0x1"),
     ],
 )
 def test_resume_in_another_layout_matches_the_uninterrupted_run(model, saved, tmp_path, old, new):

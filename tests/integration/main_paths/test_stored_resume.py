@@ -1,11 +1,8 @@
-"""Tests of resuming a run that commit 5283677 stored, and of resuming from a remote copy after losing the disk."""
+"""Tests of resuming a run that commit 5283677 stored."""
 
 from __future__ import annotations
 
-import os
 import shutil
-import signal
-import time
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +12,7 @@ from quorum import read_ledger, read_metrics
 from quorum.orchestration.records.checkpoint import checkpoint_steps
 from quorum.orchestration.records.run_dir import read_info
 from tests.integration.faults.test_exits import terminate_all_processes
-from tests.support.integration.exact_runs import assert_same, plain_arguments
-from tests.support.integration.run_helpers import RUN_SECONDS, Finished, finish, quorum, start, wait_for_ledger
+from tests.support.integration.run_helpers import Finished, start, wait_for_ledger
 from tests.support.stored_run import NEXT_GROUPS, unpack
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -47,27 +43,3 @@ def test_sigterm_to_all_processes_leaves_a_checkpoint(resumed: tuple[Path, dict[
     run, _, ended = resumed
     assert "--resume" in ended.output and read_info(run).state == "interrupted"
     assert max(checkpoint_steps(run)) > 3, "where the stored run ended"
-
-
-@pytest.mark.slow
-def test_run_that_loses_its_directory_resumes_from_its_copy_exactly(undisturbed: Path, tmp_path: Path) -> None:
-    run, back, url = tmp_path / "run", tmp_path / "back", f"file://{tmp_path / 'store'}"
-    process, began = start(*plain_arguments(run, f"run.copy_to={url}", "rollout.num_samplers=1")), time.monotonic()
-
-    def wait_for_checkpoint(folder: Path) -> None:
-        while not (folder / "checkpoints" / "latest").exists():
-            assert process.poll() is None and time.monotonic() - began < RUN_SECONDS
-            time.sleep(0.2)
-
-    wait_for_checkpoint(run)
-    os.kill(process.pid, signal.SIGSTOP)  # The upload continues in another process, so the run cannot finish first.
-    wait_for_checkpoint(tmp_path / "store")
-    shutil.rmtree(run)
-    os.kill(process.pid, signal.SIGCONT)
-    lost = finish(process, began)
-    assert lost.code != 0 and f"quorum train --resume {url}" in lost.output, lost.output[-3000:]
-    assert "is kept" not in lost.output
-    resumed = quorum("train", "--resume", url, f"run.dir={back}")
-    assert resumed.code == 0, resumed.output[-3000:]
-    assert read_info(back).incarnation == 1
-    assert_same(back, undisturbed)

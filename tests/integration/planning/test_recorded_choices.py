@@ -1,69 +1,12 @@
-"""Compares every preset's choices on a grid of hardware with recorded ones.
-
-After an intended change to the defaults, run this file with RECORD_CHOICES=1 and review the difference.
-"""
-
-import os
+"""Compares every preset's choices with recorded ones. main_paths/test_recorded_choices.py covers eight H100s."""
 
 import pytest
 
-from quorum.configs.load import load_config, preset_names
-from quorum.errors import QuorumError
-from quorum.orchestration.setup.resolve import resolve
-from tests.support.integration.run_helpers import ROOT
-from tests.support.kinds import with_main_path
-from tests.support.machines import gpus_of, inputs_for, use_machine
-from tests.support.published_models import MODELS
+from tests.support.integration.recorded_choices import MACHINES, assert_recorded_choices
 
-SMALL = "Qwen/Qwen2.5-Math-1.5B"
-MACHINES = {
-    "2-cores": {},
-    "16-cores": {"cores": 16, "has_bfloat16": True, "host_bytes": 64e9},
-    "1-t4": {"gpus": gpus_of("Tesla T4", 15360, 1, 7.5)},
-    "2-l4": {"gpus": gpus_of("NVIDIA L4", 23034, 2, has_nvlink=False)},
-    "4-a100": {"gpus": gpus_of("NVIDIA A100-SXM4-40GB", 40960, 4)},
-    "8-h100": {"gpus": gpus_of("NVIDIA H100", 81559, 8)},
-    "16-h200": {"gpus": gpus_of("NVIDIA H200", 143771, 16)},
-}
-AUTO_VARIANTS = {
-    "synchronous": [],
-    "asynchronous": ["rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"],
-    "safe": ["run.safe_mode=always"],
-    "one-rank": ["learner.num_ranks=1", "cluster.colocate=true"],
-}
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-def chosen(preset, words):
-    """Return a run's choices as overrides, or "refused" if the machine cannot hold its actors."""
-    try:
-        run = resolve(preset, words)
-        run.require_complete()
-        run.machine.plan(run.config, with_learner=True)
-    except QuorumError:
-        return "refused"
-    return " ".join(sorted(choice.override for choice in run.choices)) or "nothing"
-
-
-def cases(folder):
-    """Yield the name, the preset and the overrides of each case."""
-    for preset in sorted(set(preset_names()) - {"auto", "stable"}):
-        model = SMALL if preset == "replication" else load_config(preset).model.path
-        yield preset, preset, inputs_for(folder, model if model in MODELS else SMALL)
-    for model in ("Qwen/Qwen3-0.6B", SMALL, "Qwen/Qwen2.5-Math-7B", "Qwen/Qwen2.5-32B"):
-        for variant, words in AUTO_VARIANTS.items():
-            yield f"plain:{model}:{variant}", None, [*inputs_for(folder, model), *words]
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("machine", with_main_path(MACHINES, "8-h100"))
+@pytest.mark.parametrize("machine", [name for name in MACHINES if name != "8-h100"])
 def test_choices_equal_the_recorded_ones(machine, tmp_path_factory, monkeypatch):
-    use_machine(monkeypatch, **MACHINES[machine])
-    names = {}
-    for name, preset, words in cases(tmp_path_factory.getbasetemp() / "grid"):
-        names.setdefault(chosen(preset, words), []).append(name)
-    text = "".join(f"{' '.join(group)}\n    {choices}\n" for choices, group in names.items())
-    record = ROOT / f"tests/data/choices/{machine}.txt"
-    if os.environ.get("RECORD_CHOICES"):
-        record.write_text(text)
-    assert text == record.read_text()
+    assert_recorded_choices(machine, tmp_path_factory, monkeypatch)

@@ -30,7 +30,7 @@ def test_planted_fault_is_detected(copy: Path, fault: Fault) -> None:
     text = source.read_text(encoding="utf-8")
     source.write_text(text.replace(fault.right, fault.wrong), encoding="utf-8")
     command = [sys.executable, "-m", "pytest", fault.noticed_by, "-x", "-q", "-p", "no:cacheprovider"]
-    command += ["-m", "not ci and not all and not release"]
+    command += ["-m", "not slow"]
     try:
         done = subprocess.run(
             command,

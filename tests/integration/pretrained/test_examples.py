@@ -1,4 +1,4 @@
-"""The programs in examples/ run as a user would start them."""
+"""The programs in examples/ that train run as a user would start them."""
 
 import re
 import subprocess
@@ -7,6 +7,8 @@ import sys
 import pytest
 
 from tests.support.integration.run_helpers import ROOT, RUN_SECONDS, descendants, history, seconds_until_gone
+
+pytestmark = [pytest.mark.stack, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)
@@ -20,13 +22,6 @@ def run_example(name, folder, timeout=RUN_SECONDS):
     return subprocess.check_output([sys.executable, ROOT / "examples" / name], cwd=folder, text=True, timeout=timeout)
 
 
-@pytest.mark.slow
-def test_reward_function_gets_the_majority_answer(tmp_path):
-    assert re.findall(r"^\d\.\d", run_example("try_a_reward.py", tmp_path), re.MULTILINE) == ["1.5", "1.0", "0.0"]
-
-
-@pytest.mark.slow
-@pytest.mark.stack
 @pytest.mark.timeout(RUN_SECONDS)
 def test_callback_stops_the_demo_early(tmp_path):
     found = re.search(r"after (\d+) steps.\nGreedy .* (\d+)% to (\d+)%", run_example("stop_early.py", tmp_path))
@@ -34,8 +29,6 @@ def test_callback_stops_the_demo_early(tmp_path):
     assert 1 < steps < 16 and after > before and (tmp_path / "runs/stop-early/model/config.json").is_file()
 
 
-@pytest.mark.slow
-@pytest.mark.stack
 @pytest.mark.timeout(3 * RUN_SECONDS)
 def test_killed_script_resumes_to_the_same_weights(tmp_path):
     name = "train_on_a_dataset.py"
@@ -49,8 +42,6 @@ def test_killed_script_resumes_to_the_same_weights(tmp_path):
     assert history(tmp_path / "runs/sums") == history(tmp_path / "whole/runs/sums")
 
 
-@pytest.mark.slow
-@pytest.mark.stack
 @pytest.mark.timeout(3 * RUN_SECONDS)
 def test_model_learns_to_call_a_tool_from_the_script(tmp_path):
     output = run_example("train_with_a_tool.py", tmp_path, timeout=3 * RUN_SECONDS)

@@ -13,7 +13,6 @@ from quorum.errors import ConfigError
 from quorum.registry import Entry, Options
 from quorum.voting import extractors
 from quorum.voting.extract import EXTRACTORS, ExtractorEntry, extract_with, make_extractor
-from tests.support.kinds import others
 from tests.support.scaling import takes_linear_time
 from tests.support.votes import default_extractor
 
@@ -28,7 +27,7 @@ _LINEAR = [
     "reasoning_gym",
     "text",
 ]
-_LENGTHS = [100_000, *others(1_000_000)]
+_LENGTHS = [100_000, 1_000_000]
 
 
 def extract_shout(text: str, options: Options) -> str | None:

@@ -5,19 +5,15 @@ import pytest
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
-from torch.utils._pytree import tree_leaves  # noqa: E402
 
 from quorum.bench.memory import FAMILIES  # noqa: E402
 from quorum.learner import devices  # noqa: E402
 from quorum.learner.memory import storage_of  # noqa: E402
 from quorum.learner.model import layer_memory  # noqa: E402
-from quorum.learner.model.fake_tensors import FakeOperations  # noqa: E402
 from quorum.learner.model.layer_memory import LayerMemory, count_kept_layers, layer_memory_of  # noqa: E402
-from quorum.learner.model.layer_trace import Tracer  # noqa: E402
 from quorum.learner.model.norms import use_fast_norms  # noqa: E402
 from quorum.learner.model.packed import run_body  # noqa: E402
 from quorum.learner.model.policy import Policy  # noqa: E402
-from scripts.model_table import MODELS  # noqa: E402
 from tests.support.kinds import others  # noqa: E402
 
 BLOOM = {"model_type": "bloom", "hidden_size": 64, "n_head": 4, "n_layer": 2, "vocab_size": 100}
@@ -100,36 +96,3 @@ def test_equal_configurations_share_their_traces():
 @pytest.mark.parametrize(("spare", "num_kept"), [(-1, 1), (1, 1), (2, 2), (6, 2), (7, 3), (float("inf"), 4)])
 def test_layers_are_kept_from_the_last_one_backwards(spare, num_kept):
     assert count_kept_layers([1, 5, 2, 9], spare) == num_kept
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("model", "has_kernels"),
-    [
-        ("Qwen3.5-9B", True),
-        ("Gemma 4 31B", True),
-        ("Gemma 4 31B", False),
-        ("gpt-oss-20b", True),
-        ("gpt-oss-20b", False),
-    ],
-)
-def test_full_size_layers_need_linear_memory_up_to_32000_tokens(monkeypatch, model, has_kernels):
-    monkeypatch.setattr(devices, "disabled_kernels", set() if has_kernels else set(devices.ON_BY_DEFAULT))
-    tracer = Tracer(config_of(MODELS[model]), "bfloat16", "cuda")
-    peaks, written, dispatch = [], [], FakeOperations.__torch_dispatch__
-
-    def count_written_bytes(self, operator, *arguments):
-        result = dispatch(self, operator, *arguments)
-        if not operator.is_view and "view" not in operator.__name__:
-            written[-1] += sum(one.nbytes for one in tree_leaves(result) if torch.is_tensor(one))
-        return result
-
-    monkeypatch.setattr(FakeOperations, "__torch_dispatch__", count_written_bytes)
-    for length in (4001, 32001):  # Odd lengths keep activations from having the shape of a weight.
-        written.append(0)
-        peaks.append(tracer.trace(length).peak)
-    ratios = [long / short for short, long in zip(*peaks, strict=True)]
-    assert max(ratios) <= 10
-    if model == "Qwen3.5-9B":  # The backward pass of transformers' own code would write quadratically many bytes.
-        assert written[0] < written[1] <= 10 * written[0]

@@ -1,4 +1,4 @@
-"""Tests of routing replay with the learner's own routes. tests/integration/models/test_routing_replay.py uses vLLM's."""
+"""Tests of routing replay with the learner's own routes. The integration test test_routing_replay.py uses vLLM's."""
 
 from dataclasses import replace
 from functools import partial

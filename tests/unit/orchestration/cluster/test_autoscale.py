@@ -185,9 +185,7 @@ CASES = [(seed, *case) for seed, case in enumerate(product((0.7, 1.1, 0.3, 0.0),
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "sigma", "staleness", "split"), [CASES[0], CASES[3], *others(*CASES[1:3], *CASES[4:])]
-)
+@pytest.mark.parametrize(("seed", "sigma", "staleness", "split"), CASES)
 def test_policy_settles_near_the_best_step_on_few_samplers(seed: int, sigma: float, staleness: int, split: str) -> None:
     settings = {"autoscale": section(), "max_off_policy_steps": staleness, "dispatch": {"split_groups": split}}
     run = replace(scenario(DecodeCost(7.5e-3, 6e-5, 0.015), sigma, seed, **settings), noise=0.05)

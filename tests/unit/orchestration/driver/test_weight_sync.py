@@ -116,7 +116,6 @@ def test_a_version_reaches_every_sampler(ray_cluster: Any) -> None:
             sync.publish(1)
 
 
-@pytest.mark.main_path
 def test_replacement_sampler_gets_weights_without_pausing_the_others(ray_cluster: Any) -> None:
     with started({"seconds_per_group": 0.2}, {"seconds_per_group": 0.2}) as (sync, pool, learner):
         sync.publish(0)

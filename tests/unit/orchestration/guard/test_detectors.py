@@ -222,7 +222,7 @@ def alarm(seed: int, num_evaluations: int, peak: int | None = None, *detectors: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, 1, *others(2, 3, 4)])
+@pytest.mark.parametrize("seed", range(5))
 def test_unchanged_policy_raises_no_alarm(seed: int) -> None:
     assert alarm(seed, 80) is None
     assert alarm(seed, 80, None, Plugin(name="health", options={"sigmas": 0})) is not None, (

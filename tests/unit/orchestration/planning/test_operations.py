@@ -12,7 +12,6 @@ from quorum.orchestration.planning.estimate import Planner
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.operations import learner_flops_per_token, recomputed_layers
 from quorum.orchestration.planning.shape import PUBLISHED, find_device, known_device, make_shape, model_sizes
-from tests.support.kinds import others
 from tests.support.resolving import with_gpu_layout
 
 
@@ -22,7 +21,7 @@ def large():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("prompt", "recomputed"), [(24, 3), *others((2, 0), (24, 0))])
+@pytest.mark.parametrize(("prompt", "recomputed"), [(24, 3), (2, 0), (24, 0)])
 def test_counted_matrix_products_match_those_of_a_real_update(monkeypatch, prompt, recomputed):
     """The prompt of 24 tokens is shared among completions, and that of 2 tokens is too short to be shared."""
     torch = pytest.importorskip("torch")

@@ -29,7 +29,6 @@ from quorum.voting.answers.spelling import (
 from quorum.voting.answers.units import split_unit, units_contradict
 from quorum.voting.answers.wording import normalize
 from tests.support.hostile import hostile_answers, labelled_answers
-from tests.support.kinds import others
 from tests.support.rows import rows
 from tests.support.scaling import takes_linear_time
 
@@ -273,7 +272,7 @@ _LIMIT = 1000
 @pytest.mark.parametrize(
     "piece", ["(", "^{10", "1^", "^ ", "- ", "9", "x", r"\frac{", "!) ", "{}", r"\\", "^{1a", ")^2", "**"]
 )
-@pytest.mark.parametrize("length", [100_000, *others(1_000_000)])
+@pytest.mark.parametrize("length", [100_000, 1_000_000])
 def test_is_comparable_takes_linear_time(piece: str, length: int) -> None:
     assert takes_linear_time(is_comparable, piece, length)
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run every check that does not start Ray, vLLM or DeepSpeed, then list the checks that failed.
+# Check lint rules, formatting, types and spelling, then list the checks that failed.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 bin=.venv/bin
@@ -18,8 +18,7 @@ check "ruff check" "$bin/ruff" check "${code[@]}"
 check "ruff format" "$bin/ruff" format --check "${code[@]}"
 check "mypy --strict" "$bin/mypy"
 check "codespell" "$bin/codespell" "${code[@]}" docs README.md ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md
-[[ ${1:-} == --static ]] || check "fast tests" make --no-print-directory test-fast
 if ((${#failed[@]})); then
-  printf 'check: failed: %s\n' "${failed[@]}" >&2
+  printf 'lint: failed: %s\n' "${failed[@]}" >&2
   exit 1
 fi
