@@ -162,7 +162,7 @@ assert all(registries().values())
 
 
 def test_base_install_tests_are_collected_without_heavy_libraries() -> None:
-    """scripts/test_312.sh runs these tests without heavy libraries. A test that needs one uses `pytest.importorskip`."""
+    """scripts/test_312.sh runs these tests without heavy libraries. One that needs them uses `pytest.importorskip`."""
     helpers = [*ROOT.glob("tests/*.py"), *ROOT.glob("tests/support/*.py")]
     parts = ("unit/quorum", "unit/configs", "unit/data", "unit/voting", "contracts")
     eager = [

@@ -29,7 +29,7 @@ ALONE = {"num_ranks": 1, "zero_stage": 0}
 
 
 @pytest.mark.parametrize(
-    ("zero_stage", "num_ranks"), [(0, 2), (1, 2), (2, 2), (3, 2), *others((0, 1), (1, 1), (2, 1), (3, 1))]
+    ("zero_stage", "num_ranks"), [(2, 2), (3, 2), *others((0, 2), (1, 2), (0, 1), (1, 1), (2, 1), (3, 1))]
 )
 def test_every_layout_takes_the_same_three_steps(model, trained, zero_stage, num_ranks):
     weights, sums = trained(STEPS, num_ranks=num_ranks, zero_stage=zero_stage)

@@ -73,7 +73,7 @@ CONFIGURATIONS = {
 }
 
 
-LIKE_OTHERS = ("gspo, 8 updates, the samplers' old ones", "truncated importance")
+QUICK = ("grpo, k3 in the loss, sequence mean", "ppo with a critic", "reinforce_pp, k2 in the reward")
 
 
 def make_groups(seed: int = 0, num_groups: int = 4, k: int = 3, reward: float | None = None):
@@ -104,7 +104,7 @@ def config_for(model, **learner):
 
 
 @pytest.mark.parametrize(("num_ranks", "zero_stage", "max_tokens"), [(2, 2, 20), *others((1, 0, 10_000))])
-@pytest.mark.parametrize("name", [name for name in CONFIGURATIONS if name not in LIKE_OTHERS] + others(*LIKE_OTHERS))
+@pytest.mark.parametrize("name", [*QUICK, *others(*(name for name in CONFIGURATIONS if name not in QUICK))])
 def test_real_ranks_agree_with_a_plain_learner_over_two_steps(model, tmp_path, name, num_ranks, zero_stage, max_tokens):
     """Compare losses, gradient norms and weights, for 2 ranks with small micro-batches and 1 rank with large ones."""
     config = config_for(model, **CONFIGURATIONS[name])

@@ -112,6 +112,7 @@ def test_several_processes_convert_a_large_checkpoint(model, saved, tmp_path):
         assert torch.equal(ranks.weights(tmp_path / "loaded"), middle)
 
 
+@pytest.mark.slow
 def test_float32_masters_carry_over_under_bfloat16(model, saved, tmp_path):
     directory, middle, end = saved("3x2", "bfloat16")
     with Ranks(config_of(model, "2x1", precision="bfloat16")) as ranks:

@@ -166,6 +166,7 @@ def test_worker_processes_are_kept_between_calls_and_started_again_after_a_close
     assert left_after(again) == []
 
 
+@pytest.mark.slow
 def test_tallies_can_be_reused_with_other_rules() -> None:
     before = servers()
     with Voting(variant(VotingSection(), options={"equivalence": "exact"})) as mine:

@@ -221,6 +221,7 @@ def test_judgements_survive_a_torn_write_and_a_person_outranks_a_grader(tmp_path
     assert result.judges == {"person": 12, "python:lambda": 4}
 
 
+@pytest.mark.slow
 def test_grader_gets_the_ground_truth_and_its_errors_name_it(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "review_graders.py").write_text(
         "def grade(solution_str, ground_truth): return solution_str == f'I say {ground_truth}'\n"

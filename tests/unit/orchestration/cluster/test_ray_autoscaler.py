@@ -75,6 +75,7 @@ def documented_command() -> str:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node_types", "command", "pods"),
     [("cluster", documented_command(), {"learners": 2, "voters": 1}), ("job", JOB["entrypoint"], {"gpus": 2})],

@@ -91,6 +91,7 @@ def test_a_plan_reports_a_limit_beyond_the_context_and_lists_an_fp8_cache(tmp_pa
     assert "kv_cache_dtype" not in plan.config.rollout.engine.options
 
 
+@pytest.mark.slow
 def test_a_plan_refuses_sequence_parallelism_for_a_hybrid_model(tmp_path):
     words = [*inputs_for(tmp_path, "Qwen/Qwen3.5-4B"), "learner.sequence_parallel_size=2"]
     run = resolve("srt", words, Machine.of(hardware := hardware_of("h100", 8)))
@@ -99,6 +100,7 @@ def test_a_plan_refuses_sequence_parallelism_for_a_hybrid_model(tmp_path):
         plan_run(run, planner)
 
 
+@pytest.mark.slow
 def test_the_advised_fp8_cache_keeps_four_updates_and_gets_importance_weights(tmp_path):
     words = thinking_inputs(tmp_path, "Qwen/Qwen3-4B-Base")
     machine = Machine.of(hardware_of("h100", 8))
@@ -119,6 +121,7 @@ def test_a_long_tail_makes_the_mean_token_read_more_of_the_cache(tmp_path):
     assert 1.4 < varied / equal < 1.63  # The last factor is exp(sigma ** 2), for the cache reads alone.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_ranks", "advice"), [(1, "Raise learner.num_ranks"), (7, "would need more GPUs")])
 def test_more_ranks_are_advised_only_if_the_gpus_allow_them(tmp_path, num_ranks, advice):
     hardware = hardware_of("h100", 8)

@@ -122,6 +122,7 @@ def test_value_joins_only_equal_amounts():
     assert set(agreeing(EQUAL + DIFFERENT, VALUE)) == set(EQUAL)
 
 
+@pytest.mark.slow
 def test_local_notation_is_graded_by_each_reading():
     right = [("70000", "70.000"), ("2.5", "2,5"), ("70000", "7万"), ("1.125", "1,125"), ("2 Millionen", "2000000")]
     wrong = [("70", "70,000"), ("12.500", "12500"), ("25", "2,5"), ("2", r"2\text{ Millionen}"), ("500", "0.500")]

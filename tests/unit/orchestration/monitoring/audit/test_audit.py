@@ -156,6 +156,7 @@ def test_warning_about_ground_truth_reaches_the_driver_once_and_without_the_answ
     assert "87654" not in message
 
 
+@pytest.mark.slow
 def test_audit_with_unreadable_data_reports_the_failure_and_ends_waits(run: Path) -> None:
     close_step(run, make_run(run), 0, TRAIN, Role.TRAIN)
     (run.parent / "sums.jsonl").unlink()
