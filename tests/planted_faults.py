@@ -182,7 +182,7 @@ FAULTS = (
         "quorum/errors.py",
         "    exit_code = 4\n",
         "    exit_code = 1\n",
-        f"{_UNIT}/test_errors.py",
+        f"{_UNIT}/quorum/test_errors.py",
     ),
     Fault(
         "a secret is stored",

@@ -152,7 +152,7 @@ def test_a_run_that_lost_its_node_waits_for_its_resources(tmp_path: Path, driver
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "has_copy"),
-    [("--resume", True), ("--resume", False), ("--again", True)],
+    [("--resume", True), ("--resume", False), pytest.param("--again", True, marks=pytest.mark.slow)],
 )
 def test_retried_job_on_an_empty_disk_resumes_from_the_remote_copy(
     tmp_path: Path, driver: list[str], how: str, has_copy: bool

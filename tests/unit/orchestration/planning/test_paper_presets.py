@@ -10,12 +10,10 @@ from quorum.orchestration.config_loader import load_run_config
 from quorum.orchestration.planning.estimate import Planner, make_estimate
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.shape import find_device
-from tests.support.kinds import others
 from tests.support.published_models import shape_of
 from tests.support.resolving import with_gpu_layout
 
 PRESETS = [name for name in preset_names() if name.startswith("paper/")]
-SAMPLE = PRESETS[::10]
 
 
 @pytest.fixture(autouse=True)
@@ -25,7 +23,7 @@ def _skip_asynchronous_layouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*SAMPLE, *others(*sorted(set(PRESETS) - set(SAMPLE)))])
+@pytest.mark.parametrize("name", PRESETS)
 def test_a_paper_preset_fits_one_node_of_eight_gpus(name: str) -> None:
     pytest.importorskip("transformers")
     config = with_gpu_layout(load_run_config(name), 8)
