@@ -8,13 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.integration.exact_runs import arguments, environment
-from tests.support.integration.run_helpers import (
-    RUN_SECONDS,
-    Finished,
-    finish,
-    quorum,
-    start,
-)
+from tests.support.integration.run_helpers import RUN_SECONDS, Finished, finish, quorum, start
 
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(900)]
 

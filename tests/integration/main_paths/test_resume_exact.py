@@ -26,14 +26,7 @@ from quorum.orchestration.records.run_dir import read_info
 from quorum.types import Role
 from tests.support.integration.chaos import Chaos
 from tests.support.integration.exact_runs import FAST, PROMPTS, arguments, assert_same, data, environment
-from tests.support.integration.run_helpers import (
-    alive,
-    descendants,
-    finish,
-    quorum,
-    seconds_until_gone,
-    start,
-)
+from tests.support.integration.run_helpers import alive, descendants, finish, quorum, seconds_until_gone, start
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
 

@@ -14,9 +14,7 @@ from quorum.cli.main import load_command
 from quorum.errors import ConfigError, DataError
 from quorum.orchestration.driver.export_model import export
 from tests.support.integration.exact_runs import environment
-from tests.support.integration.run_helpers import (
-    quorum,
-)
+from tests.support.integration.run_helpers import quorum
 
 pytestmark = [pytest.mark.stack, pytest.mark.timeout(900)]
 
