@@ -29,7 +29,7 @@ ALONE = {"num_ranks": 1, "zero_stage": 0}
 
 
 @pytest.mark.parametrize(
-    ("zero_stage", "num_ranks"), [(0, 2), (1, 2), (2, 2), (3, 2), *others((0, 1), (1, 1), (2, 1), (3, 1))]
+    ("zero_stage", "num_ranks"), [(2, 2), (3, 2), *others((0, 2), (1, 2), (0, 1), (1, 1), (2, 1), (3, 1))]
 )
 def test_every_layout_takes_the_same_three_steps(model, trained, zero_stage, num_ranks):
     weights, sums = trained(STEPS, num_ranks=num_ranks, zero_stage=zero_stage)
@@ -193,7 +193,7 @@ class RoomyRank(Rank):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("zero_stage", [3, *others(2)])
+@pytest.mark.parametrize("zero_stage", [3, 2])
 def test_keeping_activations_does_not_change_the_results(tmp_path, zero_stage):
     deep = make_model(tmp_path / "deep", num_hidden_layers=4)
     config = make_config(deep, zero_stage=zero_stage, gradient_checkpointing=True)

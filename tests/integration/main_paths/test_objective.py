@@ -73,7 +73,7 @@ CONFIGURATIONS = {
 }
 
 
-LIKE_OTHERS = ("gspo, 8 updates, the samplers' old ones", "truncated importance")
+QUICK = ("grpo, k3 in the loss, sequence mean", "ppo with a critic", "reinforce_pp, k2 in the reward")
 
 
 def make_groups(seed: int = 0, num_groups: int = 4, k: int = 3, reward: float | None = None):
@@ -104,7 +104,7 @@ def config_for(model, **learner):
 
 
 @pytest.mark.parametrize(("num_ranks", "zero_stage", "max_tokens"), [(2, 2, 20), *others((1, 0, 10_000))])
-@pytest.mark.parametrize("name", [name for name in CONFIGURATIONS if name not in LIKE_OTHERS] + others(*LIKE_OTHERS))
+@pytest.mark.parametrize("name", [*QUICK, *others(*(name for name in CONFIGURATIONS if name not in QUICK))])
 def test_real_ranks_agree_with_a_plain_learner_over_two_steps(model, tmp_path, name, num_ranks, zero_stage, max_tokens):
     """Compare losses, gradient norms and weights, for 2 ranks with small micro-batches and 1 rank with large ones."""
     config = config_for(model, **CONFIGURATIONS[name])
@@ -146,7 +146,7 @@ def bad_batch(rewards):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("zero_stage", "num_ranks"), [(2, 2), (3, 3), *others((0, 2), (1, 2))])
+@pytest.mark.parametrize(("zero_stage", "num_ranks"), [(2, 2), (3, 3), (0, 2), (1, 2)])
 def test_a_skipped_update_leaves_weights_and_optimizer_as_they_were_on_all_ranks(
     model, tmp_path, zero_stage, num_ranks
 ):
@@ -217,7 +217,7 @@ def test_nan_sampler_logprobs_end_the_run_even_if_bad_updates_are_skipped(model)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("zero_stage", [2, *others(3)])
+@pytest.mark.parametrize("zero_stage", [2, 3])
 def test_a_critic_and_an_adaptive_coefficient_continue_from_a_checkpoint_bit_for_bit(model, tmp_path, zero_stage):
     """Compare the weights and all statistics, including the critic's loss, the KL and the KL coefficient."""
     kl = {"coefficient": 0.1, "target": 1e-4, "horizon": 20}
