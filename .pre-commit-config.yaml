@@ -1,4 +1,4 @@
-# Third-party hooks are pinned by commit. ruff and codespell run from .venv, so that a commit and `make check` use the
+# Third-party hooks are pinned by commit. ruff and codespell run from .venv, so that a commit and `make lint` use the
 # same pinned versions (requirements/cpu.lock).
 repos:
   - repo: https://github.com/pre-commit/pre-commit-hooks
