@@ -10,13 +10,15 @@ There are three kinds of match:
 
 from __future__ import annotations
 
+import heapq
 import math
 import re
 import unicodedata
 from array import array
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
@@ -212,20 +214,24 @@ class SimilarityIndex:
 
         `threshold` is the minimum Jaccard similarity of a match.
         """
-        self.sets, self._threshold = sets, threshold
+        self.sets, self._threshold = list(sets), threshold
         self._counts = array("L", [0]) * self._BUCKETS
         for grams in sets:
             for gram in grams:
                 self._counts[gram % self._BUCKETS] += 1
         self._having: dict[tuple[int, ...], list[int]] = {}
         self._extended: set[tuple[int, ...]] = set()
+        self._bitmaps = [0] * len(sets)
 
     def add(self, number: int) -> None:
         """Make a text searchable. `number` is its position in the list `sets` that was passed to the constructor."""
-        self._file_below((), number, self._rarest_first(self.sets[number]))
+        self.sets[number] = self._rarest_first(self.sets[number])
+        self._bitmaps[number] = _bitmap(self.sets[number])
+        self._file_below((), number)
 
-    def _file_below(self, parent: tuple[int, ...], number: int, ordered: list[int]) -> None:
+    def _file_below(self, parent: tuple[int, ...], number: int) -> None:
         """File a text under each of its paths that extends `parent`, or under `parent` if that is not possible."""
+        ordered = self.sets[number]
         length = len(parent) + 1
         num_spare = self._num_spare(ordered)
         if parent and (length > len(ordered) - num_spare or math.comb(num_spare + length, length) > self._MAX_PATHS):
@@ -233,14 +239,14 @@ class SimilarityIndex:
             return
         for path in self._extensions(parent, ordered):
             if path in self._extended:
-                self._file_below(path, number, ordered)
+                self._file_below(path, number)
                 continue
             numbers = self._having.setdefault(path, [])
             numbers.append(number)
             if len(numbers) > self._MAX_TEXTS:
                 self._extended.add(path)
                 for other in self._having.pop(path):
-                    self._file_below(path, other, self._rarest_first(self.sets[other]))
+                    self._file_below(path, other)
 
     def nearest(self, grams: array[int]) -> tuple[float, int] | None:
         """Find the indexed text that is most similar to a query text, which is given as its hashed n-grams.
@@ -262,17 +268,28 @@ class SimilarityIndex:
             candidates.update(self._having.get(path, ()))
             if path in self._extended:
                 paths += self._extensions(path, ordered)
-        highest, place = max(((similarity(number), -number) for number in candidates), default=(0.0, 0))
+        close = self._close_enough(grams, candidates)
+        highest, place = max(((similarity(number), -number) for number in close), default=(0.0, 0))
         return (highest, -place) if highest >= self._threshold else None
 
-    def _rarest_first(self, grams: array[int]) -> list[int]:
-        return sorted(grams, key=lambda gram: (self._counts[gram % self._BUCKETS], gram))
+    def _close_enough(self, grams: array[int], candidates: set[int]) -> list[int]:
+        """Drop the candidates whose bitmaps show that they cannot reach the threshold.
 
-    def _num_spare(self, ordered: list[int]) -> int:
+        Each bit in which two bitmaps differ stands for at least one n-gram that only one of the texts has.
+        """
+        bitmap = _bitmap(grams)
+        max_union = len(grams) / self._threshold
+        max_unshared = max_union - len(grams) + 1e-9  # tolerates rounding
+        return [number for number in candidates if (bitmap ^ self._bitmaps[number]).bit_count() <= max_unshared]
+
+    def _rarest_first(self, grams: array[int]) -> array[int]:
+        return array("q", sorted(grams, key=lambda gram: (self._counts[gram % self._BUCKETS], gram)))
+
+    def _num_spare(self, ordered: array[int]) -> int:
         """Return how many of a text's n-grams a similar text may lack."""
         return len(ordered) - math.ceil(self._threshold * len(ordered) - 1e-9)  # tolerates rounding, as in 0.9 * 10
 
-    def _extensions(self, path: tuple[int, ...], ordered: list[int]) -> list[tuple[int, ...]]:
+    def _extensions(self, path: tuple[int, ...], ordered: array[int]) -> list[tuple[int, ...]]:
         """Return `path` with each n-gram that could be the next one that the text shares with a similar text."""
         start = ordered.index(path[-1]) + 1 if path else 0
         end = self._num_spare(ordered) + len(path) + 1
@@ -281,6 +298,9 @@ class SimilarityIndex:
 
 class _Contamination:
     """An index of the word n-grams of test prompts. A prompt shorter than n words is indexed as one n-gram."""
+
+    _MAX_RARE = 64  # An n-gram that more test prompts have is common.
+    _CACHE_SIZE = 128
 
     def __init__(self, texts: Sequence[str], n: int) -> None:
         self._owners: dict[str, list[int]] = {}
@@ -293,6 +313,8 @@ class _Contamination:
                 for gram in _grams(words, length):
                     self._owners.setdefault(gram, []).append(number)
         self._sizes = Counter(number for numbers in self._owners.values() for number in numbers)
+        # An instruction that all prompts share would otherwise be counted for every pair of prompts.
+        self._cached_common_hits = lru_cache(self._CACHE_SIZE)(self._common_hits)
 
     def by(self, text: str) -> tuple[float, int] | None:
         """Find the test prompt that `text` overlaps most.
@@ -302,9 +324,25 @@ class _Contamination:
         """
         words = _PLAIN_WORDS.findall(text)
         grams = {gram for length in self._lengths if length <= len(words) for gram in _grams(words, length)}
-        hits = Counter(number for gram in grams for number in self._owners.get(gram, ()))
-        share, place = max(((count / self._sizes[number], -number) for number, count in hits.items()), default=(0.0, 0))
-        return (share, -place) if hits else None
+        matched = {gram for gram in grams if gram in self._owners}
+        if not matched:
+            return None
+        common = frozenset(gram for gram in matched if len(self._owners[gram]) > self._MAX_RARE)
+        common_hits, leader = self._cached_common_hits(common)
+        rare_hits = self._hits(matched - common)
+        # Among the test prompts without a rare hit, none is ahead of the leader.
+        shares = (((common_hits[one] + rare_hits[one]) / self._sizes[one], -one) for one in (*leader, *rare_hits))
+        share, place = max(shares)
+        return share, -place
+
+    def _hits(self, grams: Iterable[str]) -> Counter[int]:
+        """Count how many of the n-grams each test prompt has."""
+        return Counter(number for gram in grams for number in self._owners[gram])
+
+    def _common_hits(self, grams: frozenset[str]) -> tuple[Counter[int], list[int]]:
+        """Return the hits of the n-grams, and a list with the test prompt that they cover most, if there is one."""
+        hits = self._hits(grams)
+        return hits, heapq.nlargest(1, hits, key=lambda number: (hits[number] / self._sizes[number], -number))
 
 
 def _match(kind: Kind, ours: Example, theirs: Example, other_set: str, similarity: float) -> Match:
@@ -314,6 +352,11 @@ def _match(kind: Kind, ours: Example, theirs: Example, other_set: str, similarit
 def _shingles(text: str, n: int) -> array[int]:
     """Hash the n-grams of words and symbols in a normalized text. A text shorter than n is a single n-gram."""
     return array("q", map(hash, _grams(_WORDS.findall(text), n)))
+
+
+def _bitmap(grams: array[int]) -> int:
+    """Return an integer of 256 bits in which each hashed n-gram has set one bit."""
+    return sum(1 << bit for bit in {gram % 256 for gram in grams})
 
 
 def _grams(words: Sequence[str], n: int) -> frozenset[str]:
