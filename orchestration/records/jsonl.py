@@ -5,6 +5,7 @@ Every append is fsynced. Readers ignore a partly written last line, and the next
 
 from __future__ import annotations
 
+import io
 import json
 import mmap
 import os
@@ -24,6 +25,7 @@ PLACE = ("step", "branch", "incarnation")
 BY_SOURCE = "eval/by_source/"
 """The prefix of the metrics that give the accuracy on a single evaluation set."""
 _EVALUATION_MARKER = "eval/agreement_mean"
+_BLOCK_BYTES = 1 << 16
 _GROUND_TRUTH_METRICS = (
     "average_accuracy",
     "majority_accuracy",
@@ -64,19 +66,31 @@ def rows_from(path: Path, start: int, mark: str = "") -> Iterator[tuple[int, dic
     """
     if not path.is_file():
         return
+    for end, line in _marked_lines(path, start, mark.encode()):
+        try:
+            row = json.loads(line)
+        except ValueError:
+            continue
+        if isinstance(row, dict):
+            yield end, row
+
+
+def _marked_lines(path: Path, start: int, mark: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield (offset of the next line, line) for each complete line that contains `mark`.
+
+    The file is searched in blocks of whole lines, which is faster than searching each line.
+    """
     with open(path, "rb") as file:
-        end = file.seek(start)
-        for line in file:
-            if not line.endswith(b"\n"):
+        file.seek(start)
+        while block := file.read(_BLOCK_BYTES) + file.readline():
+            end = start
+            for line in io.BytesIO(block) if mark in block else ():
+                end += len(line)
+                if mark in line and line.endswith(b"\n"):
+                    yield end, line
+            if not block.endswith(b"\n"):  # The writer may finish this line before the next read.
                 return
-            end += len(line)
-            if mark.encode() in line:
-                try:
-                    row = json.loads(line)
-                except ValueError:
-                    continue
-                if isinstance(row, dict):
-                    yield end, row
+            start += len(block)
 
 
 class RowTail:
