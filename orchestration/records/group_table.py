@@ -122,6 +122,7 @@ GROUP_SCHEMA = pa.schema(
         ("observations", _list_of(_list_of(OBSERVATION))),
         ("tool_values", _list_of(pa.string())),
         ("round", pa.int32()),
+        ("completion_tokens", _list_of(pa.int32())),
     ],
     metadata={"quorum.groups": "2"},
 )
@@ -415,6 +416,7 @@ def to_batch(
             )
         own = {name: getattr(group, name) for name in _GROUP_FIELDS}
         own |= {"observations": stored_observations(group), "tool_values": stored_values(group)}
+        own["completion_tokens"] = [len(completion.token_ids) for completion in group.completions]
         rows.append(_row(step, incarnation, record) | own)
     large = {
         "prompt_token_ids": _lists([group.prompt_token_ids for group in groups], np.int32),

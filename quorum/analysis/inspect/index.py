@@ -67,6 +67,7 @@ _SOURCE_COLUMNS = (
         "provenance",
         "jury_provenance",
         "prompt_text",
+        "completion_tokens",
     ),
 )
 SCHEMA = pa.schema(
@@ -148,6 +149,7 @@ class RoleIndex:
         # {(step, rollback count, restart count): {group ID: whether the majority answer is correct}}. Group IDs are
         # used because one prompt can occur twice in a step. If a group was scored twice, the later result is kept.
         self._verdicts: dict[tuple[int, ...], dict[int, bool]] = {}
+        self._text_hashes: dict[int, int] = {}
         self._reset()
 
     def _reset(self) -> None:
@@ -159,6 +161,7 @@ class RoleIndex:
         """One summary row per prompt and step, ordered by step and then by position in the step's file."""
         self._history = LabelHistory()
         self._tokens: dict[int, np.ndarray] = {}
+        self._unread: list[GroupFile] = []
 
     @cached_property
     def has_short_answers(self) -> bool:
@@ -180,15 +183,25 @@ class RoleIndex:
         is read. Return whether there may be more to read.
         """
         num_scores = self._add_scores(islice(self._tail.new(), AUDIT_ROWS_AT_ONCE if is_limited else None))
+        if not is_limited or not self._unread:  # Listing the files for every part would take quadratic time.
+            self._unread = self._find_unread()
+        count = STEPS_AT_ONCE if is_limited else len(self._unread)
+        part, self._unread = self._unread[:count], self._unread[count:]
+        self._add_files(part)
+        if not self._unread:
+            self.table = self.table.combine_chunks()
+        return is_limited and (bool(self._unread) or num_scores == AUDIT_ROWS_AT_ONCE)
+
+    def _find_unread(self) -> list[GroupFile]:
+        """Return the files that the index lacks. Empty the index first if they do not continue it."""
         files = closed_files(self.run, self.role)
         new = [file for step, file in files.items() if self.files.get(step) != file and file.path not in self.problems]
         if any(files.get(step) != file for step, file in self.files.items()) or (
             new and self.files and new[0].step < max(self.files)
         ):
             self._reset()
-            new = [*files.values()]
-        self._add_files(new[:STEPS_AT_ONCE] if is_limited else new)
-        return is_limited and (len(new) > STEPS_AT_ONCE or num_scores == AUDIT_ROWS_AT_ONCE)
+            return [*files.values()]
+        return new
 
     def add_newest(self, files: Mapping[int, GroupFile]) -> None:
         """Fill a new index with the last of `files` that fill a page. It cannot show label flips from earlier steps."""
@@ -223,15 +236,17 @@ class RoleIndex:
         parts = [self.table]
         for file in files:
             try:
-                read = read_file(file.path, _SOURCE_COLUMNS).to_pylist()
+                read = read_file(file.path, _SOURCE_COLUMNS)
             except DataError as error:
                 self.problems[file.path] = str(error)
                 continue
-            rows = [self._row(values) | {"step": file.step, "row": number} for number, values in enumerate(read)]
+            if not read["completion_tokens"].null_count:
+                self._tokens[file.step] = _list_means(read["completion_tokens"].combine_chunks())
+            groups = read.drop_columns("completion_tokens").to_pylist()
+            rows = [self._row(values) | {"step": file.step, "row": number} for number, values in enumerate(groups)]
             parts.append(pa.Table.from_pylist(rows, schema=SCHEMA))
             self.files[file.step] = file
-        if len(parts) > 1:
-            self.table = pa.concat_tables(parts).combine_chunks()
+        self.table = pa.concat_tables(parts)
 
     def _row(self, values: dict[str, Any]) -> dict[str, Any]:
         sizes, answers = values["sizes"] or [], values["answers"] or []
@@ -254,8 +269,15 @@ class RoleIndex:
             "label": None if label is None else label[:MAX_LABEL_CHARACTERS],
             "flipped": self._history.visit(values["prompt_id"], winners, label),
             "is_tied": is_tied,
-            "text_hash": hash(readable_prompt(values["prompt_text"] or values["prompt_id"])),
+            "text_hash": self._text_hash(values["prompt_text"] or values["prompt_id"]),
         }
+
+    def _text_hash(self, text: str) -> int:
+        """Return the hash of a prompt without its chat template, which is removed only once per distinct prompt."""
+        key = hash(text)
+        if key not in self._text_hashes:
+            self._text_hashes[key] = hash(readable_prompt(text))
+        return self._text_hashes[key]
 
     def verdict(self, row: Row) -> int:
         """Return the value in `VERDICTS` for a prompt's majority answer. `row` is the prompt's row in `self.table`."""
@@ -280,16 +302,15 @@ class RoleIndex:
         scores = [own for own in map(self._own_scores, rows) if own]
         return scores[-1] if scores else {}
 
-    def tokens(self, row: Row) -> float:
-        """Return the mean length in tokens of a prompt's completions, or NaN if there are none.
+    def tokens(self, step: int) -> np.ndarray:
+        """Return the mean completion length in tokens for each row of a step's file, or NaN for a row without any.
 
-        `row` is the prompt's row in `self.table`. Results are cached.
+        The tokens are counted if the file lacks the column `completion_tokens`.
         """
-        step = row["step"]
         if step not in self._tokens:
             parts = row_groups(self.files[step].path, ("completions.token_ids",))
-            self._tokens[step] = np.concatenate([_mean_tokens(rows) for rows in parts])
-        return float(self._tokens[step][row["row"]])
+            self._tokens[step] = np.concatenate([_list_means(_count_tokens(rows)) for rows in parts])
+        return self._tokens[step]
 
     def prompts(self, step: int, rows: Sequence[int]) -> list[str]:
         """Return previews of some of a step's prompts. `rows` are their row numbers in the step's file.
@@ -323,13 +344,32 @@ def previews(prompts: Sequence[str]) -> list[str]:
     return [text[start : len(text) - end][:PROMPT_CHARACTERS] or text[-PROMPT_CHARACTERS:] for text in prompts]
 
 
-def _mean_tokens(rows: pa.Table) -> np.ndarray:
-    """Return the mean completion length of each row, or NaN for a row without completions."""
+def _count_tokens(rows: pa.Table) -> pa.ListArray:
+    """Return the length of each completion in tokens, as one list per row."""
     groups = rows["completions"].combine_chunks()
-    lengths = pc.list_value_length(groups.flatten().field("token_ids")).to_numpy()
-    counts = pc.list_value_length(groups).fill_null(0).to_numpy()
-    sums = np.bincount(np.repeat(np.arange(len(groups)), counts), lengths, len(groups))
-    return np.divide(sums, counts, out=np.full(len(groups), np.nan), where=counts > 0)
+    return pa.ListArray.from_arrays(groups.offsets, pc.list_value_length(groups.values.field("token_ids")))
+
+
+def _list_means(lists: pa.ListArray) -> np.ndarray:
+    """Return the mean of each list, or NaN for an empty list."""
+    counts = pc.list_value_length(lists).to_numpy()
+    sums = np.bincount(np.repeat(np.arange(len(lists)), counts), lists.flatten().to_numpy(), len(lists))
+    return np.divide(sums, counts, out=np.full(len(lists), np.nan), where=counts > 0)
+
+
+def _step_slices(steps: np.ndarray, mask: np.ndarray) -> dict[int, slice]:
+    """Return the rows of each step that has a row in `mask`. `steps` is the index's sorted column of that name."""
+    wanted = np.unique(steps[mask])
+    starts, ends = np.searchsorted(steps, wanted, "left"), np.searchsorted(steps, wanted, "right")
+    return dict(zip(wanted.tolist(), map(slice, starts, ends), strict=True))
+
+
+def _token_column(index: RoleIndex, mask: np.ndarray) -> np.ndarray:
+    """Return the mean completion length for each row of the index. Steps without a row in `mask` are left as NaN."""
+    column = np.full(len(mask), np.nan)
+    for step, rows in _step_slices(index.table["step"].to_numpy(), mask).items():
+        column[rows] = index.tokens(step)
+    return column
 
 
 @lru_cache(maxsize=_SEARCH_CACHE_SIZE)
@@ -431,13 +471,11 @@ class Selection(BaseModel):
             if value:
                 same = pc.equal(table[name], value == "yes" if name == "flipped" else value)
                 mask &= pc.fill_null(same, False).to_numpy().astype(bool)
-        for step in np.unique(steps[mask]) if self.text else ():
-            mask[steps == step] &= prompts_with(index.files[int(step)].path, self.text)
+        if self.text:
+            for step, rows in _step_slices(steps, mask).items():
+                mask[rows] &= prompts_with(index.files[step].path, self.text)
         places = np.flatnonzero(mask)
-        if self.sort == "tokens":
-            rows = table.select(["step", "row"]).take(places).to_pylist()
-            values = np.array([index.tokens(row) for row in rows], np.float64)
-        else:
-            values = table[self.sort].to_numpy()[places].astype(np.float64)
+        column = _token_column(index, mask) if self.sort == "tokens" else table[self.sort].to_numpy()
+        values = column[places].astype(np.float64)
         keys = -values if self.order == "down" else values
         return places[np.argsort(np.where(np.isnan(keys), np.inf, keys), kind="stable")]

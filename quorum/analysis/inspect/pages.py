@@ -90,7 +90,7 @@ def _side_by_side_link(a: str, b: str) -> str:
 
 
 def _tokens(index: RoleIndex, row: Row) -> str:
-    mean = index.tokens(row)
+    mean = index.tokens(row["step"])[row["row"]]
     return "" if np.isnan(mean) else f"{mean:.0f}"
 
 
@@ -108,8 +108,8 @@ def list_page(run: RunIndex, selection: Selection) -> str:
     if newest is not None:
         count = f"The newest {len(places):,} groups, from {counted(len(index.files), 'step')}"
         notes += f'<p class="note">{_STILL_READING}</p>'
-    if index.open_steps:
-        step = shown_steps(index.open_steps[-1], index.role)
+    if open_steps := index.open_steps:
+        step = shown_steps(open_steps[-1], index.role)
         notes += f'<p class="note">Step {step} has not finished. Reload later to see its groups.</p>'
     body = (
         f'<h1>{escape(run.name)}</h1><p class="sub" id="count">{count}</p>{notes}'

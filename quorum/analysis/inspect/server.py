@@ -109,23 +109,19 @@ class InspectServer(LocalServer):
         paths = [Path(os.path.abspath(path)) for path in (run, against) if path is not None]
         shared = os.path.commonpath([path.parent for path in paths])
         self.runs = [RunIndex(path, str(path.relative_to(shared))) for path in paths]
-        self._has_answered = False
+        self._role_to_index: Role | None = None
         self._is_indexed = False
         super().__init__(port, LocalHandler)
 
     def service_actions(self) -> None:
         """Index a further part of the run between two requests, once the first page has been rendered."""
-        if self._has_answered and not self._is_indexed and self.render_lock.acquire(blocking=False):
+        if self._role_to_index and not self._is_indexed and self.render_lock.acquire(blocking=False):
             try:
-                self._is_indexed = not self.runs[0].index_part(self._first_role)
+                self._is_indexed = not self.runs[0].index_part(self._role_to_index)
             except DataError:  # The next page shows the error.
                 self._is_indexed = True
             finally:
                 self.render_lock.release()
-
-    @property
-    def _first_role(self) -> Role:
-        return next(iter(self.runs[0].roles), Role.TRAIN)
 
     def answer(self, target: str) -> str | None:
         """Render the page for a request target (path and query), or return None if the path is unknown.
@@ -139,8 +135,8 @@ class InspectServer(LocalServer):
             raise DataError(f"Expected a URL path with an optional query, got {target!r}.") from error
         query = with_stored_steps(dict(parse_qsl(parts.query, keep_blank_values=True)))
         if parts.path == "/":
-            self._has_answered = True
-            return list_page(self.runs[0], Selection.parse({"role": self._first_role.value, **query}))
+            self._role_to_index = first_role = next(iter(self.runs[0].roles), Role.TRAIN)
+            return list_page(self.runs[0], Selection.parse({"role": first_role.value, **query}))
         if parts.path == "/compare":
             return compare_page(self.runs, query)
         if parts.path == "/pair":
