@@ -10,12 +10,14 @@ There are three kinds of match:
 
 from __future__ import annotations
 
+import heapq
 import re
 import unicodedata
 from array import array
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
@@ -195,6 +197,9 @@ def overlaps(
 class _Contamination:
     """An index of the word n-grams of test prompts. A prompt shorter than n words is indexed as one n-gram."""
 
+    _MAX_RARE = 64  # An n-gram that more test prompts have is common.
+    _CACHE_SIZE = 128
+
     def __init__(self, texts: Sequence[str], n: int) -> None:
         self._owners: dict[str, list[int]] = {}
         self._lengths: set[int] = set()
@@ -206,6 +211,8 @@ class _Contamination:
                 for gram in _grams(words, length):
                     self._owners.setdefault(gram, []).append(number)
         self._sizes = Counter(number for numbers in self._owners.values() for number in numbers)
+        # An instruction that all prompts share would otherwise be counted for every pair of prompts.
+        self._cached_common_hits = lru_cache(self._CACHE_SIZE)(self._common_hits)
 
     def by(self, text: str) -> tuple[float, int] | None:
         """Find the test prompt that `text` overlaps most.
@@ -215,9 +222,25 @@ class _Contamination:
         """
         words = _PLAIN_WORDS.findall(text)
         grams = {gram for length in self._lengths if length <= len(words) for gram in _grams(words, length)}
-        hits = Counter(number for gram in grams for number in self._owners.get(gram, ()))
-        share, place = max(((count / self._sizes[number], -number) for number, count in hits.items()), default=(0.0, 0))
-        return (share, -place) if hits else None
+        matched = {gram for gram in grams if gram in self._owners}
+        if not matched:
+            return None
+        common = frozenset(gram for gram in matched if len(self._owners[gram]) > self._MAX_RARE)
+        common_hits, leader = self._cached_common_hits(common)
+        rare_hits = self._hits(matched - common)
+        # Among the test prompts without a rare hit, none is ahead of the leader.
+        shares = (((common_hits[one] + rare_hits[one]) / self._sizes[one], -one) for one in (*leader, *rare_hits))
+        share, place = max(shares)
+        return share, -place
+
+    def _hits(self, grams: Iterable[str]) -> Counter[int]:
+        """Count how many of the n-grams each test prompt has."""
+        return Counter(number for gram in grams for number in self._owners[gram])
+
+    def _common_hits(self, grams: frozenset[str]) -> tuple[Counter[int], list[int]]:
+        """Return the hits of the n-grams, and a list with the test prompt that they cover most, if there is one."""
+        hits = self._hits(grams)
+        return hits, heapq.nlargest(1, hits, key=lambda number: (hits[number] / self._sizes[number], -number))
 
 
 def _match(kind: Kind, ours: Example, theirs: Example, other_set: str, similarity: float) -> Match:

@@ -22,8 +22,8 @@ _Steps = Annotated[
     typer.Option(
         "--step",
         min=1,
-        help="Compare the model at this training step with the base model. Can be repeated.  [default: all kept "
-        "checkpoints and the final model]",
+        help="Compare the model at this training step with the base model. Can be repeated.  [default: the newest "
+        "model, and the kept checkpoints that the run evaluated]",
     ),
 ]
 _IncludeTrained = Annotated[

@@ -66,8 +66,8 @@ def review(
     Args:
         run: the run's directory, or its name under `runs/`.
         prompts: a dataset of held-out prompts. By default, the run's `evaluation.data` is used.
-        steps: the training steps of the models to compare with the base model. By default, these are all kept
-            checkpoints and the final model.
+        steps: the training steps of the models to compare with the base model. By default, these are the newest
+            model and the kept checkpoints that the run evaluated. With other prompts, all kept checkpoints are used.
         count: the number of prompts to judge. Only prompts on which the models disagree are selected.
         include_trained: whether to keep prompts that the run trained on, as is usual in test-time training.
         overrides: settings to override, each as `section.field=value`.
@@ -170,11 +170,17 @@ class _AnswerSource:
             return True
         return all(key in questions and is_asked(text, questions[key]) for key, text in asked.items())
 
+    def _default_steps(self, available: set[int]) -> set[int]:
+        """Return the newest step and those with stored answers, or all steps if the run stored no usable answers."""
+        if not self._stored:
+            return available
+        return {step for step in available if step in self._stored or step == max(available)}
+
     def find_models(self, steps: Sequence[int]) -> dict[int, Path | None]:
         """Map each training step to review to its model directory or checkpoint, or to None if neither exists.
 
-        A step without weights can be reviewed if the run stored its greedy answers. Empty `steps` selects all kept
-        checkpoints and the final model.
+        A step without weights can be reviewed if the run stored its greedy answers. Empty `steps` selects the
+        `_default_steps`.
         """
         found: dict[int, Path | None] = dict.fromkeys(self._stored)
         kept, last = checkpoint_steps(self._path), self.reader.steps_done
@@ -184,7 +190,7 @@ class _AnswerSource:
         if self.reader.info.get("state") == "done" and (self._path / "model").is_dir():
             found[last if self.reader.selection is None else self.reader.selection.step] = self._path / "model"
         found.pop(BASE, None)
-        wanted = sorted(set(steps) or {*kept, last} & set(found))
+        wanted = sorted(set(steps) or self._default_steps({*kept, last} & set(found)))
         if not found and self._has_other_answers:
             raise DataError(
                 f"Run {self._path} has no checkpoint or final model that could answer the prompts in "

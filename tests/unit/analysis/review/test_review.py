@@ -314,3 +314,10 @@ def test_coverage_script_publishes_figures_that_an_experiment_keeps(tmp_path: Pa
     assert 0.93 <= summary["review_coverage"] < 1 and 0.4 < summary["review_width_ratio"] < 0.7
     assert summary["experiments"]["review"]["runs"][str(run)]["true_change"] == 0.15
     assert not (run / "review").exists()
+
+
+def test_default_leaves_out_a_checkpoint_that_was_not_evaluated(tmp_path, monkeypatch):
+    run = greedy_run(tmp_path, changes(gained=2))
+    monkeypatch.setattr("quorum.offline.review.checkpoint_steps", lambda path: [2, 4])
+    monkeypatch.setattr("quorum.offline.review.checkpoint_of_step", lambda path, step: (path / str(step), None))
+    assert quorum.review(run).steps == (4,)
