@@ -31,6 +31,9 @@ KEPT_MEMORY = {
 By default, glibc returns every large tensor to the kernel, which must then zero new pages. On a CPU, that takes a
 quarter of an update's time.
 """
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_MAX = -4
+_DEFAULT_MMAP_MAX = 65536
 
 
 @contextmanager
@@ -103,6 +106,14 @@ def _bytes_read(pid: int) -> int:
             found = re.search(rf"^{field}:\s+(\d+)", Path(f"/proc/{pid}/{file}").read_text(), re.MULTILINE)
             num_bytes += unit * int(found[1]) if found else 0
     return num_bytes
+
+
+def keep_freed_memory(*, is_on: bool) -> None:
+    """Make glibc keep large freed blocks for reuse from now on, as `KEPT_MEMORY` does, or stop that."""
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "mallopt"):
+        libc.mallopt(_M_TRIM_THRESHOLD, 2**31 - 1)
+        libc.mallopt(_M_MMAP_MAX, 0 if is_on else _DEFAULT_MMAP_MAX)
 
 
 def trim_heap() -> None:

@@ -94,7 +94,7 @@ _CHANGING_THE_MODEL = (
 def set_environment(settings: SamplerSettings, environ: MutableMapping[str, str]) -> None:
     """Set the environment variables that vLLM reads on import. Call this before the process first imports vLLM."""
     for name, value in KEPT_MEMORY.items():
-        if environ.get(name) == value:  # This allocator setting is for learners. Here it would retain whole layers.
+        if environ.get(name) == value:  # While the model loads, this setting would retain whole layers.
             del environ[name]
     environ["VLLM_LOGGING_LEVEL"] = "ERROR"
     environ["VLLM_NO_USAGE_STATS"] = "1"

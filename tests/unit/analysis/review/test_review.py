@@ -320,4 +320,4 @@ def test_default_leaves_out_a_checkpoint_that_was_not_evaluated(tmp_path, monkey
     run = greedy_run(tmp_path, changes(gained=2))
     monkeypatch.setattr("quorum.offline.review.checkpoint_steps", lambda path: [2, 4])
     monkeypatch.setattr("quorum.offline.review.checkpoint_of_step", lambda path, step: (path / str(step), None))
-    assert [one.step for one in quorum.review(run).result().comparisons] == [4]
+    assert [one.step for one in quorum.review(run).compare().comparisons] == [4]

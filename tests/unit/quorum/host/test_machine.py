@@ -6,6 +6,7 @@ import mmap
 import os
 import socket
 import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -112,3 +113,19 @@ def test_a_child_gets_the_environment_while_another_thread_changes_it(monkeypatc
         is_done.set()
         thread.join(60)
     assert printed == {b"yes\n"}
+
+
+@pytest.mark.parametrize("is_on", [True, False])
+def test_kept_memory_is_reused_without_new_pages(is_on):
+    code = f"""
+import resource
+from quorum.host.machine import keep_freed_memory
+keep_freed_memory(is_on=True)
+keep_freed_memory(is_on={is_on})
+b"x" * 2**27
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+b"x" * 2**27
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+    num_faults = int(subprocess.check_output([sys.executable, "-c", code], env={}, timeout=60))
+    assert (num_faults < 32) == is_on
