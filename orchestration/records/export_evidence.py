@@ -20,9 +20,9 @@ def had_no_gradient(run: RunReader, num_steps: float = math.inf) -> bool:
 
 def is_verified(run: RunReader, step: int) -> bool:
     """Return whether the model after `step` steps was scored against held-out answers."""
-    config = run.config
-    is_held_out = any(not _is_trained_on(source, config) for source in config.evaluation.data)
-    return is_held_out and any(row["step"] == step for row in run.evaluations)
+    if not any(row["step"] == step for row in run.evaluations):
+        return False
+    return any(not _is_trained_on(source, run.config) for source in run.config.evaluation.data)
 
 
 def _is_trained_on(source: DataSource, config: RunConfig) -> bool:

@@ -82,7 +82,7 @@ def test_every_fixed_workload_mode_takes_its_listed_options(typed: str) -> None:
 @pytest.mark.parametrize(
     ("words", "wanted"),
     [
-        (["toy", "--against", "trl"], "one of: run, elastic, learn, pipeline, rollout"),
+        (["toy", "--against", "trl"], "one of: run, rollout, elastic, learn, pipeline"),
         (["scale", "--workload", "short"], "does not take --workload"),
         (["pipeline", "--schedule", "--against", "trl"], "no `quorum bench pipeline --schedule --against trl`"),
         (["startup", "--samplers", "2"], "does not take --samplers. Use that only with `quorum bench rollout`"),
@@ -91,7 +91,7 @@ def test_every_fixed_workload_mode_takes_its_listed_options(typed: str) -> None:
         (["rollout", "--samplers", "0"], "must be positive integers"),
         (["pipeline", "--against", "trl", "--workload", "no"], "one of: spread, short, real"),
         (["rollout", "--model", "gpt-7"], "one of: tiny"),
-        (["nothing"], "one of: run, elastic"),
+        (["nothing"], "one of: run, rollout"),
         (["run"], "needs a preset name, a YAML file or --model"),
         (["run", "demo", "learner.lr=1"], "learner.learning_rate"),
         (["vote", "--model", "tiny"], "does not take --model"),
