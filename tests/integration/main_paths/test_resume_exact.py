@@ -91,10 +91,13 @@ def kill_after(process: subprocess.Popen[str], run: Path, blows: Sequence[str], 
             assert time.monotonic() - began < LEG_SECONDS, f"the moment never came; blows: {chaos.done}"
             time.sleep(0.005)
 
+    def has_finished_step() -> bool:
+        return any(row["step"] >= step for row in read_rows(run / "ledger.jsonl"))
+
     try:
         wait_until(lambda: bool(list(run.glob("groups/*.running.arrow"))))
         chaos.start()
-        wait_until(lambda: len(chaos.done) == len(blows) and read_rows(run / "ledger.jsonl")[-1]["step"] >= step)
+        wait_until(lambda: len(chaos.done) == len(blows) and has_finished_step())
         pids = descendants(process.pid)
         for pid in [process.pid, *pids]:
             if alive([pid]):
