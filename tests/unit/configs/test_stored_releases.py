@@ -1,8 +1,8 @@
 """Tests that a stored run of each release opens with the settings, votes and scores that it had.
 
 Each archive in tests/data/releases holds the first step and evaluation of a run that the release made, without weights.
-`resolved.json` holds what Quorum 0.8 (commit f2dba375) resolves for each archive. `absent` has the settings that the
-run's config.yaml lacks, and `options` has all options of its plug-ins. Never generate this file with a later release.
+`resolved.json` holds what each archive's release resolves for it, or 0.8 (commit f2dba375) for older ones. `absent` has
+the settings that the run's config.yaml lacks, and `options` has all options of its plug-ins. Never change an entry.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ RESOLVED = json.loads((DATA / "releases/resolved.json").read_text())
 class Stored(NamedTuple):
     path: Path
     settings: dict[str, Any]
-    """The values that 0.8 resolves, by dotted name."""
+    """The resolved values, by dotted name."""
     options: dict[str, dict[str, Any]]
 
 
