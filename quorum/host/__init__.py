@@ -1,1 +1,1 @@
-"""What Quorum needs from the machine: its platform, packages, cores, memory, devices and writable folders."""
+"""Checks and prepares the machine: its platform, packages, cores, memory, devices and writable folders."""
