@@ -215,8 +215,8 @@ class LearnerSection(Section):
     algorithm: Plugin = Plugin(name="rloo")
     """The advantage estimator, such as RLOO or GRPO. Alias: `advantage_estimator`."""
     loss: Plugin = Plugin(name="ppo_clip")
-    """The policy loss, such as PPO's clipped objective. By default, clipping has no effect: with one update per step
-    and `old_logprobs: auto`, every probability ratio is exactly 1.
+    """The policy loss, such as PPO's clipped objective. Clipping has no effect with one update per step and
+    `old_logprobs: auto`, because every probability ratio is then exactly 1.
     """
     aggregation: Literal["token_mean", "sequence_mean", "sequence_constant"] = "token_mean"
     """How token losses are averaged in an update. `token_mean` averages over all tokens. `sequence_mean` averages

@@ -130,7 +130,7 @@ class RolloutSection(Section):
     completions_per_prompt: GroupSize = 16
     """Number of completions sampled for each prompt (the group size). They vote together. On CPUs, the default is 8."""
     max_off_policy_steps: NonNegativeInt = 0
-    """Maximum staleness of a trained token, in steps. 0 is synchronous, on-policy training. 1 or more enables
+    """Maximum staleness of a trained token, in steps. 0 is synchronous training. 1 or more enables
     asynchronous training: the samplers keep generating during the learner's update and load new weights in flight.
     """
     carried_groups: NonNegativeInt = 0

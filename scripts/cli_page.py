@@ -32,7 +32,7 @@ that take a configuration accept a YAML file or a [preset](presets.md), and [set
 | 3 | Prompts, ground truth, a model directory or a run directory cannot be used. |
 | 4 | CPUs, GPUs, memory, disk space or ports are insufficient, or the cluster does not answer. |
 | 5 | A stage of the run failed (the last checkpoint is kept), or a command that compares results found a mismatch. |
-| 6 | The collapse guard stopped the run and saved a checkpoint. |
+| 6 | The collapse guard stopped the run and saved a checkpoint. A run that selects its model exits with 0 instead. |
 | 129, 130, 143 | SIGHUP, Ctrl-C or SIGTERM arrived. A run first saves a checkpoint, unless a second signal follows. |
 
 ## Commands

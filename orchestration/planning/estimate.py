@@ -83,7 +83,7 @@ HOST_TOKEN_SECONDS = 16e-6
 SCHEDULER_TOKEN_SECONDS = 24e-6
 """The measured time that vLLM's scheduler spends on each token. It overlaps with a pass, but caps the rate."""
 HOST_GROUP_SECONDS = 1.7e-3
-"""The time per prompt for which the GPUs wait for the host, from `scripts.benchmarks.host_wait`."""
+"""The time per prompt for which the GPUs wait for the host, from `scripts.benchmarks.host_wait` on a fast CPU."""
 HOST_CALL_SECONDS = 0.3e-3
 """The time of one call from rank 0 to a colocated sampler, in the same benchmark. Each bucket of weights needs one."""
 ALL_REDUCE_SECONDS = 15e-6
