@@ -12,7 +12,7 @@ spec:
   # K8sJobMode would follow the log from a separate pod, and end a healthy run 30 s after that pod ends.
   submissionMode: HTTPMode
   entrypoint: >-
-    python -m quorum.orchestration.jobs.supervisor --run /shared/runs/my-run --retries 3 --resume --
+    exec python -m quorum.orchestration.jobs.supervisor --run /shared/runs/my-run --retries 3 --resume --
     /shared/configs/my-run.yaml run.dir=/shared/runs/my-run cluster.address=auto
     cluster.num_gpus=16 cluster.can_grow=true cluster.device=cuda
   # `quorum status`, `logs` and `stop` find the run by this metadata.

@@ -111,7 +111,7 @@ class Submission:
         sets = [f"--set={override}" for override in self.overrides]
         known = ["--resume"] if self.resume else ["--again"] if self.again else []
         options = ["--run", self.run, "--name", self.name, "--retries", str(self.retries), *known, *sets]
-        return shlex.join([*SUPERVISOR, *options, "--", *self.words])
+        return shlex.join(["exec", *SUPERVISOR, *options, "--", *self.words])
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,9 @@ instead of 137. Clients would take 137 to mean that the supervisor itself was ki
 
 A driver that receives a second stop signal exits without saving a checkpoint. The supervisor therefore forwards at most
 one signal. It never forwards a signal from Ray, because Ray also signals the driver directly.
+
+Ray counts a job as stopped only when all its processes have been reaped, and a container's first process may reap none.
+The supervisor therefore adopts and reaps the driver's orphans. Start it with `exec`, so that it is no orphan itself.
 """
 
 from __future__ import annotations
@@ -50,8 +53,11 @@ RESOURCE_WAIT_SECONDS = 3600.0
 During this time, restarts caused by missing resources do not count toward the retry limit.
 """
 LOOK_SECONDS = 0.2
+REAP_SECONDS = 10.0
+"""The longest wait for the driver's orphans to exit after a stop."""
 _STOPPING = (signal.SIGTERM, signal.SIGINT)
 _PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 def should_retry(code: int, had_resources: bool) -> bool:
@@ -153,6 +159,15 @@ class Supervisor:
             if code := self._fetch_copy(arguments):  # The run directory may have been lost.
                 return code
             attempt, is_first = attempt + (not is_waiting), False
+
+    def reap_orphans(self) -> None:
+        """After a stop, reap the adopted processes as they exit, for at most `REAP_SECONDS`."""
+        deadline = time.monotonic() + REAP_SECONDS
+        with suppress(ChildProcessError):  # No process is left.
+            while self._stopped and time.monotonic() < deadline:
+                pid, _ = os.waitpid(-1, os.WNOHANG)
+                if not pid:
+                    time.sleep(LOOK_SECONDS)
 
     def _fetch_copy(self, arguments: Sequence[str]) -> int:
         """Restore the run from `run.copy_to` if its directory is missing. Return 0 if the driver may start.
@@ -287,10 +302,13 @@ def main(arguments: Sequence[str] | None = None, command: Sequence[str] | None =
     parser.add_argument("words", nargs="*", help="The CONFIG argument and overrides for `quorum train`.")
     chosen = parser.parse_args(arguments)
     signal.pthread_sigmask(signal.SIG_BLOCK, _STOPPING)
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
     driver = command or (sys.executable, "-m", "quorum", "train")
     fetch = (sys.executable, "-m", "quorum.orchestration.jobs.fetch_copy")
     supervisor = Supervisor(chosen.run, chosen.retries, driver, chosen.set, chosen.name, fetch)
-    return supervisor.drive(chosen.words, resume=chosen.resume, again=chosen.again)
+    code = supervisor.drive(chosen.words, resume=chosen.resume, again=chosen.again)
+    supervisor.reap_orphans()
+    return code
 
 
 if __name__ == "__main__":

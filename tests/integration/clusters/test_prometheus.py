@@ -22,6 +22,7 @@ from quorum.orchestration.monitoring.trackers.sink import SinkRun, StepFacts
 from quorum.telemetry import disable_in_ray
 
 disable_in_ray()
+ray._private.ray_constants.ENABLE_RAY_CLUSTER = False  # Listen on loopback.
 with socket.socket() as free:
     free.bind(("127.0.0.1", 0))
     port = free.getsockname()[1]

@@ -21,6 +21,7 @@ from quorum.orchestration.records.jsonl import read_ledger
 from quorum.orchestration.records.run_dir import read_info
 from quorum.utils.deadline import poll
 from tests.support.integration.chaos import processes
+from tests.support.integration.cluster import LOOPBACK_ENV
 from tests.support.integration.exact_runs import PROMPTS, STEPS, plain_arguments
 from tests.support.integration.run_helpers import (
     SIMULATED,
@@ -181,7 +182,7 @@ def test_run_on_an_existing_cluster_gives_the_same_results(undisturbed: Path, tm
     ray = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", "--num-cpus=8"]
     options = ["--node-ip-address=127.0.0.1", f"--port={address.split(':')[1]}", "--include-dashboard=false"]
     options += ["--min-worker-port=0", "--max-worker-port=0"]  # Another test's cluster may use the default range.
-    environment = os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64}
+    environment = os.environ | LOOPBACK_ENV | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64}
     with open(tmp_path / "ray.log", "w") as log:
         began = subprocess.Popen([*ray, *options], env=environment, stdout=log, stderr=log, start_new_session=True)
     try:

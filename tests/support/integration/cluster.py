@@ -1,6 +1,6 @@
 """A multi-node Ray cluster on this machine, hosted in a separate process. Tests can add and remove nodes.
 
-Ray listens on all interfaces, so token authentication is on, with the user's token.
+Ray listens on loopback. Token authentication is on, with the user's token.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from quorum.telemetry import disable_in_ray
 START_SECONDS, CHANGE_SECONDS, STOP_SECONDS = 60.0, 30.0, 40.0
 OBJECT_STORE_BYTES = 80 << 20
 """Object store size of each node. Ray's minimum is 75 MiB."""
-CLIENT_ENV = {"RAY_AUTH_MODE": "token", "RAY_ENABLE_AUTO_CONNECT": "0"}
+LOOPBACK_ENV = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+"""Keeps Ray from replacing 127.0.0.1 with the machine's network address, also on Linux."""
+CLIENT_ENV = {"RAY_AUTH_MODE": "token", "RAY_ENABLE_AUTO_CONNECT": "0", **LOOPBACK_ENV}
 _hosted: dict[str, Any] = {}
 """The cluster and its nodes by ID. Used only in the hosting process."""
 

@@ -1,4 +1,4 @@
-"""A test cluster started with `ray start`: a head node with a job server on loopback, and worker nodes.
+"""A test cluster started with `ray start`: a head node with a job server, and worker nodes, all on loopback.
 
 Each node has a separate folder, as it would on a separate machine. Token authentication is on. The token is generated
 unless the test provides one.
@@ -20,11 +20,20 @@ from pathlib import Path
 
 from quorum.rollout import watchdog
 from quorum.telemetry import RAY_START_ENVIRONMENT
+from tests.support.integration.cluster import LOOPBACK_ENV
 from tests.support.integration.run_helpers import ROOT, Finished, finish, quorum, start
 
 START_SECONDS = 90.0
 OBJECT_STORE_BYTES = 80 << 20
 RAY = str(Path(sys.executable).with_name("ray"))
+LOOPBACK_RAY = """
+from ray._private import ray_constants, services
+from ray.scripts import scripts
+ray_constants.ENABLE_RAY_CLUSTER = True
+services.get_node_ip_address = lambda *_, **__: "127.0.0.1"
+scripts.main()
+"""
+"""Ray's command line for nodes on loopback. With `LOOPBACK_ENV` alone, it refuses to start a second node."""
 
 
 @dataclass
@@ -55,7 +64,15 @@ class JobCluster:
             if index == 0
             else [f"--address=127.0.0.1:{self.port}"]
         )
-        command = [RAY, "start", *where, "--node-ip-address=127.0.0.1", f"--num-cpus={num_cpus}"]
+        command = [
+            sys.executable,
+            "-c",
+            LOOPBACK_RAY,
+            "start",
+            *where,
+            "--node-ip-address=127.0.0.1",
+            f"--num-cpus={num_cpus}",
+        ]
         command += [f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats", f"--temp-dir={folder}"]
         command += [f"--dashboard-agent-listen-port={free_port()}"]
         with watchdog.marking(mark):
@@ -102,6 +119,7 @@ def job_cluster(*cpus: int, env: Mapping[str, str] | None = None) -> Iterator[Jo
         "RAY_health_check_period_ms": "1000",
         "PYTHONPATH": "",
         **RAY_START_ENVIRONMENT,
+        **LOOPBACK_ENV,
     }
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     cluster = JobCluster(free_port(), free_port(), folder, inherited | settings | dict(env or {}))

@@ -15,6 +15,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import jsonschema
 import pytest
@@ -160,7 +161,7 @@ def test_the_job_resumes_a_run_on_shared_storage_and_its_entry_point_parses():
 
     spec = manifest("kuberay-job.yaml")["spec"]
     words = spec["entrypoint"].split()
-    assert words[:3] == ["python", "-m", "quorum.orchestration.jobs.supervisor"]
+    assert words[:4] == ["exec", "python", "-m", "quorum.orchestration.jobs.supervisor"]
     told: list[tuple[Any, ...]] = []
 
     class Told(supervisor.Supervisor):
@@ -171,7 +172,8 @@ def test_the_job_resumes_a_run_on_shared_storage_and_its_entry_point_parses():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(supervisor, "Supervisor", Told)
         patch.setattr(supervisor.signal, "pthread_sigmask", lambda *arguments: None)
-        supervisor.main(words[3:])
+        patch.setattr(supervisor, "ctypes", Mock())  # The test process must not adopt orphans.
+        supervisor.main(words[4:])
     ((run, retries, arguments, resume),) = told
     assert resume and retries > 0 and f"run.dir={run}" in arguments and "cluster.address=auto" in arguments
     assert (

@@ -203,6 +203,17 @@ def test_the_driver_gets_exactly_one_signal_to_stop(tmp_path: Path, driver: list
     assert len(attempts(tmp_path)) == 1
 
 
+def test_a_stopped_supervisor_reaps_the_orphans_of_its_driver(tmp_path: Path) -> None:
+    """Ray would wait for them, and a container without an init process would leave them as zombies."""
+    driver = ["sh", "-c", f"sleep 2 2>/dev/null & echo $! > {tmp_path}/orphan; wait"]
+    process = supervise(tmp_path, driver)
+    orphan = int(until(tmp_path / "orphan"))
+    tell(process.pid)
+    process.communicate(timeout=SECONDS)
+    assert process.returncode == 143
+    assert not Path(f"/proc/{orphan}").exists()
+
+
 def test_prestop_hook_finds_only_supervisors(tmp_path: Path) -> None:
     """Start a dummy with a supervisor's command line, under a shell whose command contains the same text.
 
