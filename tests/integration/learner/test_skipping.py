@@ -37,7 +37,7 @@ def make_batches():
 def train(model, directory, **settings):
     """Train on all batches. Return the gradient of each step and the final weights."""
     is_skipping = settings.pop("is_skipping")
-    skip = {"enabled": is_skipping, "min_sample": 4}  # The default sample would cover these small batches completely.
+    skip = {"enabled": is_skipping, "min_sample": 4, "zero_gradient": False}
     # With the samplers' log-probabilities in the ratio, clipping keeps opposite advantages of copies from canceling.
     config = make_config(model, skip=skip, old_logprobs="rollout", **settings)
     with Ranks(config, RecordingRank) as ranks:

@@ -93,7 +93,7 @@ async def serve_adapter(base, adapter, tokens):
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_export_gives_the_tokens_and_log_probabilities_of_training(layout, tmp_path, request):
     if layout == "qwen3_5" and find_spec("torchvision") is None:  # Only a new process can get the substitute.
-        command = [sys.executable, "-m", "pytest", "-m", "all", f"--basetemp={tmp_path / 'inner'}", request.node.nodeid]
+        command = [sys.executable, "-m", "pytest", f"--basetemp={tmp_path / 'inner'}", request.node.nodeid]
         environment = environment_with_torchvision(tmp_path)
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=800)
         assert "1 passed" in done.stdout, done.stdout[-5000:]
