@@ -38,7 +38,8 @@ class Upload:
 
     top: Path
     files: set[Path] = field(default_factory=set)
-    folders: set[Path] = field(default_factory=set)
+    empty_folders: set[Path] = field(default_factory=set)
+    """The folders that are empty on disk. One whose files are all left out is omitted, as in Ray's own upload."""
     hidden: list[Path] = field(default_factory=list)
     """The hidden files and folders that are left out, and the links to any."""
     credentials: list[Path] = field(default_factory=list)
@@ -63,7 +64,8 @@ class Upload:
 
     def link_into(self, folder: Path) -> None:
         """Fill `folder` with links to the selected files. Ray packs the files that the links point to."""
-        for name in self.folders:
+        parents = {name.parent for name in self.files}
+        for name in {Path(), *parents, *self.empty_folders}:
             (folder / name).mkdir(parents=True, exist_ok=True)
         for name in self.files:
             (folder / name).symlink_to(self.top / name)
@@ -103,8 +105,8 @@ def select_upload(directory: Path, excludes: Sequence[str] = (), named: Iterable
     def add(path: Path) -> None:
         if path.is_file():
             upload.files.add(path.relative_to(top))
-        elif path.is_dir():
-            upload.folders.add(path.relative_to(top))
+        elif path.is_dir() and not any(path.iterdir()):
+            upload.empty_folders.add(path.relative_to(top))
 
     is_excluded = packaging._get_excludes(top, [*ray_constants.get_runtime_env_default_excludes(), RUNS, *excludes])
     reads_gitignore = os.environ.get(ray_constants.RAY_RUNTIME_ENV_IGNORE_GITIGNORE, "0") != "1"

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from quorum.orchestration.jobs.upload import select_upload
 from tests.support.sample_data import write_set
 from tests.unit.orchestration.jobs.fake_ray import FakeRay
 from tests.unit.orchestration.jobs.test_runtime_env import CONFIG, bench, quorum, work, write  # noqa: F401
@@ -121,3 +122,13 @@ def test_resume_does_not_repeat_the_secret_of_an_earlier_release(ray: FakeRay) -
     ray.end("quorum-a-1", "FAILED")
     ray.jobs["quorum-a-1"].metadata["quorum_words"] = json.dumps(["my.yaml", "rollout.engine.options.hf_token=hunter2"])
     assert quorum("resume", "a").exit_code == 0 and "hunter2" not in str(ray.sent[1])
+
+
+def test_an_ignored_folder_leaves_no_empty_copy(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """An empty `.egg-info` folder in the working directory would hide the installed package's entry points."""
+    write({".gitignore": "*.egg-info/", "mine.egg-info/PKG-INFO": "x", "code/deep/a.py": ""})
+    Path("outputs").mkdir()
+    links = tmp_path_factory.mktemp("links")
+    select_upload(Path()).link_into(links)
+    folders = {str(path.relative_to(links)) for path in links.rglob("*") if path.is_dir()}
+    assert folders == {"code", "code/deep", "outputs"}
