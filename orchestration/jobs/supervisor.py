@@ -139,8 +139,7 @@ class Supervisor:
             had_resources = was_started or not is_first or self._has_generated()
             if code == 0 or self._stopped:
                 return exit_code(code)
-            was_replaced = self._enter_replaced_working_dir()
-            if not was_replaced and not should_retry(code, had_resources):
+            if self._is_in_working_dir() and not should_retry(code, had_resources):
                 return exit_code(code)
             if (now := self._latest_checkpoint()) != reached:  # A new checkpoint resets the retry count.
                 attempt, reached = 0, now
@@ -191,23 +190,26 @@ class Supervisor:
             if self._wait(LONGEST_WAIT_SECONDS):
                 return 128 + signal.SIGTERM
 
-    def _enter_replaced_working_dir(self) -> bool:
-        """Enter the new copy of the working directory if Ray has replaced it, and return whether it has.
+    def _is_in_working_dir(self) -> bool:
+        """Return whether the directory in which the job started is still at its path."""
+        try:
+            return self._working_dir.samefile(os.curdir)
+        except OSError:  # It has been deleted, on NFS possibly by another node.
+            return False
+
+    def _enter_replaced_working_dir(self) -> None:
+        """Enter the new copy of the working directory if Ray has replaced it.
 
         Before a node unpacks the job's upload, it deletes any copy at that path. If nodes share Ray's temporary folder,
         that is the copy in which the driver runs. Each node unpacks the upload only once, so a retry can succeed.
         """
-        if not self._working_dir.is_dir():
-            return False
-        with suppress(OSError):  # NFS reports an error for a directory that another node has deleted.
-            if self._working_dir.samefile(os.curdir):
-                return False
+        if self._is_in_working_dir() or not self._working_dir.is_dir():
+            return
         os.chdir(self._working_dir)
         _log(
             f"Another Ray node replaced the job's working directory, {self._working_dir}, because the nodes share that "
             "folder. To prevent this, give each node its own folder with `ray start --temp-dir FOLDER`."
         )
-        return True
 
     def _resume_command(self) -> str:
         return f"`quorum resume {self._name}`" if self._name else f"`quorum train --resume {shell_quote(self._run)}`"
@@ -233,6 +235,7 @@ class Supervisor:
         return ["--resume", str(self._run), *kept, *self._overrides]
 
     def _run_child(self, command: Sequence[str]) -> int:
+        self._enter_replaced_working_dir()
         env = os.environ | ({SUBMITTED_AS: self._name} if self._name else {})
         child = subprocess.Popen(command, stdin=subprocess.DEVNULL, env=env, preexec_fn=_die_with_parent())
         while child.poll() is None:

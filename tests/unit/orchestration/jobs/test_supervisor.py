@@ -119,6 +119,23 @@ def test_a_driver_is_restarted_in_the_new_copy_of_a_replaced_upload(tmp_path: Pa
     assert "ray start --temp-dir" in log
 
 
+def test_an_upload_that_is_unpacked_after_the_driver_failed_is_entered(tmp_path: Path, monkeypatch) -> None:
+    upload = tmp_path / "upload"
+    upload.mkdir()
+    monkeypatch.chdir(upload)
+    driver = ["sh", "-c", f"test -e my.yaml || {{ rmdir {upload}; exit 2; }}"]
+    supervised = supervisor.Supervisor(tmp_path, 1, driver)
+
+    def unpack_during_the_delay(seconds, child=None):
+        if child is None:
+            upload.mkdir()
+            (upload / "my.yaml").touch()
+        return False
+
+    monkeypatch.setattr(supervised, "_wait", unpack_during_the_delay)
+    assert supervised.drive(["my.yaml"]) == 0
+
+
 @pytest.mark.parametrize(("codes", "code"), [("5 kill 1", 5), ("kill 1 5", 1)])
 def test_retries_end_with_the_last_code_but_not_137(tmp_path: Path, driver: list[str], codes: str, code: int) -> None:
     """Exit code 137 would make the client treat the job as lost and submit it again."""
