@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from unittest import mock
 
+from quorum.orchestration.cluster.cluster import keeping_loopback
 from quorum.rollout import watchdog
 from quorum.telemetry import disable_in_ray
 
@@ -86,7 +87,8 @@ def let_in() -> Iterator[dict[str, str]]:
 
     reset_auth_token_state()  # Ray may have cached these settings in an earlier test.
     try:
-        yield os.environ | CLIENT_ENV
+        with keeping_loopback():
+            yield os.environ | CLIENT_ENV
     finally:
         for name, value in before.items():
             if value is None:
