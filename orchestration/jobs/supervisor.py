@@ -12,7 +12,8 @@ A driver that receives a second stop signal exits without saving a checkpoint. T
 one signal. It never forwards a signal from Ray, because Ray also signals the driver directly.
 
 Ray counts a job as stopped only when all its processes have been reaped, and a container's first process may reap none.
-The supervisor therefore adopts and reaps the driver's orphans. Start it with `exec`, so that it is no orphan itself.
+The supervisor therefore adopts and reaps the driver's orphans. Start it with `exec`. Otherwise the stop signal ends
+its parent shell, and nothing reaps the supervisor.
 """
 
 from __future__ import annotations
