@@ -1,5 +1,5 @@
 # Applies the recipe of the preset `stable` to a task that it was not chosen on.
-title: The preset stable on SQL queries with SmolLM2-360M-Instruct
+title: The default small updates on SQL queries with SmolLM2-360M-Instruct
 base:
   preset: tasks/queries
   overrides:

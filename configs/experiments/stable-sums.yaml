@@ -1,5 +1,5 @@
 # Applies the recipe of the preset `stable` to a task that it was not chosen on.
-title: The preset stable on sums in symbols with SmolLM2-135M-Instruct
+title: The default small updates on sums in symbols with SmolLM2-135M-Instruct
 base:
   preset: short/sums
   overrides:

@@ -1,6 +1,6 @@
 # Compares the preset short/sums-stable with the base model and with two controls. Seed 0 is left out, because the recipe
 # was checked on it.
-title: The preset stable on sums in words with SmolLM2-135M-Instruct
+title: The default small updates on sums in words with SmolLM2-135M-Instruct
 base: short/sums-stable
 arms:
   vote: ["voting.rule=majority"]

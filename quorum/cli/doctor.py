@@ -19,7 +19,7 @@ _MARKS = {"ok": "ok", "warn": "WARN", "missing": "MISSING"}
 RESOURCE_EXIT, STAGE_EXIT = 4, 5
 DTYPES = ("bfloat16", "float16", "float32")
 FIRST_RUN: dict[Device, str] = {
-    "cpu": "quorum train demo",
+    "cpu": "quorum train guessing",
     "cuda": "quorum train demo cluster.colocate=true rollout.num_samplers=1 learner.num_ranks=1 rollout.dtype=bfloat16",
 }
 """The first training command to suggest once all checks pass, by device. The CUDA command needs only one GPU."""

@@ -123,7 +123,7 @@ def test_cpu_needs_the_entry_point_that_earlier_installations_lack(monkeypatch: 
     [
         ("7.5", "2.13.0", "learner.num_ranks=1 rollout.dtype=float32 learner.precision=float32"),
         ("8.0", "2.13.0", "learner.num_ranks=1 rollout.dtype=bfloat16"),
-        ("7.5", "2.13.0+cpu", "quorum train demo"),
+        ("7.5", "2.13.0+cpu", "quorum train guessing"),
     ],
 )
 def test_suggested_first_run_uses_a_dtype_that_the_gpu_supports(
