@@ -110,6 +110,7 @@ def test_a_ruined_run_stops_and_exports_the_exact_base_model(tmp_path: Path) -> 
     done = quorum(
         *("train", "auto", "--model", str(BASE), "--data", str(data_folder() / "train.jsonl")),
         *(f"run.dir={tmp_path / 'run'}", "run.num_steps=3", "evaluation.every_steps=1"),
+        f"evaluation.data=[{{path: {data_folder() / 'test.jsonl'}}}]",
         *("rollout.max_completion_tokens=24", "learner.learning_rate=0.05", "learner.max_update_kl=null"),
         *("rollout.max_off_policy_steps=1", "learner.importance.mode=truncate"),
         *("rollout.dtype=bfloat16", "learner.precision=bfloat16", "cluster.device=cpu"),
