@@ -13,19 +13,20 @@ from tests.support.integration.run_helpers import RUN_SECONDS, Finished, finish,
 pytestmark = [pytest.mark.stack, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def test_out_of_memory_halves_the_micro_batch_and_a_resume_keeps_it(tmp_path: Path) -> None:
+def test_out_of_memory_recomputes_then_halves_the_micro_batch_and_a_resume_keeps_it(tmp_path: Path) -> None:
     run, env = tmp_path / "memory", environment(tmp_path / "small")
-    (tmp_path / "small" / "oom1").touch()
+    log = run / "run.log"
     process, began = start(*arguments(run), env=env), time.monotonic()
-    while not (run / "learned_budgets.json").exists():
-        assert process.poll() is None and time.monotonic() - began < RUN_SECONDS, finish(process, began, 1).output
-        time.sleep(0.1)
+    for number, remedy in enumerate(["gradient_checkpointing=full", "max_tokens_per_micro_batch=1024"]):
+        (tmp_path / "small" / f"oom{number}").touch()
+        while not log.exists() or f"{remedy}, because" not in log.read_text():
+            assert process.poll() is None and time.monotonic() - began < RUN_SECONDS, finish(process, began, 1).output
+            time.sleep(0.1)
     (tmp_path / "small" / "oom2").touch()
     done = finish(process, began)
     assert done.code == 5, done.output[-3000:]
-    assert "max_tokens_per_micro_batch=1024, because" in done.output and "(restart 1 of at most 3)" in done.output
+    assert "max_tokens_per_micro_batch=1024, because" in done.output and "(restart 2 of at most 3)" in done.output
     assert "The micro-batch budget was already halved, to 1024 tokens. Lower learner.max_tokens" in error_of(done)
-    log = run / "run.log"
     earlier = log.read_text()
     resumed = quorum("train", "--resume", str(run), env=env)
     assert resumed.code == 0, resumed.output[-3000:]
