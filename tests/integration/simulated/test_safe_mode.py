@@ -304,7 +304,7 @@ def test_a_failed_transfer_names_the_setting_to_change(tmp_path, monkeypatch, nu
 @pytest.mark.slow
 def test_checkpointing_is_turned_on_only_if_the_run_needs_it_and_the_user_left_it_unset(tmp_path):
     (preset := tmp_path / "lora.yaml").write_text(
-        "learner: {lora: {rank: 16}}\nrollout: {max_completion_tokens: 3072}\ncluster: {device: cuda}"
+        "learner: {lora: {rank: 16}}\nrollout: {max_completion_tokens: 8192}\ncluster: {device: cuda}"
     )
     trial = Trial(tmp_path)
     trial.node = GpuNode("NVIDIA GeForce RTX 4090", 24e9, 1, trial.node.shape)
