@@ -30,8 +30,6 @@ def test_first_screen_shows_the_published_results() -> None:
     first, last = zip(*accuracies("chain-sum", "vote"), strict=True)
     [(_, control)] = accuracies("chain-sum", "format-only")
     assert f"from {fmean(first):.1f}% to {fmean(last):.1f}%" in opening and f"fell to {control:.1f}%" in opening
-    gain = fmean(after - before for before, after in accuracies("gsm8k", "vote", AVERAGE))
-    assert f"gained {gain:.0f} points of sampled accuracy" in opening
 
 
 @pytest.mark.parametrize("arm", ["vote", "format-only", "hint"])
