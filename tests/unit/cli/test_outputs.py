@@ -126,6 +126,5 @@ def test_generated_prompts_need_an_empty_folder(module: str, monkeypatch: pytest
 
 
 def test_toy_model_needs_an_empty_folder() -> None:
-    pytest.importorskip("reasoning_gym")
     with pytest.raises(ConfigError, match="not empty"):
         guessing.main(["prepared"])
