@@ -30,6 +30,11 @@ def test_first_screen_shows_the_published_results() -> None:
     first, last = zip(*accuracies("chain-sum", "vote"), strict=True)
     [(_, control)] = accuracies("chain-sum", "format-only")
     assert f"from {fmean(first):.1f}% to {fmean(last):.1f}%" in opening and f"fell to {control:.1f}%" in opening
+    vote_gain, control_gain = (
+        fmean(after - before for before, after in accuracies("gsm8k", arm, AVERAGE)) for arm in ("vote", "format-only")
+    )
+    assert "raised sampled accuracy, but **did not beat that control**" in opening
+    assert 0 < vote_gain <= control_gain
 
 
 @pytest.mark.parametrize("arm", ["vote", "format-only", "hint"])
