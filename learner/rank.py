@@ -24,7 +24,7 @@ from quorum.errors import LearnerOutOfMemory, WeightSyncError
 from quorum.host.machine import FRESH_MEMORY, count_reads, enable_thread_spinning, gc_paused, interface_of, trim_heap
 from quorum.sync.messages import ScoredText, WeightManifest
 from quorum.sync.wire import select_nccl_interface, serve_store
-from quorum.types import GroupScores, RolloutGroup
+from quorum.types import GroupScores, RankSpan, RolloutGroup
 from quorum.utils.hub import reading_cache
 from quorum.utils.profiling import PeakMemory, Profile, peak_gpu_memory, profile_folder
 from quorum.utils.tokenizer import open_tokenizer
@@ -97,6 +97,7 @@ class UpdateReply(NamedTuple):
     peak: PeakMemory
     """The peak GPU memory of the rank's tensors so far."""
     seconds: float
+    spans: tuple[RankSpan, ...] = ()
 
 
 class Rank:
@@ -269,9 +270,11 @@ class Rank:
     def train(self, own: OwnPlan, common: CommonPlan) -> UpdateReply:
         """Run this rank's part of a training step. All ranks must call this together."""
         began = time.monotonic()
+        self._updater.spans.begin()
         sums = self.update(own.joined_with(common))
+        spans = self._updater.spans.take()
         seconds = time.monotonic() - began
-        return UpdateReply(None if self.settings.rank else sums, self.take_messages(), self._peak, seconds)
+        return UpdateReply(None if self.settings.rank else sums, self.take_messages(), self._peak, seconds, spans)
 
     def update(self, orders: RankBatchPlan) -> StepSums:
         """Fetch the completions that the plan `orders` refers to, train on them, and return the step's statistics."""
@@ -300,7 +303,9 @@ class Rank:
         return sums
 
     def _step(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
-        self._restore_offloaded()
+        if self._offloader is not None:
+            with self._updater.spans.span("restore"):
+                self._restore_offloaded()
         with self._profiling(orders):
             sums = self._updater.run(orders, groups)
         self._peak = max(self._peak, peak_gpu_memory())  # Tuning the recomputation resets PyTorch's statistics.

@@ -24,6 +24,7 @@ from quorum.utils.worker_log import Message, relay
 from .algorithms import ALGORITHMS
 from .batching import RankBatchPlan, StepFactors, StepSums, plan_step
 from .checkpoint import clear_staging, publish_checkpoint, temporary_path
+from .computed_work import computed_work
 from .handoff import SelectTokens, split_plans
 from .rank import CONCURRENCY_GROUPS, Progress, Rank, RankSettings, UpdateReply, WeightsOf
 from .rank_failures import explain_failure
@@ -209,9 +210,11 @@ class LearnerRanks:
             return UpdateStats(step=batch.step, version=self._version)
         common, own_plans = split_plans(planned, batch, self.factors, select_tokens)
         common_ref = ray.put(common)
+        dispatched_at = time.monotonic()
         refs = [actor.train.remote(own, common_ref) for actor, own in zip(self.actors, own_plans, strict=True)]
         phase = f"the update of step {batch.step + 1}"
         costs = _micro_batch_costs(planned[0], self.config)
+        trained, measured = computed_work(planned[:: self.config.learner.sequence_parallel_size])
         with Task(len(costs), "micro-batches") as task:
             limit = self._update_timeout()._replace(progress=partial(self._count_micro_batches, task, costs))
             replies: list[UpdateReply] = self._collect(refs, phase, limit, while_waiting)
@@ -236,6 +239,10 @@ class LearnerRanks:
             seconds=seconds,
             host_seconds=max(0.0, seconds - min(reply.seconds for reply in replies)),
             left_out=sums.left_out,
+            trained=trained,
+            measured=measured,
+            rank_spans=tuple(reply.spans for reply in replies),
+            dispatched_at=dispatched_at,
             extra={
                 "learn/learning_rate": sums.learning_rate,
                 "learn/update_kl": sums.update_kl,

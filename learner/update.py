@@ -41,6 +41,7 @@ from .objective import (
     kl_per_token,
     select_covariance_tokens,
 )
+from .spans import SpanRecorder
 from .update_size import FIRST_RATE_FACTOR, RoundingLoss, UpdateKL, next_rate_factor
 from .zero import STEP_SKIPPED_HINT
 
@@ -181,6 +182,7 @@ class Updater:
         self._rounding = RoundingLoss(config, self.engine)
         self.has_policy_pass = config.has_policy_pass
         self._objective = Objective(self.section)
+        self.spans = SpanRecorder(self.device)
 
     def run(self, orders: RankBatchPlan, groups: Mapping[int, RolloutGroup]) -> StepSums:
         """Run all optimizer updates of one training step. All ranks must call this together.
@@ -265,7 +267,8 @@ class Updater:
         rows = [row for share in orders.updates for row in share.rows]
         if section.replay_routing:
             _require_routes(rows, groups)
-        passes = run_passes(orders, groups, forwards, self.on_progress)
+        with self.spans.span("passes before the update"):
+            passes = run_passes(orders, groups, forwards, self.on_progress)
         rollout = {row.key: groups[row.group].completions[row.completion].rollout_logprobs for row in rows}
         arrays = {"policy": rollout, **passes, "rollout": rollout}
         kl_weight = self.kl_coefficient * orders.factors.kl
@@ -313,13 +316,14 @@ class Updater:
             if share.skips_optimizer:
                 self.engine.discard()
                 return loss, 0.0, 0.0, sums
-            with self._rounding.watching():
+            with self.spans.span("optimizer"), self._rounding.watching():
                 norm = self._step(rate, critic_rate)
         except NonFiniteLoss as error:
             self._handle_non_finite(step, share, error)
             return None
         self.on_progress("step")
-        measured = kl.measure(self.models.policy, step.groups)
+        with self.spans.span("update KL"):
+            measured = kl.measure(self.models.policy, step.groups)
         self.engine.release()
         return loss, norm, measured, sums
 
@@ -358,11 +362,13 @@ class Updater:
     ) -> Tensor:
         """Accumulate the policy's gradient on one micro-batch, and return its log-probabilities without copies."""
         section, models, table = self.section, self.models, step.orders.table
-        outputs = models.policy(batch, want_entropy_gradient=bool(section.entropy_coefficient))
+        with self.spans.span("forward"):
+            outputs = models.policy(batch, want_entropy_gradient=bool(section.entropy_coefficient))
         logprobs, entropies = map(batch.per_completion, outputs)
         reference = None
         if models.reference is not None and not section.kl.is_in_reward:
-            reference = batch.per_completion(models.reference(batch)[0])
+            with self.spans.span("reference"):
+                reference = batch.per_completion(models.reference(batch)[0])
         if not batch.micro_batch:
             self._run_backward(batch, logprobs.sum() * 0.0, is_last=is_last)
             return outputs[0].detach()
@@ -393,7 +399,7 @@ class Updater:
         return outputs[0].detach()
 
     def _run_backward(self, batch: Collated, loss: Tensor, *, is_last: bool) -> None:
-        with routed(self.models.routing, batch, self.device):
+        with self.spans.span("backward"), routed(self.models.routing, batch, self.device):
             self.engine.backward(loss, is_last=is_last)
 
     def _critic_backward(
@@ -401,10 +407,12 @@ class Updater:
     ) -> None:
         if self.models.critic is None or self.models.critic_engine is None:
             return
-        values = batch.per_completion(self.models.critic(batch)[0])
+        with self.spans.span("forward"):
+            values = batch.per_completion(self.models.critic(batch)[0])
         old, returns = (self._joined(step, batch, name) for name in ("values", "returns"))
         losses, is_clipped = value_losses(values, old, returns, self.section.critic.clip)
-        self.models.critic_engine.backward(losses.sum() / num_tokens, is_last=is_last)
+        with self.spans.span("backward"):
+            self.models.critic_engine.backward(losses.sum() / num_tokens, is_last=is_last)
         local.add({"value_loss": losses.detach().double().sum(), "value_clipped": is_clipped.double().sum()})
 
     def _joined(self, step: _Step, batch: Collated, name: str) -> Tensor:

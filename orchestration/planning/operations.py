@@ -10,12 +10,13 @@ from quorum.learner.devices import DEVICES, USABLE_SPARE_SHARE
 from quorum.learner.micro_batches import MIN_REPEATED_SHARE, REPEATED_WEIGHT, micro_batch_tokens
 from quorum.learner.model.layer_memory import count_kept_layers
 
+from .flops import ModelFlops, count_flops
 from .gpu_budget import HEADROOM, learner_gpu_bytes
 from .memory import largest_micro_batch, token_bytes
 from .shape import ModelShape
 
-ATTENTION_BACKWARD = 2.5
-"""The cost of attention's backward pass relative to its forward pass: five matrix products instead of two."""
+ATTENTION_RECOMPUTED = 0.5
+"""The fraction of attention's forward pass that its backward pass repeats: one of two matrix products."""
 
 
 def recomputed_layers(config: RunConfig, shape: ModelShape, gpu_bytes: float) -> int:
@@ -47,34 +48,30 @@ def learner_flops_per_token(
 
     The count follows these rules:
 
-    - A forward pass costs 2 FLOPs per weight and token. The backward pass costs twice as much, or the same with LoRA,
-      because frozen weights need no gradient.
-    - The output layer runs only on completion tokens. The backward pass recomputes all chunks of logits but one.
+    - `count_flops` gives the forward and backward passes. LoRA's adapters are left out.
+    - The backward pass recomputes all chunks of logits but one.
     - A prompt that several completions share runs once per micro-batch.
     - The KL reference model adds one forward pass. So does recomputing the policy's old log-probabilities.
     - PPO's critic adds one forward pass and its own update.
     """
     section, prompt = config.learner, config.data.max_prompt_tokens / 2
     num_completions, prompt_runs = _micro_batch_layout(config, prompt, mean)
-    head = 2 * shape.vocabulary * shape.hidden
-    prompt_share = prompt_runs * prompt / mean
-    active = shape.num_active + (expert_cost - 1) * shape.used_experts * shape.num_in_experts
-    weights = (2 * active - head) * (1 + prompt_share)
-    attention = _attention_flops(shape, prompt + mean / 2) + prompt_share * _attention_flops(shape, prompt / 2)
-    body, backward = weights + attention, 1 if section.lora.rank else 2
+    completion = count_flops(shape, [(prompt, prompt + mean)], num_scored=mean)
+    whole_prompt = count_flops(shape, [(0, prompt)], num_scored=0)
+    parts = zip(completion, whole_prompt, strict=True)
+    flops = ModelFlops(*((own + prompt_runs * shared) / mean for own, shared in parts))
+    in_experts = 2 * shape.used_experts * shape.num_in_experts * (1 + prompt_runs * prompt / mean)
+    flops = flops._replace(layers=flops.layers + (expert_cost - 1) * in_experts)
+    body = flops._replace(head=0.0)
     num_chunks = math.ceil(num_completions * mean * shape.vocabulary / DEVICES["cuda"].max_logits)
-    update = body * (1 + recomputed / shape.layers) + head * (2 - 1 / num_chunks)
-    update += backward * (weights + head) + ATTENTION_BACKWARD * attention
-    before = (body + head) * (needs_reference(section.kl) + config.has_policy_pass)
+    update = flops.with_backward(is_lora=section.lora.rank > 0) + ATTENTION_RECOMPUTED * flops.attention
+    update += body.forward * recomputed / shape.layers + flops.head * (1 - 1 / num_chunks)
+    before = flops.forward * (needs_reference(section.kl) + config.has_policy_pass)
     if needs_critic(section):  # The critic has no logits. It trains all its weights, even with LoRA.
-        update += body * (1 + bool(section.gradient_checkpointing)) + 2 * weights + ATTENTION_BACKWARD * attention
-        before += body
+        update += body.with_backward(is_lora=False) + ATTENTION_RECOMPUTED * body.attention
+        update += body.forward * bool(section.gradient_checkpointing)
+        before += body.forward
     return update * section.epochs_per_step + before
-
-
-def _attention_flops(shape: ModelShape, position: float) -> float:
-    """Return the FLOPs of attention for the token at `position`: 4 per query element and token that it attends to."""
-    return sum(4 * count * mixer.query_size * min(position, mixer.window) for mixer, count in shape.mixers)
 
 
 def trained_completions(config: RunConfig) -> int:

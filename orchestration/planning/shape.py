@@ -152,14 +152,6 @@ def read_model_config(model: ModelSection) -> Any:
         ) from error
 
 
-def count_parameters(model: ModelSection) -> int | None:
-    """Count a model's parameters from its configuration. Return None if the configuration cannot be read."""
-    try:
-        return read_shape(model).num_parameters
-    except DataError:
-        return None
-
-
 Sizes = Mapping[str, Any]
 """Fields of a model's configuration, by their names in transformers."""
 

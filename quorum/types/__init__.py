@@ -709,6 +709,23 @@ class TrainingBatch:
         return sum(n for r in self.receipts for n, used in zip(r.completion_tokens, r.trained, strict=True) if used)
 
 
+class ComputedTokens(NamedTuple):
+    """The tokens that a model ran on, in as much detail as a count of its operations needs."""
+
+    ranges: tuple[tuple[int, int], ...] = ()
+    """The (start, end) positions of the tokens within their sequences. A shared prompt has a separate range."""
+    num_scored: int = 0
+    """The number of tokens that got a log-probability."""
+
+
+class RankSpan(NamedTuple):
+    """One piece of a learner rank's work, such as a forward pass. Times are seconds since its step began."""
+
+    name: str
+    began: float
+    ended: float
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateStats:
     """Training statistics of one step, reduced over all learner ranks. Values are 0 if the step made no update."""
@@ -740,6 +757,14 @@ class UpdateStats:
     """
     extra: Mapping[str, float] = field(default_factory=dict)
     """Additional `learn/*` metrics, keyed by their full names."""
+    trained: ComputedTokens = ComputedTokens()
+    """The tokens of one epoch that got a forward and a backward pass."""
+    measured: ComputedTokens = ComputedTokens()
+    """The tokens of one epoch that got only a forward pass, for the metrics."""
+    rank_spans: tuple[tuple[RankSpan, ...], ...] = ()
+    """The work of each rank, in order."""
+    dispatched_at: float = 0.0
+    """When the driver sent the step to the ranks, on its monotonic clock."""
 
 
 _HEAD = tuple(name for name in RolloutGroup.__dataclass_fields__ if name not in ("completions", "prompt_routes"))

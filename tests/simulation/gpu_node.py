@@ -27,6 +27,7 @@ from quorum.learner.batching import StepSums
 from quorum.learner.models import LearnerModels
 from quorum.learner.objective import SUMS
 from quorum.learner.rank import Rank
+from quorum.learner.spans import SpanRecorder
 from quorum.learner.sync.transfer import TransferResult
 from quorum.learner.zero import ZeroEngine
 from quorum.orchestration.cluster import actors
@@ -209,6 +210,7 @@ class SimulatedModels:
         self._node, self._gpu, self._tensors = node, gpu, {}
         self.memory = planner.learner_memory(node.config, node.shape, on_gpu=True)
         self.policy, self.average = self, None
+        self.spans = SpanRecorder(torch.device("cpu"))
         self.num_updates, self.kl_coefficient, self.rate_factor = 0, 0.0, 1.0
 
     def allocate(self, *, with_moments):

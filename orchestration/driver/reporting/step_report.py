@@ -69,7 +69,7 @@ class StepReporter:
         self._constant_terms = ConstantTermWarning()
         self._label_check = LabelCheck(run.config.voting)
         accelerators = utilization.find_rank_accelerators(run.actors)
-        self._peak_seconds_per_token = utilization.peak_seconds_per_token(run.config, accelerators)
+        self._peak_speed = utilization.PeakSpeed.of(run.config, accelerators)
         self.alarms = RunAlarms(run.config, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
@@ -122,8 +122,7 @@ class StepReporter:
         values |= tool_metrics("rollout", drawn) if self._config.rollout.tools else {}
         values = self._rollout.adaptive.with_estimates(values, vote, visits)
         values |= learn_metrics(stats, needs_reference(self._config.learner.kl)) | times
-        peak = self._peak_seconds_per_token
-        needed = peak and peak * utilization.trained_tokens(self._config, vote.receipts)
+        needed = None if self._peak_speed is None else self._peak_speed.seconds(stats)
         values |= utilization.utilization_metrics(self._run.actors.plan, values, needed) | synced
         values |= utilization.device_throughput(self._run.actors.plan, values, generating)
         between_phases = times["time/vote_seconds"] + times["time/wait_seconds"]

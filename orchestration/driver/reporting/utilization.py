@@ -3,36 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from quorum.configs.schema import RunConfig
-from quorum.learner.batching import StepTable
+from quorum.errors import DataError
 from quorum.rollout.cost import DecodeCost, RequestTiming
 from quorum.rollout.engines.vllm_options import DEVICE_DEFAULTS
 from quorum.rollout.handle import SamplerHandle
-from quorum.types import ScoreReceipt
+from quorum.types import UpdateStats
 
 from ...cluster.actors import RunActors
 from ...cluster.forecast import StepLoad
 from ...cluster.gpus import ACCELERATOR
 from ...cluster.resources import ResourcePlan
-from ...planning.shape import count_parameters, known_device
+from ...planning.flops import count_flops
+from ...planning.shape import ModelShape, known_device, read_shape
 
-FORWARD_FLOPS = 2
-"""FLOP per parameter and token of a forward pass."""
 NODE_QUERY_SECONDS = 60.0
 """The seconds to wait for the learner ranks to report which cluster nodes they run on."""
-
-
-def training_flops(config: RunConfig) -> int:
-    """Return the FLOP that a forward and backward pass cost together, per parameter and token.
-
-    The forward pass, the activation gradients and the weight gradients cost 2 FLOP each, for a total of 6. LoRA
-    computes no gradients for the frozen base weights, so its total is 4. The adapters are small and are not counted.
-    """
-    return FORWARD_FLOPS * (2 if config.learner.lora.rank else 3)
 
 
 def find_rank_accelerators(actors: RunActors) -> list[str]:
@@ -60,15 +50,34 @@ def find_rank_accelerators(actors: RunActors) -> list[str]:
     return [kinds.get(node_id, "") for node_id in node_ids]
 
 
-def peak_seconds_per_token(config: RunConfig, accelerators: Sequence[str]) -> float | None:
-    """Return the seconds that training on one token would take at the peak FLOP/s of the learner's GPUs.
+@dataclass(frozen=True, slots=True)
+class PeakSpeed:
+    """Computes how long an update would take at the peak FLOP/s of the learner's GPUs."""
 
-    `accelerators` holds the GPU type of each rank. The result is None if a GPU's peak or the model's size is unknown.
-    """
-    peaks = [device.flops if (device := known_device(kind)) else 0.0 for kind in accelerators]
-    if not peaks or not all(peaks) or (num_parameters := count_parameters(config.model)) is None:
-        return None
-    return training_flops(config) * num_parameters * config.learner.epochs_per_step / sum(peaks)
+    config: RunConfig
+    shape: ModelShape
+    flops_per_second: float
+
+    @classmethod
+    def of(cls, config: RunConfig, accelerators: Sequence[str]) -> PeakSpeed | None:
+        """Return None if a GPU's peak or the model's size is unknown. `accelerators` holds each rank's GPU type."""
+        peaks = [device.flops if (device := known_device(kind)) else 0.0 for kind in accelerators]
+        if not peaks or not all(peaks):
+            return None
+        try:
+            return cls(config, read_shape(config.model), sum(peaks))
+        except DataError:
+            return None
+
+    def seconds(self, stats: UpdateStats) -> float:
+        """Return the seconds that the policy's forward and backward passes of a step would take."""
+        section = self.config.learner
+        is_lora = section.lora.rank > 0
+        adapters = self.shape.adapter_parameters(section.lora) if is_lora else 0
+        trained = count_flops(self.shape, stats.trained.ranges, stats.trained.num_scored, adapters)
+        measured = count_flops(self.shape, stats.measured.ranges, stats.measured.num_scored, adapters)
+        per_epoch = trained.with_backward(is_lora=is_lora) + measured.forward
+        return per_epoch * section.epochs_per_step / self.flops_per_second
 
 
 def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
@@ -148,20 +157,3 @@ def cost_metrics(load: StepLoad, cost: DecodeCost | None) -> dict[str, float]:
     if cost is not None:
         values |= {"rollout/pass_seconds": cost.pass_seconds, "rollout/token_seconds": cost.token_seconds}
     return values
-
-
-def trained_tokens(config: RunConfig, receipts: Sequence[ScoreReceipt]) -> float:
-    """Count the tokens of an update, for computing the model FLOPs utilization (MFU).
-
-    The prompt's tokens are counted once per completion. With `learner.skip`, identical completions count once, and
-    completions without a gradient do not count. Otherwise, a completion without a gradient needs only a forward pass,
-    so each of its tokens counts as one third of a token, or one half with LoRA.
-    """
-    table = StepTable.of(receipts, config.learner.overlong, config.rollout.max_completion_tokens)
-    has_gradient = table.has_gradient(config.learner)
-    if config.learner.skip.enabled:
-        rows = table.rows(table.trained_groups(), has_gradient, merges_copies=True)
-        return float(sum(row.num_tokens for row in rows))
-    tokens = np.array(table.prompt_tokens)[:, None] + table.num_tokens + table.observation_tokens
-    shares = np.where(has_gradient, 1.0, FORWARD_FLOPS / training_flops(config))
-    return float((shares * tokens)[table.is_trained].sum())

@@ -18,10 +18,12 @@ from statistics import median
 from typing import Any
 from xml.etree import ElementTree
 
+from quorum.learner.computed_work import tokens_of
 from quorum.learner.micro_batches import Row
 from quorum.orchestration.cluster.diagnostics import usable_cores
 from quorum.orchestration.monitoring.metrics import read_metrics
-from quorum.orchestration.planning.shape import ModelShape, make_shape
+from quorum.orchestration.planning.flops import count_flops
+from quorum.orchestration.planning.shape import make_shape
 from quorum.orchestration.records.run_dir import read_info
 from quorum.rollout.engine import SamplerSettings
 from quorum.rollout.engines.vllm_options import engine_arguments, set_environment
@@ -177,28 +179,6 @@ PEAK_OPERATIONS = 989e12
 """The dense bfloat16 FLOPS of an H100 or H200 (SXM), from the data sheet."""
 
 
-def training_operations(
-    shape: ModelShape, lengths: Sequence[int], scored_tokens: int, adapters: int | None = None
-) -> float:
-    """Return the FLOPs of one update's forward and backward passes, counting multiplications and additions.
-
-    The count follows these rules:
-
-    - Each parameter of a weight matrix costs 6 FLOPs per token: 2 in the forward pass, 2 for the gradient of the
-      layer's input and 2 for the parameter's gradient.
-    - With LoRA, `adapters` is the number of adapter parameters, which cost 6 FLOPs per token. The frozen weights need
-      no gradient, so they cost 4.
-    - The output layer runs only on the tokens that need a log-probability. `scored_tokens` is their number.
-    - Causal attention over T tokens costs 2 * layers * hidden * T^2 FLOPs forward, and twice as many backward.
-    - Recomputed activations and the optimizer step are not counted.
-    """
-    per_weight, tokens = 6 if adapters is None else 4, sum(lengths)
-    head = shape.vocabulary * shape.hidden
-    weights = per_weight * ((shape.num_active - head) * tokens + head * scored_tokens)
-    attention = 6 * shape.layers * shape.hidden * sum(length**2 for length in lengths)
-    return float(weights + attention + 6 * (adapters or 0) * tokens)
-
-
 def share_of_peak(
     root: Path,
     device: str,
@@ -234,11 +214,12 @@ def share_of_peak(
         torch.cuda.reset_peak_memory_stats()
     steps = list(islice(time_steps(rank, work), 1, 4))  # The first step is a warm-up.
     rank.stop()
-    adapters = shape.adapter_parameters(config.learner.lora) if config.learner.lora.rank else None
+    lora = config.learner.lora
 
     def operations(rows: Sequence[Row]) -> float:
-        scored = sum(row.completion_tokens for row in rows)
-        return training_operations(shape, [row.num_tokens for row in rows], scored, adapters)
+        tokens = tokens_of([tuple(rows)])
+        flops = count_flops(shape, tokens.ranges, tokens.num_scored, shape.adapter_parameters(lora) if lora.rank else 0)
+        return flops.with_backward(is_lora=lora.rank > 0)
 
     peak = PEAK_OPERATIONS if device == "cuda" else matmul_rate(shape.hidden)
     return {

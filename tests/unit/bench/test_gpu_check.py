@@ -22,7 +22,7 @@ from quorum.bench.gpu import eight_gpus
 from quorum.bench.gpu import faults as gpu_faults
 from quorum.bench.gpu import kernels as gpu_kernels
 from quorum.bench.gpu import stages as gpu_stages
-from quorum.bench.gpu.stages import ROOT, STAGES, Stage, is_met, step_figures, training_operations
+from quorum.bench.gpu.stages import ROOT, STAGES, Stage, is_met, step_figures
 from quorum.bench.gpu_check import code_hash
 from quorum.bench.models import SyntheticBatch
 from quorum.configs.load import load_config
@@ -34,7 +34,7 @@ from quorum.learner.rank import RankSettings
 from quorum.orchestration.cluster.gpus import Gpu
 from quorum.orchestration.planning.fit_suggestions import Hardware
 from quorum.orchestration.planning.gpu_budget import sampler_memory
-from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, make_shape, model_sizes
+from quorum.orchestration.planning.shape import DEVICES, PUBLISHED, make_shape
 from quorum.orchestration.setup.machine import Machine
 from quorum.orchestration.setup.resolve import resolve
 from tests.support.worker_processes import left_after
@@ -228,16 +228,6 @@ def test_every_timed_micro_batch_has_a_new_length(name: str, tmp_path: Path, mon
     timed_steps = [steps[number] for number in timed[::2]]
     assert len(timed_steps) >= 4 and {uses[length] for step in timed_steps for length in step} == {1}
     assert min(map(sum, timed_steps)) >= 0.95 * max(map(sum, timed_steps))
-
-
-def test_update_flops_match_a_worked_example() -> None:
-    pytest.importorskip("transformers")
-    shape = make_shape("tiny", model_sizes(8, 16, 2, 2, 1, 10, model_type="llama", tie_word_embeddings=True))
-    # The parameters: the q, k, v and o projections, three MLP matrices, two layer norms and the final norm.
-    body = 2 * (8 * 8 + 2 * 8 * 4 + 8 * 8 + 3 * 8 * 16 + 2 * 8) + 8
-    # There are 5 tokens, of which 3 are scored. Attention costs 6 * layers * hidden * T^2.
-    assert training_operations(shape, [2, 3], 3) == 6 * body * 5 + 6 * 80 * 3 + 6 * 2 * 8 * (4 + 9)
-    assert training_operations(shape, [5], 0, adapters=7) == 4 * body * 5 + 6 * 2 * 8 * 25 + 6 * 7 * 5
 
 
 @pytest.mark.parametrize("gap", [{}, {"sync/logprob_gap_mean": None}, {"sync/logprob_gap_mean": float("nan")}])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,18 +11,17 @@ import pytest
 from quorum.orchestration.cluster.resources import make_plan
 from quorum.orchestration.driver.reporting.step_metrics import tokens_per_second
 from quorum.orchestration.driver.reporting.utilization import (
+    PeakSpeed,
     count_devices,
     device_throughput,
-    peak_seconds_per_token,
-    trained_tokens,
     utilization_metrics,
 )
-from quorum.orchestration.planning.shape import count_parameters
-from tests.support.builders import make_completion, make_group, make_prompt, make_receipt, make_scored, run_config
+from quorum.orchestration.planning.flops import count_flops
+from quorum.orchestration.planning.shape import make_shape, model_sizes
+from quorum.types import ComputedTokens, UpdateStats
+from tests.support.builders import run_config
 
 CONFIG = run_config(model={"path": "data/demo/base"})
-LENGTHS = ((10, "stop"), (20, "length"), (40, "stop"))
-REWARDS = ([1.0, 0.0, 0.0], [1.0, 1.0, 1.0])
 TIMES = {"time/learn_seconds": 3.0, "time/sync_seconds": 1.0, "time/step_seconds": 10.0}
 
 
@@ -29,61 +29,55 @@ def plan(**fields: Any) -> Any:
     return SimpleNamespace(**{"device": "cpu", "num_ranks": 2, "colocate": False} | fields)
 
 
-def load(actors: Any, values: dict[str, float], peak: float | None = None) -> dict[str, float]:
-    """Compute the metrics of a step with two groups, one of which has equal rewards and so no gradient.
-
-    Each group has one truncated completion, which is masked.
-    """
-    config = run_config(learner={"overlong": {"mask": True}, "skip": {"enabled": False}})
-    completions = [make_completion(i, [7] * n, finish_reason=end) for i, (n, end) in enumerate(LENGTHS)]
-    groups = [make_group(completions, prompt=make_prompt(0, (1, 2, 3, 4, 5))) for _ in range(2)]
-    receipts = [make_receipt(make_scored(group, rewards)) for group, rewards in zip(groups, REWARDS, strict=True)]
-    return utilization_metrics(actors, values, None if peak is None else peak * trained_tokens(config, receipts))
-
-
 def test_bubble_share_is_the_mean_idle_time_of_samplers_and_ranks() -> None:
     values = TIMES | {"rollout/idle_share": 0.2, "rollout/num_samplers": 6.0, "learn/num_updates": 1.0}
-    found = load(plan(), values)
+    found = utilization_metrics(plan(), values, None)
     assert found == pytest.approx({"learn/idle_share": 0.6, "time/bubble_share": (6 * 0.2 + 2 * 0.6) / 8})
 
 
 def test_metrics_that_cannot_be_measured_are_omitted() -> None:
-    shared = load(plan(colocate=True), TIMES | {"rollout/idle_share": 0.2})
+    shared = utilization_metrics(plan(colocate=True), TIMES | {"rollout/idle_share": 0.2}, None)
     assert set(shared) == {"learn/idle_share"}
-    assert load(plan(num_ranks=0), TIMES) == {}
+    assert utilization_metrics(plan(num_ranks=0), TIMES, None) == {}
 
 
-def test_mfu_is_six_flop_per_parameter_and_token_over_the_peak() -> None:
-    peak = 6 * 1000 / 1e6
-    found = load(plan(), TIMES | {"learn/num_updates": 1.0}, peak)
-    tokens = (10 + 40) + 2 * 5
-    assert found["learn/mfu_share"] == pytest.approx((6 + 2) * 1000 * tokens / (3.0 * 1e6)), "forward only: 2 FLOP"
-    assert "learn/mfu_share" not in load(plan(), TIMES | {"learn/num_updates": 0.0}, peak)
+def test_mfu_is_the_time_at_peak_speed_over_the_learning_time() -> None:
+    assert utilization_metrics(plan(), TIMES | {"learn/num_updates": 1.0}, 1.5)["learn/mfu_share"] == 0.5
+    assert "learn/mfu_share" not in utilization_metrics(plan(), TIMES | {"learn/num_updates": 0.0}, 1.5)
 
 
-def test_peak_is_summed_over_the_ranks_gpus_and_needs_all_of_them_known() -> None:
-    parameters = count_parameters(CONFIG.model)
-    assert parameters is not None
-    assert peak_seconds_per_token(CONFIG, ["H100"] * 4) == pytest.approx(6 * parameters / (4 * 989e12), abs=0)
-    assert peak_seconds_per_token(CONFIG, ["H100", "L4"]) == pytest.approx(6 * parameters / (989e12 + 121e12), abs=0)
-    assert peak_seconds_per_token(CONFIG, ["H100", "V100"]) is None
-    assert peak_seconds_per_token(CONFIG, []) is None
+def test_peak_is_summed_over_the_ranks_gpus_and_needs_all_of_them_known(tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    peak = PeakSpeed.of(CONFIG, ["H100", "L4"])
+    assert peak is not None and peak.flops_per_second == 989e12 + 121e12
+    assert PeakSpeed.of(CONFIG, ["H100", "V100"]) is None
+    assert PeakSpeed.of(CONFIG, []) is None
+    assert PeakSpeed.of(run_config(model={"path": str(tmp_path)}), ["H100"]) is None
 
 
-def test_lora_costs_four_flop_per_parameter_and_two_without_a_gradient() -> None:
-    config = run_config(model={"path": "data/demo/base"}, learner={"lora": {"rank": 8}, "skip": {"enabled": False}})
-    completions = [make_completion(index, [7] * 10) for index in range(3)]
-    groups = [make_group(completions, prompt=make_prompt(0, (1, 2, 3, 4, 5))) for _ in range(2)]
-    receipts = [make_receipt(make_scored(group, rewards)) for group, rewards in zip(groups, REWARDS, strict=True)]
-    seconds, parameters = peak_seconds_per_token(config, ["H100"]), count_parameters(config.model)
-    assert seconds is not None and parameters is not None
-    assert seconds * trained_tokens(config, receipts) * 989e12 == pytest.approx((4 + 2) * parameters * 45)
+def test_mfu_of_a_mixture_of_experts_counts_only_the_active_parameters() -> None:
+    """Qwen3-30B-A3B trains 5,682 tokens per second on an H100. All of its 30.5B parameters would give 105%."""
+    pytest.importorskip("transformers")
+    experts = {"num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768}
+    sizes = model_sizes(2048, 6144, 48, 32, 4, 151936, model_type="qwen3_moe", head_dim=128, **experts)
+    shape = make_shape("qwen3-30b-a3b", sizes)
+    assert 6 * shape.num_parameters * 5682 / 989e12 == pytest.approx(1.05, abs=0.005)
+
+    def mfu(length: int) -> float:
+        stats = UpdateStats(step=0, version=1, trained=ComputedTokens(((0, length),) * (5682 // length), 5682))
+        return PeakSpeed(CONFIG, shape, 989e12).seconds(stats)
+
+    assert mfu(1) == pytest.approx(0.105, abs=0.0005)
+    assert mfu(2841) == pytest.approx(0.124, abs=0.0005), "attention counts too"
 
 
-def test_skipped_and_repeated_completions_do_not_count_as_work() -> None:
-    group = make_group([[7] * 10, [8] * 20, [8] * 20], prompt=make_prompt(0, (1, 2, 3, 4, 5)))
-    receipts = [make_receipt(make_scored(group, rewards)) for rewards in REWARDS]
-    assert trained_tokens(CONFIG, receipts) == (5 + 10) + (5 + 20)
+def test_every_epoch_counts_and_tokens_without_a_gradient_cost_a_forward_pass() -> None:
+    pytest.importorskip("transformers")
+    config = run_config(learner={"epochs_per_step": 2, "updates_per_step": 2})
+    shape = make_shape("tiny", model_sizes(8, 16, 2, 2, 1, 10))
+    tokens = ComputedTokens(((0, 9),), 4)
+    stats = UpdateStats(step=0, version=1, trained=tokens, measured=tokens)
+    assert PeakSpeed(config, shape, 1.0).seconds(stats) == 2 * (3 + 1) * count_flops(shape, [(0, 9)], 4).forward
 
 
 @pytest.mark.parametrize(
