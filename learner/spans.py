@@ -40,8 +40,6 @@ class SpanRecorder:
 
     def take(self) -> tuple[RankSpan, ...]:
         """Stop recording, wait until the device has finished the last span, and return the spans in order."""
-        if self._is_gpu and self._marks:
-            self._marks[-1][-1].synchronize()
         spans = tuple(RankSpan(name, self._seconds(began), self._seconds(ended)) for name, began, ended in self._marks)
         self._origin = None
         self._marks = []
@@ -55,4 +53,7 @@ class SpanRecorder:
         return event
 
     def _seconds(self, mark: Any) -> float:
-        return self._origin.elapsed_time(mark) / 1000 if self._is_gpu else mark - self._origin
+        if not self._is_gpu:
+            return mark - self._origin
+        mark.synchronize()
+        return self._origin.elapsed_time(mark) / 1000

@@ -378,10 +378,14 @@ class SamplerPool:
         self.is_asleep = False
         self._call_alive("wake")
 
-    def _call_alive(self, method: Literal["sleep", "wake"]) -> None:
-        """Call `sleep` or `wake` on every started sampler, and replace the samplers that fail or time out.
+    def wake_caches(self) -> None:
+        """Make woken engines allocate their KV cache, once the weight transfer has freed its buffers."""
+        self._call_alive("wake_cache")
 
-        After either call, a sampler has no valid weights until the next weight transfer.
+    def _call_alive(self, method: Literal["sleep", "wake", "wake_cache"]) -> None:
+        """Call `method` on every started sampler, and replace the samplers that fail or time out.
+
+        After `sleep` or `wake`, a sampler has no valid weights until the next weight transfer.
         """
         import ray
 
@@ -392,11 +396,11 @@ class SamplerPool:
             try:
                 ray.get(ref, timeout=_FETCH_SECONDS)
             except (ray.exceptions.RayError, TimeoutError) as exc:
-                self.supervisor.handle_failure(
-                    sampler, f"its colocated engine failed to {method}: {reason(exc)}", kind_of(exc)
-                )
+                why = f"its colocated engine failed to {method.removesuffix('_cache')}: {reason(exc)}"
+                self.supervisor.handle_failure(sampler, why, kind_of(exc))
             else:
-                self.mark_stale(sampler)
+                if method != "wake_cache":
+                    self.mark_stale(sampler)
 
     def abandon(self) -> None:
         """Discard all queued and running requests. Ask the samplers to abort, without waiting for them."""

@@ -333,6 +333,12 @@ class Sampler:
         with _classifying_errors():
             await self._running_engine().wake()
 
+    async def wake_cache(self) -> None:
+        """Allocate the KV cache now, if the engine has left that to its first request after `wake`."""
+        if (wake_cache := getattr(self._running_engine(), "wake_cache", None)) is not None:
+            with _classifying_errors():
+                await wake_cache()
+
     async def join_transfer(self, init: TransferInit) -> None:
         """Join the process group that `init` describes, over which the learner will send weights.
 

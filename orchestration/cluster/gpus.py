@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
 import os
 import re
 import subprocess
 import sys
+import threading
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from quorum.errors import ResourceError
 from quorum.host.machine import copy_environment, memory_bytes
+from quorum.host.nvml import gpu_handles, query
 
 from .running_cluster import ask_cluster
 
@@ -29,7 +33,7 @@ ACCELERATOR = "accelerator_type:"
 
 @dataclass(frozen=True, slots=True)
 class Gpu:
-    """One GPU as nvidia-smi or Ray describes it. Unknown fields are empty."""
+    """One GPU as NVML or Ray describes it. Unknown fields are empty."""
 
     name: str = ""
     driver: str = ""
@@ -59,26 +63,18 @@ class Gpu:
 
 
 def cuda_devices() -> tuple[Gpu, ...]:
-    """Return every GPU of this machine, or none if nvidia-smi does not answer."""
-    rows = _query_nvidia_smi("name", "driver_version", "memory.total")
-    # Old drivers reject a query that contains compute_cap, so it is asked for separately.
-    known = [float(value) for (value,) in _query_nvidia_smi("compute_cap") if re.fullmatch(r"\d+\.\d", value)]
-    capabilities = known if len(known) == len(rows) else [max(known, default=None)] * len(rows)
-    has_nvlink = _has_nvlink(len(rows)) if len(rows) > 1 else None
-    return tuple(
-        Gpu(name, driver, memory, capability, memory_bytes()[0], len(rows), has_nvlink, RDMA_DEVICES.exists())
-        for (name, driver, memory), capability in zip(rows, capabilities, strict=True)
-    )
+    """Return every GPU of this machine, or none if the NVIDIA driver does not answer."""
+    return tuple(_list_gpus().values())
 
 
 def visible_gpus() -> tuple[Gpu, ...]:
     """Return the GPUs and MIG slices that this process can use, in CUDA's order.
 
-    nvidia-smi ignores CUDA_VISIBLE_DEVICES, and does not report a slice's memory. CUDA is therefore asked, in a
+    NVML ignores CUDA_VISIBLE_DEVICES, and does not report a slice's memory. CUDA is therefore asked, in a
     subprocess, because a process cannot fork safely after it has initialized CUDA.
     """
-    listed = cuda_devices()
-    by_uuid = dict(zip((row[0] for row in _query_nvidia_smi("uuid")), listed, strict=False))
+    by_uuid = _list_gpus()
+    listed = list(by_uuid.values())
     command = [sys.executable, "-P", "-c", f"import {__name__} as gpus; gpus.print_cuda_devices()"]
     seen = re.findall(r"^(GPU-\S+) (\d+ MiB)$", _output_of(command), re.MULTILINE) if listed else []
     if seen:
@@ -86,7 +82,7 @@ def visible_gpus() -> tuple[Gpu, ...]:
     else:
         by_name = {str(index): gpu for index, gpu in enumerate(listed)} | by_uuid
         names = [name.strip() for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")]
-        found = [by_name[name] for name in names if name in by_name] or list(listed)
+        found = [by_name[name] for name in names if name in by_name] or listed
     return tuple(replace(gpu, gpus_on_host=len(found)) for gpu in found)
 
 
@@ -143,17 +139,44 @@ def query_gpu_nodes() -> list[tuple[object, ...]]:
     return rows
 
 
-def _query_nvidia_smi(*fields: str) -> list[list[str]]:
-    """Query these fields and return one row per GPU. Return no rows if nvidia-smi is missing or fails."""
-    lines = _output_of(["nvidia-smi", f"--query-gpu={','.join(fields)}", "--format=csv,noheader"]).splitlines()
-    rows = [[value.strip() for value in line.split(",")] for line in lines]
-    return [row for row in rows if len(row) == len(fields)]
+def _list_gpus() -> dict[str, Gpu]:
+    """Return the GPUs by UUID, in NVML's order. NVML runs in a thread, because it can hang on a broken GPU."""
+    answers: list[dict[str, Gpu]] = []
+    thread = threading.Thread(target=lambda: answers.append(_ask_nvml()), name="nvml", daemon=True)
+    thread.start()
+    thread.join(QUERY_SECONDS)
+    return answers[0] if answers else {}
 
 
-def _has_nvlink(num_gpus: int) -> bool | None:
-    """Return whether each pair of GPUs has a cell like "NV18" in the topology matrix, or None without a matrix."""
-    matrix = _output_of(["nvidia-smi", "topo", "-m"])
-    return len(re.findall(r"\bNV\d+\b", matrix)) == num_gpus * (num_gpus - 1) if "GPU0" in matrix else None
+def _ask_nvml() -> dict[str, Gpu]:
+    import pynvml
+
+    gpus = {}
+    with gpu_handles() as handles:
+        has_nvlink = _has_nvlink(list(handles.values()))
+        for index, handle in handles.items():
+            memory = query(pynvml.nvmlDeviceGetMemoryInfo, handle)
+            capability = query(pynvml.nvmlDeviceGetCudaComputeCapability, handle)
+            gpus[query(pynvml.nvmlDeviceGetUUID, handle) or str(index)] = Gpu(
+                name=query(pynvml.nvmlDeviceGetName, handle) or "",
+                driver=query(pynvml.nvmlSystemGetDriverVersion) or "",
+                memory="" if memory is None else f"{memory.total // MIB} MiB",
+                capability=None if capability is None else float(".".join(map(str, capability))),
+                host_bytes=memory_bytes()[0],
+                gpus_on_host=len(handles),
+                has_nvlink=has_nvlink,
+                has_rdma=RDMA_DEVICES.exists(),
+            )
+    return gpus
+
+
+def _has_nvlink(handles: Sequence[Any]) -> bool | None:
+    """Return whether NVLink connects each pair of GPUs, or None if there is no pair or NVML does not say."""
+    import pynvml
+
+    pairs = itertools.combinations(handles, 2)
+    states = {query(pynvml.nvmlDeviceGetP2PStatus, *pair, pynvml.NVML_P2P_CAPS_INDEX_NVLINK) for pair in pairs}
+    return None if not states or None in states else states == {pynvml.NVML_P2P_STATUS_OK}
 
 
 def _output_of(command: list[str]) -> str:

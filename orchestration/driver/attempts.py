@@ -25,6 +25,7 @@ from quorum.utils.worker_log import LOG_ONLY
 
 from ..cluster.actors import ActorsRequest, OpenActors, open_run_actors
 from ..cluster.scaling import Scaling
+from ..monitoring.account import EVALUATION, OTHER, START
 from ..monitoring.audit.audit import AuditProcess
 from ..monitoring.display import Display
 from ..monitoring.run_status import StatusExporter
@@ -52,6 +53,8 @@ from .recovery import (
     can_reduce_memory,
     choose_action,
 )
+from .reporting.accountant import Accountant
+from .reporting.step_metrics import StepClock
 from .rescoring import rank_checkpoints
 from .restore import checkpoint_to_load
 from .run import Run
@@ -81,13 +84,18 @@ class Attempts:
         # The responses to failures since the checkpoint of the step `_counted_since`.
         self._responses: list[Response] = []
         self._counted_since = 0
+        self.accountant = Accountant(self.run_dir.path, self.times.began, self.checked.plan.total_gpus)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: Any) -> None:
         self._run = None
-        self._cleanup.__exit__(*exception)
+        self.accountant.switch(OTHER)
+        try:
+            self._cleanup.__exit__(*exception)
+        finally:
+            self.accountant.write()
 
     @contextmanager
     def open(self) -> Iterator[TrainingLoop]:
@@ -100,6 +108,7 @@ class Attempts:
             QuorumError: the caller should call `recover`.
             RollbackOrdered: the caller should call `roll_back`.
         """
+        self.accountant.switch(START)
         complete_rollback(self.run_dir.path)
         config = self.settings.config
         prompts = evaluated_prompts(config, self.checked.evaluation)
@@ -140,7 +149,8 @@ class Attempts:
         with ExitStack() as cleanup, self.signals.deferred():
             repair = CurveRepair(run, cleanup)
             try:
-                repair.fill(gaps)
+                with self.accountant.spending(EVALUATION):
+                    repair.fill(gaps)
             except RESTARTABLE:
                 _abandon(run, repair.rollout, repair.weights)
                 raise
@@ -255,6 +265,7 @@ class Attempts:
         scaling = Scaling.open(config, actors, namespace, self.display.describe_phase)
         if scaling is not None:
             self._cleanup.callback(scaling.close)
+        clock = StepClock()
         return Run(
             settings=self.settings,
             run_dir=run_dir,
@@ -262,8 +273,10 @@ class Attempts:
             display=self.display,
             signals=self.signals,
             actors=actors,
-            handover=Handover(actors, self._escalates),
+            handover=Handover(actors, self._escalates, clock),
             weight_check=WeightCheck(config, actors, run_dir.path, self.checked.train),
+            clock=clock,
+            accountant=self.accountant,
             audit=audit,
             scaling=scaling,
             times=self.times,

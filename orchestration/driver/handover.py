@@ -9,6 +9,7 @@ from quorum.errors import FailureKind, QuorumError, ResourceError
 from quorum.learner.rank_group import LearnerRanks
 
 from ..cluster.actors import RunActors
+from .reporting.step_metrics import StepClock
 from .weight_sync import Weights
 
 _LOG = logging.getLogger(__name__)
@@ -17,10 +18,11 @@ _LOG = logging.getLogger(__name__)
 class Handover:
     """Puts colocated engines to sleep for the learner, and wakes them with weights. Dedicated GPUs need neither."""
 
-    def __init__(self, actors: RunActors, escalates: Callable[[QuorumError], bool]) -> None:
+    def __init__(self, actors: RunActors, escalates: Callable[[QuorumError], bool], clock: StepClock) -> None:
         """Manage the GPUs of newly started `actors`. `escalates` says whether an error leads to safe mode."""
         self._actors = actors
         self._escalates = escalates
+        self._clock = clock
         self._pool = actors.pool if actors.plan.colocate and actors.plan.num_ranks else None
         self._offloads = actors.plan.offloads_learner
         self._has_warned = False
@@ -44,10 +46,12 @@ class Handover:
             weights: the weight sync, whose running transfers finish first. None if the ranks have ended.
             check: is called while waiting for the samplers, and may raise to end the wait.
         """
-        if weights is not None:
-            weights.finish_joining()
+        if weights is not None and any(sync.is_joining for sync in weights.syncs):
+            with self._clock.phase("sync"):
+                weights.finish_joining()
         if self._pool is not None:
-            self._pool.sleep(check)
+            with self._clock.phase("sleep"):
+                self._pool.sleep(check)
 
     def to_samplers(self, weights: Weights, version: int) -> dict[str, float]:
         """Make the samplers ready to generate with the learner's weights, which have the number `version`.
@@ -62,15 +66,21 @@ class Handover:
         """
         self.wake_engines()
         is_new = version != weights.version
-        metrics = weights.publish(version) if is_new or self._has_slept else {}
+        with self._clock.phase("sync"):
+            metrics = weights.publish(version) if is_new or self._has_slept else {}
+        if self._pool is not None and self._has_slept:
+            with self._clock.phase("wake"):
+                self._pool.wake_caches()
         self._has_slept = False
         return metrics if is_new else {}
 
     def wake_engines(self) -> None:
         """Wake sleeping engines without sending weights. `to_samplers` must follow before they generate."""
         if self._pool is not None and self._pool.is_asleep and self._actors.learner is not None:
-            self._make_room_for_engines(self._actors.learner)
-            self._pool.wake_up()
+            with self._clock.phase("offload"):
+                self._make_room_for_engines(self._actors.learner)
+            with self._clock.phase("wake"):
+                self._pool.wake_up()
             self._has_slept = True
 
     def _make_room_for_engines(self, learner: LearnerRanks) -> None:

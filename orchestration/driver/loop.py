@@ -22,6 +22,7 @@ from quorum.utils.profiling import profile_folder
 from quorum.utils.terminal import counted
 
 from ..guard.selection import Candidates
+from ..monitoring import account
 from ..monitoring.trace import Tracer
 from ..records.checkpoint import Checkpoints
 from ..records.label_history import Visit
@@ -35,7 +36,6 @@ from .groups.votes import StepVote, explain_empty_step, has_too_few_answers, unr
 from .guard_actions import GuardActions
 from .pilot import is_pilot_due, run_pilot
 from .recovery import FIRST_STEPS, Phase
-from .reporting.step_metrics import StepClock
 from .reporting.step_report import StepReporter
 from .restore import restore
 from .run import Run
@@ -71,7 +71,7 @@ class TrainingLoop:
         run.display.begin_attempt(self._first_step, len(prompts))
         if run.scaling is not None:
             run.scaling.step = self._first_step
-        self.clock = StepClock()
+        self.clock = run.clock
         self.weights = Weights(config, actors, incarnation, run.teacher, run.scaling)
         tracer = Tracer(run_dir.path, config.report.trace) if config.report.trace else None
         self.batches = Batches(run, self.log, self.state, self.history, recovered, self.weights, tracer)
@@ -119,6 +119,7 @@ class TrainingLoop:
             self.run.signals.check()
             self.publish_start()
             self._run_pilot_if_due()
+            self.run.accountant.switch(account.OTHER)
             self._evaluate_if_due()
             self.run.times.mark(EVALUATION)
             self._apply_guard_actions()
@@ -137,12 +138,12 @@ class TrainingLoop:
                 is_last = self.state.step == self._last_step
                 if self.actors.cluster.is_learner_draining():
                     self._begin_save()
-                    self.checkpoints.finish_pending()  # The node may vanish during the next step.
+                    self._finish_save()  # The node may vanish during the next step.
                 elif is_last or self.checkpoints.is_due(self.state.step, self._ranking()):
                     self._begin_save()
             self._check_last_weights()
             self.log.flush()
-            self.checkpoints.finish_pending()
+            self._finish_save()
 
     def _record_startup_times(self, *, has_updated: bool) -> None:
         """Record how long the run took to reach its first vote and, if `has_updated`, its first policy update."""
@@ -161,8 +162,12 @@ class TrainingLoop:
         synced = self._sync_weights(stats)
         self._profile_samplers(is_start=False)
         visits = self._commit_step(vote, stats)
-        metrics = self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
-        self.run.weight_check.verify(self.state.step)
+        try:
+            if self.run.weight_check.is_pending:
+                with self.clock.phase("check"):
+                    self.run.weight_check.verify(self.state.step)
+        finally:  # The step is committed, so it needs its metrics even if the check ends the run.
+            metrics = self.reporter.report(self.state.step - 1, vote, visits, stats, synced, self.clock)
         return metrics
 
     def _profile_samplers(self, *, is_start: bool) -> None:
@@ -184,13 +189,15 @@ class TrainingLoop:
         groups = tuple(group.ref for group in vote.kept)
         receipts = tuple(vote.receipts)
         self.run.display.phase("learn", f"step {step + 1}: {len(groups)} groups")
+        self.run.handover.to_learner(self.weights, self.run.signals.check)
+        self.can_checkpoint = False
         with self.clock.phase("learn"):
-            self.run.handover.to_learner(self.weights, self.run.signals.check)
-            self.can_checkpoint = False
             stats = self._update(TrainingBatch(step=step, branch=self.state.branch, groups=groups, receipts=receipts))
-            if step + 1 == self._last_step or self.run.weight_check.is_due(step + 1):
-                self.run.weight_check.score_learner()
-            self.run.handover.wake_engines()
+        check = self.run.weight_check
+        if check.is_on and (step + 1 == self._last_step or check.is_due(step + 1)):
+            with self.clock.phase("check"):
+                check.score_learner()
+        self.run.handover.wake_engines()
         empty = self._num_empty_steps(stats, vote)
         if empty >= self.config.run.max_empty_steps:
             self.can_checkpoint = True  # There was no update, so the weights still match `state`.
@@ -213,9 +220,8 @@ class TrainingLoop:
     def _sync_weights(self, stats: UpdateStats) -> dict[str, float]:
         """Make the samplers ready to generate with the weights after this step. Return the sync metrics."""
         self.run.display.phase("sync", f"step {self.state.step + 1}")
-        with self.clock.phase("sync"):
-            version = self.weights.version + 1 if stats.num_updates else self.weights.version
-            return self.run.handover.to_samplers(self.weights, version)
+        version = self.weights.version + 1 if stats.num_updates else self.weights.version
+        return self.run.handover.to_samplers(self.weights, version)
 
     def _commit_step(self, vote: StepVote, stats: UpdateStats) -> list[Visit]:
         """Save a finished step's results and advance the step counter, so that a checkpoint can be taken.
@@ -265,10 +271,11 @@ class TrainingLoop:
         """Check the samplers' weights before the export, if a callback or the guard ended the run between checks."""
         check = self.run.weight_check
         if check.is_on and check.checked_step != self.state.step:
-            self.run.handover.to_learner(self.weights)
-            check.score_learner()
-            self.run.handover.to_samplers(self.weights, self.weights.version)
-            check.verify(self.state.step)
+            with self.run.accountant.spending(account.HANDOVER):
+                self.run.handover.to_learner(self.weights)
+                check.score_learner()
+                self.run.handover.to_samplers(self.weights, self.weights.version)
+                check.verify(self.state.step)
 
     def _run_pilot_if_due(self) -> None:
         """Run the pilot, and adopt its completion limit. Only the requests for training and the export depend on it."""
@@ -305,11 +312,12 @@ class TrainingLoop:
             self.run.display.phase("evaluate", progress)
 
         self.log.flush()
-        with self.clock.between("time/evaluation_seconds"):
+        with self.clock.between("evaluation"), self.run.accountant.spending(account.EVALUATION):
             recovered = self._recover_evaluation_groups()
             may_stop = bool(self.run.callbacks.functions)
             values = self.evaluator.run(step, self.weights.version, recovered, show, may_stop=may_stop)
-        self._eval_metrics = self.reporter.report_evaluation(step, values)
+        with self.run.accountant.spending(account.EVALUATION):  # The report waits for the audit's scores.
+            self._eval_metrics = self.reporter.report_evaluation(step, values)
 
     def _recover_evaluation_groups(self) -> Mapping[GroupKey, RecoveredGroup | None]:
         """Return any evaluation completions for the current step that were saved before a restart.
@@ -353,14 +361,18 @@ class TrainingLoop:
                 self.actors.pool.abandon()
                 self.actors.pool.cancel_starts()
             self._begin_save()
-        self.checkpoints.finish_pending()
+        self._finish_save()
+
+    def _finish_save(self) -> None:
+        with self.run.accountant.spending(account.SAVING):
+            self.checkpoints.finish_pending()
 
     def _begin_save(self) -> None:
         """Begin a checkpoint. The learner writes its files while training continues."""
         self.log.flush()
         self.run.display.phase("checkpoint", f"after {counted(self.state.step, 'step')}")
         state = replace(self.state, alarms=self.reporter.alarms.raised, first_gaps=self.reporter.gaps.first)
-        with self.clock.between("time/save_seconds"):
+        with self.clock.between("save"), self.run.accountant.spending(account.SAVING):
             if self.run.handover.is_needed_to_save:
                 self.run.handover.to_learner(self.weights)
             self.checkpoints.save(state, self.history.state(), self._ranking())
@@ -376,5 +388,5 @@ class TrainingLoop:
     def _wake_samplers_after_save(self) -> None:
         """Wake engines that slept during a checkpoint, and send them the current weights again."""
         if self.run.handover.is_with_learner:
-            with self.clock.between("time/save_seconds"):
+            with self.clock.between("save"), self.run.accountant.spending(account.SAVING):
                 self.run.handover.to_samplers(self.weights, self.weights.version)

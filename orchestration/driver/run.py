@@ -29,6 +29,8 @@ from ..setup.preflight import Preflight
 from .callbacks import Callbacks
 from .handover import Handover
 from .recovery import Phase
+from .reporting.accountant import Accountant
+from .reporting.step_metrics import StepClock
 from .settings import RunSettings
 from .weight_check import WeightCheck
 
@@ -45,6 +47,8 @@ class Run:
     actors: RunActors
     handover: Handover
     weight_check: WeightCheck
+    clock: StepClock
+    accountant: Accountant
     audit: AuditProcess | None
     scaling: Scaling | None
     """Handles requests to change the number of samplers. It is None if the run has no samplers."""

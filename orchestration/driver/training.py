@@ -31,6 +31,7 @@ from quorum.utils.worker_log import LOG_ONLY
 
 from ..cluster.actors import OpenActors
 from ..cluster.diagnostics import has_bfloat16_units
+from ..monitoring.account import SAVING
 from ..monitoring.display import LASTING, LOG_FILE, Display
 from ..records.checkpoint import checkpoint_steps
 from ..records.choice_files import append_choices
@@ -177,7 +178,8 @@ def _attempt(attempts: Attempts) -> int:
                     _LOG.info("Stopped during an update. The last checkpoint and all saved completions are kept.")
             raise
         if loop.actors.learner is not None:
-            _export(attempts, loop)
+            with attempts.accountant.spending(SAVING):
+                _export(attempts, loop)
         with signals.ignored():
             loop.reporter.write_audited(loop.config.deadlines.vote_seconds)
         return loop.state.step

@@ -142,6 +142,11 @@ class WeightCheck:
         self._num_unanswered = 0
         self._has_warned = False
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether the learner has scored the text, and `verify` has not followed yet."""
+        return self._expected is not None
+
     def is_due(self, step: int) -> bool:
         """Return whether the policy after `step` steps is due for a check."""
         interval = max(MIN_INTERVAL_STEPS, self._config.sync.verify_every)

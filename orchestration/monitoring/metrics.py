@@ -16,7 +16,9 @@ from quorum.errors import nearest
 from ..records.jsonl import PLACE
 from ..records.run_reader import RunReader
 
-TIME_PARTS = ("rollout", "vote", "learn", "sync", "wait")
+HANDOVER_PARTS = ("sleep", "offload", "wake", "sync", "check")
+"""The phases in which the GPUs or the weights pass between the samplers and the learner."""
+TIME_PARTS = ("rollout", "vote", "learn", *HANDOVER_PARTS, "wait")
 """The phases of a step. Their `time/<phase>_seconds` metrics sum to `time/step_seconds`."""
 
 
@@ -131,6 +133,9 @@ learn/num_skipped_updates | count | Number of updates skipped because the loss o
 learn/num_micro_batches | count | Number of forward and backward passes per rank
 learn/learning_rate | value | Learning rate of the step's last update
 learn/tokens_per_second | tokens/s | Completion tokens trained on per second of the learning phase
+learn/forward_seconds | seconds | Time of a rank's forward passes in the updates
+learn/backward_seconds | seconds | Time of a rank's backward passes, including recomputation and gradient reduction
+learn/optimizer_seconds | seconds | Time of a rank's optimizer steps
 learn/mfu_share | share | Model FLOPs utilization (MFU) of the learning phase; not logged on CPUs or unknown GPUs
 learn/peak_memory_bytes | bytes | Peak GPU memory of the fullest rank's tensors so far
 learn/peak_memory_share | share | Peak fraction of its available GPU memory that a rank has used
@@ -144,17 +149,33 @@ sampler; logged only with learner.replay_routing
 sync/seconds | seconds | Time until every sampler has received the new weights
 sync/bytes | bytes | Number of bytes sent to each sampler
 sync/num_checked_tensors | count | Number of tensors whose checksum was verified after the transfer
-time/step_seconds | seconds | Duration of the step; the sum of the rollout, vote, learn, sync and wait times
+time/step_seconds | seconds | Duration of the step; the sum of its phases
 time/rollout_seconds | seconds | Time spent generating, including the answer clustering that runs concurrently
 time/vote_seconds | seconds | Time spent selecting pseudo-labels and computing rewards
 time/learn_seconds | seconds | Time spent on advantages and updates, and on scoring completions if the vote needs it
+time/sleep_seconds | seconds | Time in which colocated engines freed their GPU memory
+time/offload_seconds | seconds | Time in which colocated ranks freed their GPU memory and restored offloaded state
+time/wake_seconds | seconds | Time in which colocated engines allocated their weights and KV cache again
 time/sync_seconds | seconds | Time spent sending the learner's weights to the samplers
+time/check_seconds | seconds | Time spent checking that the samplers compute with the learner's weights
 time/wait_seconds | seconds | Remaining time of the step, spent on bookkeeping between phases
 time/host_wait_seconds | seconds | Part of the step in which the learner waited for the driver, the log or voting
 time/evaluation_seconds | seconds | Time spent evaluating since the previous step; not part of the step time
 time/save_seconds | seconds | Time spent waiting for checkpoints since the previous step; not part of the step time
 time/bubble_share | share | Fraction of time that samplers and learner ranks were idle; not logged if they share GPUs
 time/tokens_per_second_per_device | tokens/s | Completion tokens generated per second of the whole step, per device
+gpu/rollout_utilization_share | share | Mean utilization of the run's GPUs during generation
+gpu/rollout_memory_bytes | bytes | Peak memory in use on the fullest GPU during generation
+gpu/vote_utilization_share | share | Mean utilization of the run's GPUs during the vote
+gpu/vote_memory_bytes | bytes | Peak memory in use on the fullest GPU during the vote
+gpu/learn_utilization_share | share | Mean utilization of the run's GPUs during learning
+gpu/learn_memory_bytes | bytes | Peak memory in use on the fullest GPU during learning
+gpu/handover_utilization_share | share | Mean utilization of the run's GPUs during the handover
+gpu/handover_memory_bytes | bytes | Peak memory in use on the fullest GPU during the handover
+gpu/evaluation_utilization_share | share | Mean utilization of the run's GPUs during evaluation
+gpu/evaluation_memory_bytes | bytes | Peak memory in use on the fullest GPU during evaluation
+gpu/save_utilization_share | share | Mean utilization of the run's GPUs while a checkpoint is saved
+gpu/save_memory_bytes | bytes | Peak memory in use on the fullest GPU while a checkpoint is saved
 audit/label_accuracy | share | Fraction of pseudo-labels that match the ground truth
 audit/reward_accuracy | share | Fraction of completions that the reward favors if correct and disfavors if wrong
 audit/lucky_hit_share | share | Reward accuracy within the groups whose pseudo-label is wrong

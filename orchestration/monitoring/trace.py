@@ -2,7 +2,8 @@
 
 A timeline shows when the driver, the learner and each sampler worked or waited. All times use the driver's clock. The
 generation of a prompt's completions is shown as ending when the driver received them. The start of that interval is its
-end minus the generation time that the sampler reported.
+end minus the generation time that the sampler reported. A rank's work is placed relative to the moment at which the
+driver sent it the step.
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ SAMPLER_WAITS = {
     "rollout": "waits for other samplers",
     "vote": "waits for the vote",
     "learn": "waits for the learner",
+    "sleep": "frees its memory",
+    "offload": "waits for the learner's memory",
+    "wake": "allocates its memory",
     "sync": "gets weights",
+    "check": "weight check",
     "wait": "waits for the driver",
 }
 """Maps each driver phase to the timeline label of a sampler that is idle during that phase."""
@@ -30,7 +35,11 @@ LEARNER_ACTIVITIES = {
     "rollout": "waits for samplers",
     "vote": "waits for the vote",
     "learn": "learn",
+    "sleep": "waits for the samplers' memory",
+    "offload": "frees its memory",
+    "wake": "waits for samplers",
     "sync": "sends weights",
+    "check": "weight check",
     "wait": "waits for the driver",
 }
 DRIVER, FIRST_SAMPLER = 1, 10
@@ -39,7 +48,7 @@ PHASES, LEARNER, WAITS = 1, 2, 1
 """Thread IDs in the trace. The trace viewer shows each thread as one horizontal track.
 
 - PHASES: the driver's track, which shows the phases of a step.
-- LEARNER: the learner's track, which appears under the driver's process.
+- LEARNER: the learner's track, which appears under the driver's process. The ranks' tracks use higher IDs.
 - WAITS: each sampler's track for idle time. The sampler's tracks for generation use higher IDs.
 """
 
@@ -68,6 +77,8 @@ class StepSpan:
     """
     samplers: Sequence[str] = ()
     """The IDs of all samplers present during the step, including idle ones."""
+    ranks: Sequence[Sequence[Span]] = ()
+    """The work of each learner rank, such as its forward and backward passes."""
 
 
 @dataclass
@@ -154,6 +165,8 @@ def step_trace(step: StepSpan, groups: Iterable[tuple[str, Span]], origin: float
     track(DRIVER, "driver and learner", PHASES, "driver", [whole, *phases])
     done = [phase._replace(name=LEARNER_ACTIVITIES[phase.name]) for phase in phases]
     track(DRIVER, "driver and learner", LEARNER, "learner", done)
+    for rank, work in enumerate(step.ranks):
+        track(DRIVER, "driver and learner", LEARNER + 1 + rank, f"rank {rank}", work)
     for pid, (sampler, own) in enumerate(sorted(by_sampler.items()), FIRST_SAMPLER):
         idle = [
             Span(SAMPLER_WAITS[phase.name], max(phase.began, began), min(phase.ended, ended))

@@ -60,6 +60,11 @@ class StartTimes:
         """Return a stopped stopwatch that records nothing."""
         return cls(is_over=True)
 
+    @property
+    def began(self) -> float:
+        """When the first phase began, in seconds on the monotonic clock."""
+        return self.last - sum(self.phases.values())
+
     def mark(self, name: str, at: float | None = None) -> None:
         """Record that the startup phase `name` has ended, either now or at the `time.monotonic` value `at`.
 

@@ -29,7 +29,7 @@ class Machine:
     device: Device
     num_gpus: int = 0
     gpus: Sequence[Gpu] = ()
-    """The detected GPUs. The list is empty if nvidia-smi does not answer."""
+    """The detected GPUs. The list is empty if the NVIDIA driver does not answer."""
     nodes: Sequence[Mapping[str, float]] | None = None
     """The Ray resources of each node, or None if the run starts Ray itself."""
     cores: int = 1

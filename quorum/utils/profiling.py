@@ -8,6 +8,11 @@ from typing import Any, NamedTuple
 
 _LOG = logging.getLogger(__name__)
 
+PROFILED_PASSES = 16
+"""The most forward passes in one profile of a sampler."""
+TAIL_SHARE = 0.1
+"""The long tail begins when an engine's batch has shrunk to this fraction of its largest size."""
+
 
 def profile_folder(run_dir: str | Path, step: int) -> Path:
     """Return the folder for the profiles of a step."""
@@ -48,6 +53,31 @@ class Profile:
                 profiler.export_chrome_trace(str(self._path))
             except OSError as error:
                 _LOG.warning(f"Cannot write the profile {self._path}: {error}")
+
+
+class DecodeProfiles:
+    """Records an engine's first forward passes, and as many of its long tail, in which few sequences are left."""
+
+    def __init__(self, folder: Path, name: str) -> None:
+        self._folder = folder
+        self._name = name
+        self._profile = Profile(folder, name, skip=1, limit=PROFILED_PASSES)
+        self._num_passes = 0
+        self._most_sequences = 0
+        self._is_in_tail = False
+
+    def begin_pass(self, num_sequences: int) -> None:
+        """Mark the start of a forward pass. Sampling follows the pass, so an iteration lasts until the next call."""
+        self._profile.advance()
+        self._num_passes += 1
+        self._most_sequences = max(self._most_sequences, num_sequences)
+        is_tail = num_sequences <= max(1.0, TAIL_SHARE * self._most_sequences)
+        if is_tail and self._num_passes > PROFILED_PASSES and not self._is_in_tail:
+            self._is_in_tail = True
+            self._profile = Profile(self._folder, f"{self._name}-tail", limit=PROFILED_PASSES)
+
+    def finish(self) -> None:
+        self._profile.finish()
 
 
 class PeakMemory(NamedTuple):

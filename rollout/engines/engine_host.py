@@ -224,6 +224,9 @@ class HostedEngine:
     async def wake(self) -> None:
         await self._client.call("wake")
 
+    async def wake_cache(self) -> None:
+        await self._client.call("wake_cache")
+
 
 def _start_host(environment: Mapping[str, str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
     ours, theirs = socket.socketpair()

@@ -425,7 +425,7 @@ class VllmEngine:
         from vllm.inputs import tokens_input
         from vllm.v1.engine.exceptions import EngineDeadError
 
-        await self._take_cache()
+        await self.wake_cache()
         prompt = tokens_input(prompt_ids, cache_salt=self._salt)  # vLLM prepares other prompt types in a thread.
         final = None
         try:
@@ -716,8 +716,8 @@ class VllmEngine:
     async def wake(self) -> None:
         """Allocate GPU memory for the weights again after `sleep`.
 
-        The KV cache is not allocated until the next generation request. That leaves room for the buffers of the weight
-        transfer, which takes place before generation.
+        The KV cache is not allocated until `wake_cache` or the next request. That leaves room for the buffers of the
+        weight transfer, which comes first.
         """
         if self._gives_memory_up:
             await self._answer(self._llm.wake_up(tags=["weights"]), _SLEEP_SECONDS)
@@ -726,13 +726,14 @@ class VllmEngine:
     def _gives_memory_up(self) -> bool:
         return self._settings.shares_device and self._settings.sleeps and self._settings.device == "cuda"
 
-    async def _take_cache(self) -> None:
+    async def wake_cache(self) -> None:
+        """Allocate the KV cache, unless the engine has it."""
         if not self._has_cache:
             if self._waking is None:
-                self._waking = asyncio.ensure_future(self._wake_cache())
+                self._waking = asyncio.ensure_future(self._allocate_cache())
             await asyncio.shield(self._waking)  # Cancelling this request must not cancel the others' wait.
 
-    async def _wake_cache(self) -> None:
+    async def _allocate_cache(self) -> None:
         try:
             await self._answer(self._llm.wake_up(tags=["kv_cache"]), _SLEEP_SECONDS)
         except Exception as exc:

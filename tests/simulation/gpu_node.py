@@ -182,6 +182,9 @@ class SimulatedEngine(FakeEngine):
         await super().wake()
         await self._real.wake()
 
+    async def wake_cache(self):
+        await self._real.wake_cache()
+
 
 class SimulatedSampler(Sampler):
     """The real sampler, whose engine frees its memory when the sampler ends."""

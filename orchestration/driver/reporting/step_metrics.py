@@ -6,9 +6,11 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from statistics import fmean
 
 from quorum.types import RolloutMetadata, UpdateStats
 
+from ...monitoring.metrics import TIME_PARTS
 from ...monitoring.trace import Span
 from ...records.group_log import RECOVERED
 
@@ -18,10 +20,8 @@ HOST_WAIT = "time/host_wait_seconds"
 class StepClock:
     """Measures the wall time of each phase of a step, and of the work between steps."""
 
-    PHASES = ("rollout", "vote", "learn", "sync")
-
     def __init__(self) -> None:
-        self._between: dict[str, float] = {}
+        self._between: list[Span] = []
         self.begin()
 
     def begin(self) -> None:
@@ -29,10 +29,13 @@ class StepClock:
         self.began = time.monotonic()
         self.spans: list[Span] = []
         """The step's phases, in the order in which they ended."""
+        self.before = self._between
+        """The work between the previous step and this one."""
+        self._between = []
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Count the time of the block towards the named phase of the current step."""
+        """Count the time of the block towards the named phase of the current step. Phases must not be nested."""
         began = time.monotonic()
         try:
             yield
@@ -40,24 +43,23 @@ class StepClock:
             self.spans.append(Span(name, began, time.monotonic()))
 
     @contextmanager
-    def between(self, metric: str) -> Iterator[None]:
-        """Time a block that runs between two steps. The next step reports the duration under the name `metric`."""
+    def between(self, name: str) -> Iterator[None]:
+        """Time a block that runs between two steps. The next step reports the duration as `time/NAME_seconds`."""
         began = time.monotonic()
         yield
-        self._between[metric] = self._between.get(metric, 0.0) + time.monotonic() - began
+        self._between.append(Span(name, began, time.monotonic()))
 
     def metrics(self) -> dict[str, float]:
         """Return the `time/` metrics in seconds.
 
         Time outside all phases is reported as `time/wait_seconds`, so that the parts add up to the step time.
         """
-        values = {f"time/{name}_seconds": 0.0 for name in self.PHASES}
-        for span in self.spans:
-            values[f"time/{span.name}_seconds"] += span.ended - span.began
-        step = time.monotonic() - self.began
-        between = self._between
-        self._between = {}
-        return {**values, "time/wait_seconds": step - sum(values.values()), "time/step_seconds": step, **between}
+        seconds = dict.fromkeys((*TIME_PARTS, *(span.name for span in self.before)), 0.0)
+        for span in (*self.spans, *self.before):
+            seconds[span.name] += span.ended - span.began
+        seconds["step"] = time.monotonic() - self.began
+        seconds["wait"] = seconds["step"] - sum(seconds[name] for name in TIME_PARTS)
+        return {f"time/{name}_seconds": value for name, value in seconds.items()}
 
 
 def count_completions(drawn: Iterable[RolloutMetadata]) -> int:
@@ -112,5 +114,11 @@ def learn_metrics(stats: UpdateStats, has_kl: bool) -> dict[str, float]:
         "learn/num_updates": float(stats.num_updates),
         "learn/num_tokens": float(stats.num_tokens),
         "sync/logprob_gap_mean": stats.logprob_gap,
+        **{f"learn/{name}_seconds": fmean(rank_seconds(stats, name)) for name in ("forward", "backward", "optimizer")},
         **stats.extra,
     }
+
+
+def rank_seconds(stats: UpdateStats, name: str) -> list[float]:
+    """Return each rank's total time in its spans called `name`, or [0.0] if no rank has worked."""
+    return [sum(one.ended - one.began for one in spans if one.name == name) for spans in stats.rank_spans] or [0.0]

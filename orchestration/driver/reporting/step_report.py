@@ -17,7 +17,7 @@ from ...cluster.forecast import StepLoad
 from ...monitoring.alarms import GAP, GapLimit, RunAlarms
 from ...monitoring.reward_metrics import ConstantTermWarning, with_reward_terms
 from ...monitoring.tool_metrics import failure_examples, tool_metrics
-from ...monitoring.trace import StepSpan, Tracer
+from ...monitoring.trace import Span, StepSpan, Tracer
 from ...monitoring.trackers.fan_out import MetricsWriter
 from ...monitoring.trackers.sink import StepFacts
 from ...monitoring.vote_metrics import vote_metrics
@@ -28,7 +28,16 @@ from ..groups.votes import StepVote
 from ..guard_actions import GuardActions
 from ..run import Run
 from . import utilization
-from .step_metrics import HOST_WAIT, StepClock, count_completions, learn_metrics, rollout_metrics, tokens_per_second
+from .gpu_metrics import collect_samples, gpu_metrics
+from .step_metrics import (
+    HOST_WAIT,
+    StepClock,
+    count_completions,
+    learn_metrics,
+    rank_seconds,
+    rollout_metrics,
+    tokens_per_second,
+)
 
 _LOG = logging.getLogger(__name__)
 
@@ -70,6 +79,7 @@ class StepReporter:
         self._label_check = LabelCheck(run.config.voting)
         accelerators = utilization.find_rank_accelerators(run.actors)
         self._peak_speed = utilization.PeakSpeed.of(run.config, accelerators)
+        collect_samples(run.actors)  # This starts the sampling.
         self.alarms = RunAlarms(run.config, state.alarms)
         self.gaps = GapLimit(state.first_gaps, has_usual=not run.config.rollout.max_off_policy_steps)
 
@@ -102,10 +112,8 @@ class StepReporter:
             synced: The metrics of the step's weight sync, or an empty dictionary if no weights were sent.
         """
         self._num_done = step + 1
-        times = clock.metrics()
-        scoring = self._rollout.take_scoring_seconds()
-        times["time/rollout_seconds"] -= scoring
-        times["time/learn_seconds"] += scoring
+        times = self._phase_times(clock, stats)
+        self._charge_step(clock.began, times)
         is_ahead = self._config.rollout.max_off_policy_steps > 0  # The samplers then generate during the whole step.
         generating = times["time/step_seconds" if is_ahead else "time/rollout_seconds"]
         drawn = [group.receipt for group in vote.groups if group.receipt is not None]
@@ -125,6 +133,7 @@ class StepReporter:
         needed = None if self._peak_speed is None else self._peak_speed.seconds(stats)
         values |= utilization.utilization_metrics(self._run.actors.plan, values, needed) | synced
         values |= utilization.device_throughput(self._run.actors.plan, values, generating)
+        values |= gpu_metrics(collect_samples(self._run.actors), (*clock.before, *clock.spans))
         between_phases = times["time/vote_seconds"] + times["time/wait_seconds"]
         in_phases = self._rollout.host_seconds + stats.host_seconds + synced.get(HOST_WAIT, 0.0)
         values[HOST_WAIT] = between_phases + in_phases
@@ -141,9 +150,31 @@ class StepReporter:
         self._split_numbers.check(vote.tallies, self._config.voting.equivalence.name)
         values["guard/score"] = self._guard.see(step, values)
         self.write(step, values)
-        self._write_details(step, vote, tokens_per_second(drawn, generating), values.get("sync/seconds"), clock)
+        self._write_details(step, vote, tokens_per_second(drawn, generating), values.get("sync/seconds"))
+        self._write_timeline(step, clock, stats)
         self._run.display.step(step, values | self.write_audited())
         return values
+
+    def _phase_times(self, clock: StepClock, stats: UpdateStats) -> dict[str, float]:
+        """Return the step's `time/` metrics. Work that ran inside another phase counts towards its own."""
+        times = clock.metrics()
+        scoring = self._rollout.take_scoring_seconds()
+        restoring = max(rank_seconds(stats, "restore"))
+        times["time/rollout_seconds"] -= scoring
+        times["time/learn_seconds"] += scoring - restoring
+        times["time/offload_seconds"] += restoring
+        return times
+
+    def _charge_step(self, began: float, times: Mapping[str, float]) -> None:
+        """Add a step to the run's account, with the GPUs that the run holds now."""
+        actors = self._run.actors
+        plan = actors.plan
+        if actors.pool is not None:
+            plan = utilization.with_samplers(plan, len(actors.pool.samplers))
+        is_async = self._config.rollout.max_off_policy_steps > 0 and not plan.colocate
+        num_async_gpus = round(sum(sampler.gpus for sampler in plan.samplers)) if is_async else 0
+        self._run.accountant.num_gpus = plan.total_gpus
+        self._run.accountant.add_step(began, times, num_async_gpus)
 
     def report_evaluation(self, step: int, values: dict[str, float]) -> dict[str, float]:
         """Write and display the evaluation at `step`. Return its metrics, with any available ground-truth accuracy."""
@@ -238,10 +269,8 @@ class StepReporter:
                 "frequent are checked for equivalence. Check that voting.extractor extracts only the final answer."
             )
 
-    def _write_details(
-        self, step: int, vote: StepVote, rates: Mapping[str, float], transfer: float | None, clock: StepClock
-    ) -> None:
-        """Send per-sampler values to the experiment trackers, and write the step's timeline.
+    def _write_details(self, step: int, vote: StepVote, rates: Mapping[str, float], transfer: float | None) -> None:
+        """Send per-sampler values to the experiment trackers.
 
         `rates` holds each sampler's tokens per second. `transfer` is the seconds spent sending weights, if any were
         sent.
@@ -259,10 +288,17 @@ class StepReporter:
             transfer_seconds=transfer,
         )
         self._metrics.observe(facts)
-        if self._tracer is not None:
-            span = StepSpan(step, clock.began, time.monotonic(), clock.spans, list(running))
-            name = f"step-{step:06d}.b{self._branch:02d}.i{self._incarnation:02d}"
-            self._tracer.end_step(name, span, self._rollout.num_on_the_way)
+
+    def _write_timeline(self, step: int, clock: StepClock, stats: UpdateStats) -> None:
+        if self._tracer is None:
+            return
+        pool = self._run.actors.pool
+        samplers = [] if pool is None else [sampler.sampler_id for sampler in pool.samplers]
+        origin = stats.dispatched_at
+        ranks = [[Span(one.name, origin + one.began, origin + one.ended) for one in own] for own in stats.rank_spans]
+        span = StepSpan(step, clock.began, time.monotonic(), tuple(clock.spans), samplers, ranks)
+        name = f"step-{step:06d}.b{self._branch:02d}.i{self._incarnation:02d}"
+        self._tracer.end_step(name, span, self._rollout.num_on_the_way)
 
 
 def with_audit_scores(run: Run, step: int, branch: int, values: Mapping[str, float]) -> dict[str, float]:

@@ -80,14 +80,19 @@ class PeakSpeed:
         return per_epoch * section.epochs_per_step / self.flops_per_second
 
 
+def with_samplers(plan: ResourcePlan, num_samplers: int) -> ResourcePlan:
+    """Return the plan of a run that has been scaled to `num_samplers` samplers, but at least one."""
+    return replace(plan, samplers=tuple(plan.sampler(index) for index in range(max(1, num_samplers))))
+
+
 def count_devices(plan: ResourcePlan, num_samplers: int) -> int:
     """Count the GPUs that a run uses with `num_samplers` samplers. A GPU shared by a sampler and a rank counts once.
 
     On CPUs, each tensor-parallel worker of a sampler or teacher and each learner rank counts as one device.
     """
-    samplers = tuple(plan.sampler(index) for index in range(max(1, num_samplers)))
-    num_workers = sum(sampler.tensor_parallel_size for sampler in (*samplers, *plan.teachers))
-    return replace(plan, samplers=samplers).total_gpus or num_workers + plan.num_ranks
+    scaled = with_samplers(plan, num_samplers)
+    num_workers = sum(sampler.tensor_parallel_size for sampler in (*scaled.samplers, *plan.teachers))
+    return scaled.total_gpus or num_workers + plan.num_ranks
 
 
 def device_throughput(plan: ResourcePlan, values: Mapping[str, float], generating_seconds: float) -> dict[str, float]:

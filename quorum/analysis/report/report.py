@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,9 +17,10 @@ from quorum.configs.schema import Plugin
 from quorum.data.prompts.preview import describe_requested_format, format_stop_conditions, format_tokens
 from quorum.data.sources.identity import extractors_by_prompt
 from quorum.migration import BASELINE_METRICS, migrated_interval
+from quorum.orchestration.monitoring.account import read_account
 from quorum.orchestration.monitoring.audit.audit_scores import PASS_RATE_BINS, figures_by_source, pooled
 from quorum.orchestration.monitoring.audit.transitions import TIES
-from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, find_metric, format_value
+from quorum.orchestration.monitoring.metrics import HANDOVER_PARTS, METRICS, TIME_PARTS, find_metric, format_value
 from quorum.orchestration.planning.measured_steps import run_tradeoffs
 from quorum.orchestration.records.jsonl import Row
 from quorum.orchestration.records.remote_fetch import fetch_records
@@ -31,10 +32,12 @@ from ...utils.outputs import has_text, require_replaceable
 from ...utils.storage import write_atomic
 from ..charts import Series, Shown, line_chart, number, share, stacked_chart
 from ..evaluation import Between
+from . import time_account
 from .report_page import answer_html, card, cut, page, prose, section, table, tile, tradeoff_section
 from .rewards import reward_plots
 from .run_view import RunView, SampleGroup, SamplePrompt
-from .summary import clock, ending, list_outputs, sentences, story
+from .summary import ending, list_outputs, sentences, story
+from .time_account import clock
 from .verdict import TABLE_HEAD, TITLE, WARNINGS, verdict
 
 __all__ = ["story", "write_report"]
@@ -76,6 +79,9 @@ CURVES = (
     ("Sampler-learner mismatch", "mean |log-probability gap|", "sync/logprob_gap_mean"),
     ("Gradient norm", "before clipping", "learn/grad_norm"),
     ("Update size", "KL per token", "learn/update_kl"),
+    ("GPU utilization", "generation", "gpu/rollout_utilization_share"),
+    ("GPU utilization", "learning", "gpu/learn_utilization_share"),
+    ("GPU utilization", "MFU of learning", "learn/mfu_share"),
     ("Rollout throughput", "completion tokens per second", "rollout/tokens_per_second"),
 )
 """(plot title, curve label, metric) for every curve. The curves of one plot must be adjacent."""
@@ -152,6 +158,7 @@ def render(view: RunView, between: Between = None) -> str:
         *changed,
         _threshold_section(view),
         _extraction_section(view),
+        _account_section(view),
         tradeoff_section(run_tradeoffs(view)),
         section("Model input", _first_prompt(view)),
         section("Metrics", _metric_table(view)),
@@ -194,6 +201,16 @@ def _tiles(view: RunView) -> str:
     return f'<div class="tiles">{"".join(tiles)}</div>'
 
 
+def _account_section(view: RunView) -> str:
+    account = read_account(view.path)
+    if not (rows := time_account.account_table(view, account)):
+        return ""
+    head, *body = rows
+    return section(
+        time_account.TITLE, table(head, body, set(range(1, len(head)))), time_account.describe_total(account)
+    )
+
+
 # ---- Curves
 
 
@@ -209,9 +226,8 @@ def _plots(view: RunView) -> str:
         names = {metric: label for _, label, metric in curves}
         shown = share if any(METRICS[name].unit == "share" for name in names) else number
         cards.append(card(title, chart(_lines(view, names), shown=shown), NOTES.get(title, "")))
-    parts = {f"time/{part}_seconds": part for part in TIME_PARTS}
     cards += [
-        _stacked("Step time by phase", _lines(view, parts), "In seconds. The phases add up to the step time."),
+        _stacked("Step time by phase", _phase_lines(view), "In seconds. The phases add up to the step time."),
         _stacked(
             "Pass rates in training",
             _lines(view, PASS_RATE_BINS),
@@ -232,6 +248,14 @@ def _lines(view: RunView, names: Mapping[str, str]) -> list[Series]:
         series, shift = view.series(name), 0 if name.startswith("eval/") else 1
         lines.append(Series(label, [step + shift for step in series], [*series.values()]))
     return lines
+
+
+def _phase_lines(view: RunView) -> list[Series]:
+    """Build one series for each phase, with the handover as one. Steps from an older release lack some of its parts."""
+    totals: defaultdict[str, Counter[int]] = defaultdict(Counter)
+    for part in TIME_PARTS:
+        totals["handover" if part in HANDOVER_PARTS else part].update(view.series(f"time/{part}_seconds"))
+    return [Series(name, [step + 1 for step in seconds], [*seconds.values()]) for name, seconds in totals.items()]
 
 
 def _stacked(title: str, lines: list[Series], note: str, shown: Shown = number) -> str:

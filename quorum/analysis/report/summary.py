@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from statistics import fmean
 
+from quorum.orchestration.monitoring.account import read_account
 from quorum.orchestration.monitoring.alarms import ADVICE, MAX_GAP_LIMIT, TOOL_LIMITS
 from quorum.orchestration.monitoring.tool_metrics import CALL_SHARE, FAILURE_PARTS, FAILURE_SHARE
 from quorum.orchestration.planning.measured_steps import run_tradeoffs
@@ -20,9 +21,11 @@ from quorum.orchestration.setup.reward_text import describe_run
 from ...utils.terminal import counted, shell_quote
 from ..charts import number, share
 from ..evaluation import Between
+from . import time_account
 from .rewards import describe_rewards, label_warnings
 from .run_view import RunView, SamplePrompt
 from .selected_model import describe_export, export_outcome
+from .time_account import clock
 from .verdict import NEARLY_ALL, TABLE_HEAD, TITLE, WARNINGS, Verdict, describe_change, describe_wrong_labels, verdict
 
 WIDTH = 100
@@ -76,21 +79,6 @@ def ending(view: RunView) -> str:
     if state == "running":
         return f"still running {where}" if is_locked(view.path) else f"still running or killed {where}"
     return f"{state} {where}" + (f" ({message})" if message else "")
-
-
-def clock(seconds: float) -> str:
-    """Format a duration in seconds, minutes and seconds, or hours and minutes.
-
-    Example:
-        >>> clock(42.4), clock(252), clock(9000)
-        ('42 s', '4 min 12 s', '2 h 30 min')
-    """
-    whole = round(seconds)
-    if whole < 60:
-        return f"{whole} s"
-    if whole < 3600:
-        return f"{whole // 60} min {whole % 60:02d} s"
-    return f"{whole // 3600} h {whole % 3600 // 60:02d} min"
 
 
 def _describe_training(view: RunView) -> str:
@@ -225,6 +213,7 @@ def story(run_dir: str | Path, between: Between = None) -> str:
         lines += ["", same if is_paired else "Sample prompts from the first and the last step"]
     for sample in samples:
         lines += ["", *_sample_lines(sample)]
+    lines += _account_lines(view)
     lines += tradeoff_lines(run_tradeoffs(view))
     lines += ["", "Output files", "", *(f"  {line}" for line in list_outputs(view))]
     return "\n".join(lines)
@@ -235,6 +224,8 @@ def closing(run_dir: str | Path) -> str:
     view = RunView(run_dir)
     found = verdict(view)
     footer = [f"model:   {view.path / 'model'}"] if (view.path / "model").exists() else []
+    if spent := time_account.closing_line(read_account(view.path)):
+        footer.append(f"time:    {spent}")
     footer.append(f"details: quorum report {shell_quote(view.path)}")
     footer.append(f"next:    {found.next_command or f'quorum inspect {shell_quote(view.path)}'}")
     table = _table_lines([row for row in found.rows if row[3] and not row[0].startswith(" ")])
@@ -275,6 +266,18 @@ def _table_lines(rows: list[tuple[str, str, str, str]]) -> list[str]:
     rows = [TABLE_HEAD, *rows] if rows else []
     width = max((len(row[0]) for row in rows), default=0)
     return [f"  {title:{width}}  {before:>6}  {after:>6}  {change}".rstrip() for title, before, after, change in rows]
+
+
+def _account_lines(view: RunView) -> list[str]:
+    account = read_account(view.path)
+    if not (rows := time_account.account_table(view, account)):
+        return []
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["", time_account.TITLE, "", *_paragraph([time_account.describe_total(account)]), ""]
+    for part, *cells in rows:
+        figures = "  ".join(map(str.rjust, cells, widths[1:]))
+        lines.append(f"  {part:{widths[0]}}  {figures}".rstrip())
+    return lines
 
 
 def _verdict_lines(found: Verdict) -> list[str]:

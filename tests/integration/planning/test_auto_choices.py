@@ -277,12 +277,9 @@ def test_benchmarked_sampler_counts_get_the_placement_that_fits(tmp_path, monkey
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("linked", "answers", "speed"), [(2, True, 450e9), (1, True, 64e9), (1, False, 450e9)])
-def test_only_a_topology_without_nvlink_overrules_the_data_sheet(tmp_path, monkeypatch, linked, answers, speed):
+@pytest.mark.parametrize(("linked", "speed"), [(2, 450e9), (1, 64e9), (None, 450e9)])
+def test_only_a_topology_without_nvlink_overrules_the_data_sheet(tmp_path, monkeypatch, linked, speed):
     own_gpu(tmp_path / "bin", monkeypatch, count=2, linked=linked)
-    if not answers:
-        program = tmp_path / "bin/nvidia-smi"
-        program.write_text(program.read_text().replace("\n", '\n[ "$1" = topo ] && exit 1\n', 1))
     run = check_run("auto", [*published(tmp_path, SMALL), use_node(monkeypatch, cuda_devices())], None)
     limit = memory_limit(run.config, run.checked.plan, run.checked.model, 8, run.checked.gpus)
     assert limit.hardware.link_between(2) == speed

@@ -112,7 +112,7 @@ def assert_same(run: Path, other: Path) -> None:
 
 def measured(run: Path) -> list[dict[str, float]]:
     """Return a run's reproducible metrics by step, without those that depend on the ground truth."""
-    timed = {name for name, spec in METRICS.items() if spec.unit in ("seconds", "tokens/s")}
+    timed = {name for name, spec in METRICS.items() if spec.unit in ("seconds", "tokens/s") or name.startswith("gpu/")}
     audited = {name for name in METRICS if name.startswith("audit/")} | OF_THE_AUDIT
     kept = {"step", *METRICS} - audited - timed - OF_THIS_RUN_ALONE
     rows = read_metrics(run).to_pylist()

@@ -15,7 +15,8 @@ import pytest
 from quorum.analysis.charts import MAX_POINTS, Series, line_chart, number, share
 from quorum.analysis.report.report import story, write_report
 from quorum.analysis.report.run_view import RunView
-from quorum.analysis.report.summary import clock, extract_question, sentences
+from quorum.analysis.report.summary import extract_question, sentences
+from quorum.analysis.report.time_account import clock
 from quorum.errors import DataError
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.records.evaluation_identity import record_evaluation_settings

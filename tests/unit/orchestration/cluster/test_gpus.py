@@ -1,18 +1,11 @@
-"""Tests of the GPUs that a process can use, with stand-ins for nvidia-smi and the CUDA driver."""
-
-import os
+"""Tests of the GPUs that a process can use, with stand-ins for NVML and the CUDA driver."""
 
 import pytest
 
-from quorum.orchestration.cluster.gpus import visible_gpus
+from quorum.orchestration.cluster.gpus import cuda_devices, visible_gpus
+from tests.support.fake_nvml import FakeGpu, fake_nvml
 
 DISPLAY, LARGE = (f"GPU-0{number}000000-0000-0000-0000-000000000000" for number in (1, 2))
-SMI = f"""#!/bin/sh
-case "$1" in
-  *=name,driver_version,memory.total) echo 'T400, 580.1, 4096 MiB'; echo 'A100, 580.1, [Insufficient Permissions]' ;;
-  *=uuid) echo {DISPLAY}; echo {LARGE} ;;
-esac
-"""
 ONE_SLICE = """
 import ctypes
 from ctypes import CFUNCTYPE, POINTER, c_char, c_int, c_size_t
@@ -39,11 +32,21 @@ ctypes.CDLL = lambda name, *others, **options: driver if name == "libcuda.so.1" 
 
 @pytest.fixture(autouse=True)
 def two_gpus(tmp_path, monkeypatch):
-    (tmp_path / "nvidia-smi").write_text(SMI)
-    (tmp_path / "nvidia-smi").chmod(0o755)
     (tmp_path / "libcuda.so.1").touch()  # This hides the driver of a machine that has a real GPU.
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path), prepend=":")
+    gpus = [FakeGpu("T400", 4096, "7.5", DISPLAY), FakeGpu("A100", None, None, LARGE)]
+    return fake_nvml(tmp_path / "nvml", monkeypatch, gpus, driver="580.1", linked=1)
+
+
+def test_a_refused_query_leaves_only_its_field_unknown(two_gpus):
+    found = [(gpu.name, gpu.driver, gpu.memory, gpu.capability, gpu.has_nvlink) for gpu in cuda_devices()]
+    assert found == [("T400", "580.1", "4096 MiB", 7.5, False), ("A100", "580.1", "", None, False)]
+    assert two_gpus.num_open == 0
+
+
+def test_a_machine_without_a_driver_has_no_gpus(two_gpus):
+    two_gpus.gpus.clear()
+    assert cuda_devices() == visible_gpus() == ()
 
 
 @pytest.mark.parametrize(("visible", "names"), [("1,0", ["A100", "T400"]), (LARGE, ["A100"])])

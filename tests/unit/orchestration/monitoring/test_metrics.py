@@ -12,9 +12,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from quorum.configs.schema import RunConfig
+from quorum.host.gpu_load import GpuSample
+from quorum.orchestration.driver.reporting.gpu_metrics import gpu_metrics
 from quorum.orchestration.monitoring.alarms import ADVICE, GAP, MAX_GAP_LIMIT, Alarms, GapLimit
 from quorum.orchestration.monitoring.metrics import METRICS, TIME_PARTS, read_metrics
 from quorum.orchestration.monitoring.tool_metrics import TOOL_METRICS
+from quorum.orchestration.monitoring.trace import Span
 from quorum.orchestration.monitoring.trackers.fan_out import MetricsWriter
 from quorum.orchestration.monitoring.vote_metrics import OUTCOME_METRICS, vote_metrics
 from quorum.orchestration.records.jsonl import append_rows
@@ -28,7 +31,7 @@ ROOT = Path(__file__).parents[4]
 
 def test_every_metric_has_a_stage_prefix_a_unit_and_a_description() -> None:
     for name, spec in METRICS.items():
-        assert re.fullmatch(r"(rollout|vote|guard|learn|sync|time|audit|eval)/[a-z_]+", name)
+        assert re.fullmatch(r"(rollout|vote|guard|learn|sync|time|gpu|audit|eval)/[a-z_]+", name)
         assert len(spec.help) > 10 and spec.unit
     assert {f"time/{part}_seconds" for part in TIME_PARTS} < METRICS.keys()
 
@@ -101,6 +104,10 @@ def test_registry_matches_the_metric_names_used_in_the_source() -> None:
                 # Skip the registry's own table.
                 logged |= set(literal.findall(text.partition("METRICS: dict")[2] or text))
     logged |= {f"time/{part}_seconds" for part in TIME_PARTS} | {*OUTCOME_METRICS.values()} | TOOL_METRICS
+    logged |= {f"time/{part}_seconds" for part in ("evaluation", "save")}
+    logged |= {f"learn/{part}_seconds" for part in ("forward", "backward", "optimizer")}
+    spans = [Span(name, 0.0, 1.0) for name in (*TIME_PARTS[:-1], "evaluation", "save")]
+    logged |= gpu_metrics([GpuSample(0.5, 1.0, 1.0)], spans).keys()
     assert logged - METRICS.keys() == set()
     assert METRICS.keys() - logged == set()
 
