@@ -10,6 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from pydantic import FiniteFloat
+
 from quorum.configs.schema import RunConfig
 
 from ..records.jsonl import stream_rows
@@ -38,8 +40,8 @@ _PART_OF_PHASE = {
 class Account:
     """The contents of `account.json`. Both mappings have every name in `PARTS`."""
 
-    seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(PARTS, 0.0))
-    gpu_seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(PARTS, 0.0))
+    seconds: dict[str, FiniteFloat] = field(default_factory=lambda: dict.fromkeys(PARTS, 0.0))
+    gpu_seconds: dict[str, FiniteFloat] = field(default_factory=lambda: dict.fromkeys(PARTS, 0.0))
     """Each part's seconds times the GPUs that the run held, whether they worked or waited. All are 0 on CPUs."""
     is_estimate: bool = False
     """Whether some of the time comes from the metrics of a run without this file, which miss some work."""
@@ -86,8 +88,9 @@ def read_account(run_dir: str | Path) -> Account:
     stored = read_record(path / FILE, Account)
     if stored is None:
         return _estimate(path)
-    empty = Account()
-    return Account(empty.seconds | stored.seconds, empty.gpu_seconds | stored.gpu_seconds, stored.is_estimate)
+    seconds = {part: stored.seconds.get(part, 0.0) for part in PARTS}
+    gpu_seconds = {part: stored.gpu_seconds.get(part, 0.0) for part in PARTS}
+    return Account(seconds, gpu_seconds, stored.is_estimate)
 
 
 def _estimate(path: Path) -> Account:

@@ -62,10 +62,12 @@ def test_every_step_logs_the_use_of_the_kv_cache(main_run: MainRun) -> None:
 
 def test_every_rank_and_sampler_profiles_the_chosen_step(main_run: MainRun) -> None:
     [folder] = (main_run.path / "profile").iterdir()
-    files = sorted(folder.iterdir())
+    files = sorted(file for file in folder.iterdir() if "-tail" not in file.name)
     assert folder.name == "step-000001"
     assert [file.name.split("-")[0] for file in files] == ["learner", "learner", "sampler", "sampler"]
     assert all(b"aten::embedding" in gzip.decompress(file.read_bytes()) for file in files)
+    for file in files[:2]:
+        assert all(name in gzip.decompress(file.read_bytes()) for name in (b'"forward"', b'"backward"', b'"optimizer"'))
 
 
 def test_timeline_shows_each_group_on_the_sampler_that_generated_it(main_run: MainRun) -> None:
@@ -81,6 +83,8 @@ def test_timeline_shows_each_group_on_the_sampler_that_generated_it(main_run: Ma
     drawn = {event["args"]["group_id"] for event in events if event.get("args", {}).get("role") == "train"}
     assert drawn >= set(read_groups(run, step=3).column("group_id").to_pylist())
     assert len({event["pid"] for event in events}) == 3, "driver and learner, two samplers"
+    for name in ("forward", "backward", "optimizer"):
+        assert len({event["tid"] for event in events if event["name"] == name}) == 2, "one track for each rank"
 
 
 def test_tracker_gets_every_step_and_top_shows_how_the_run_ended(main_run: MainRun) -> None:
@@ -98,6 +102,9 @@ def test_every_phase_of_a_step_is_timed_once(main_run: MainRun) -> None:
     for row in rows:
         phases = [row[f"time/{name}_seconds"] for name in ("rollout", "vote", "learn", "sync")]
         assert min(phases) > 0
+        phases.append(row["time/check_seconds"])
+        in_ranks = [row[f"learn/{name}_seconds"] for name in ("forward", "backward", "optimizer")]
+        assert min(in_ranks) > 0 and sum(in_ranks) < row["time/learn_seconds"]
         assert sum(phases) <= row["time/step_seconds"], "overlapping phases would be counted twice"
         assert row["time/wait_seconds"] == pytest.approx(row["time/step_seconds"] - sum(phases), abs=1e-6)
     total = sum(row["time/step_seconds"] for row in rows)

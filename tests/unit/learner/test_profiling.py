@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from quorum.utils.profiling import Profile, peak_gpu_memory
+from quorum.utils.profiling import DecodeProfiles, Profile, peak_gpu_memory
 
 
 @pytest.mark.parametrize(("skip", "limit", "recorded"), [(0, 9, "0123"), (1, 2, "12"), (2, None, "23")])
@@ -35,3 +35,15 @@ def test_peak_memory_excludes_what_other_processes_hold(monkeypatch: pytest.Monk
     for name, value in gpu.items():
         monkeypatch.setattr(torch.cuda, name, lambda value=value: value)
     assert peak_gpu_memory() == (0.75, 45)
+
+
+def test_a_sampler_profiles_its_first_passes_and_its_long_tail(tmp_path: Path) -> None:
+    profiles = DecodeProfiles(tmp_path, "sampler")
+    for index, num_sequences in enumerate([2] + [100] * 29 + [11] * 10 + [10] * 5 + [1] * 30):
+        profiles.begin_pass(num_sequences)
+        with torch.profiler.record_function(f"pass {index}"):
+            pass
+    profiles.finish()
+    texts = {file.name: gzip.decompress(file.read_bytes()).decode() for file in tmp_path.iterdir()}
+    recorded = {name: sorted(map(int, re.findall(r'"pass (\d+)"', text))) for name, text in texts.items()}
+    assert recorded == {"sampler.json.gz": [*range(16)], "sampler-tail.json.gz": [*range(40, 56)]}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -101,3 +102,10 @@ def test_group_is_recorded_with_its_sampler_and_reported_duration(tmp_path: Path
     tracer.note_receipt(GroupKey(0, Role.TEACHER, 7), receipt)
     ((sampler, span),) = tracer.groups
     assert (sampler, span.name) == ("a", "teacher group 7") and span.ended - span.began == 3.0
+
+
+def test_each_rank_has_a_track_with_its_work() -> None:
+    work = [Span("forward", 105.5, 106.0), Span("backward", 106.0, 107.0), Span("optimizer", 107.0, 107.5)]
+    tracks = by_track(step_trace(replace(STEP, ranks=[work, work[:2]]), GROUPS, 90.0))
+    assert [event["name"] for event in tracks["driver and learner", "rank 0"]] == ["forward", "backward", "optimizer"]
+    assert total(tracks["driver and learner", "rank 1"]) == 1_500_000
