@@ -106,7 +106,7 @@ USED = {
         "vllm.model_executor.model_loader.reload": "start_reload(model) finish_reload(model, model_config, device)",
         "vllm.model_executor.model_loader.reload.layerwise": "get_layerwise_info(layer)",
         "vllm.model_executor.model_loader.reload.types.LayerReloadingInfo": "can_load() loaded_weights load_numel",
-        "vllm.v1.core.sched.output.SchedulerOutput": "total_num_scheduled_tokens",
+        "vllm.v1.core.sched.output.SchedulerOutput": "total_num_scheduled_tokens num_scheduled_tokens",
         "vllm.v1.worker.gpu.model_runner.GPUModelRunner": "kv_caches get_model() execute_model(scheduler_output, ...)",
         "vllm.v1.worker.gpu_worker.Worker": """
             rank model_runner weight_transfer_engine update_weights(update_info) _end_weight_update(refresh)

@@ -309,6 +309,7 @@ def test_every_imported_library_is_declared() -> None:
     packages = {
         "antlr4": "antlr4_python3_runtime",
         "fla": "fla_core",
+        "pynvml": "nvidia_ml_py",
         "ruamel": "ruamel.yaml",
         "pydantic_core": "pydantic",
     }
